@@ -138,6 +138,7 @@ async fn done(service: &impl FrameworkService, asked: Option<call::Request>) -> 
         Revive revive,
         UpdateFramework update_framework,
         Kill kill,
+        Resize resize,
         AnswerReclaim answer_reclaim,
         Acknowledge acknowledge,
         StoreWrite store_write,

@@ -127,7 +127,7 @@ pub struct Container {
     /// A limit of its own within the group's; zero = the group's.
     pub memory: Bytes,
     /// How many of the group's cores are this one's alone; zero = it shares those that no other
-    /// one has.
+    /// one has, or the node's shared CPUs where the grant has CPU beside its cores.
     pub cores: u32,
     /// Directories and files of the node.
     pub mounts: Vec<Mount>,
@@ -150,6 +150,9 @@ pub struct Container {
     pub stdin_once: bool,
     /// How soon the kernel ends it when the node has no memory left: 0 as everybody, 1000 first.
     pub oom_score: u32,
+    /// Its own of the group's huge pages, by size. Where any container names some, each has only
+    /// those that it names.
+    pub pages: crate::Pages,
 }
 
 /// When an image is pulled.
@@ -189,6 +192,15 @@ impl ContainerGroup {
     /// All of them, steps before the start first.
     pub fn all(&self) -> impl Iterator<Item = &Container> {
         self.init.iter().chain(&self.containers)
+    }
+
+    /// Those that run side by side: its containers, then the steps that stay beside them.
+    pub fn lasting(&self) -> impl Iterator<Item = &Container> + Clone {
+        let stay = self
+            .init
+            .iter()
+            .filter(|step| step.restart == Restart::Always);
+        self.containers.iter().chain(stay)
     }
 
     /// What no node could run: the place and the rule that it breaks.

@@ -26,7 +26,7 @@ pub struct DeviceWant {
 /// What one task of a claim needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Shape {
-    /// Shared CPU; zero when `cores` is set.
+    /// Shared CPU; beside `cores`, for those containers of a group that have none of their own.
     pub cpu: MilliCpu,
     /// Memory.
     pub memory: Bytes,

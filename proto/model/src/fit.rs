@@ -226,6 +226,12 @@ fn amounts(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> Resu
     if want > have {
         return Err(Miss::Cpu { want, have });
     }
+    if shape.cores > 0 && !shape.cpu.is_zero() {
+        let (want, have) = (shape.cpu, shared_cpu(free, topology));
+        if want > have {
+            return Err(Miss::Cpu { want, have });
+        }
+    }
     if shape.memory > free.memory {
         return Err(Miss::Memory {
             want: shape.memory,

@@ -130,6 +130,19 @@ impl Resources {
         *self == Self::default()
     }
 
+    /// The CPU beside the named cores.
+    #[must_use]
+    pub fn shared_cpu(&self) -> MilliCpu {
+        let named = u64::from(self.cores.len()).saturating_mul(1000);
+        self.cpu.saturating_sub(MilliCpu(named))
+    }
+
+    /// Says whether a task with this grant has a part in the CPUs that are nobody's own.
+    #[must_use]
+    pub fn has_shared_cpu(&self) -> bool {
+        self.cores.is_empty() || !self.shared_cpu().is_zero()
+    }
+
     /// The first thing of `wanted` that is not in here, or `None` if all of it is.
     #[must_use]
     pub fn shortage(&self, wanted: &Self) -> Option<Shortage> {

@@ -143,6 +143,9 @@ pub struct Status {
     pub usage: Option<Usage>,
     /// Statuses that were not ends were merged into this one.
     pub coalesced: bool,
+    /// The number of a resize that is in force from here on; 0 = this is about something else.
+    #[serde(default)]
+    pub resized: u64,
 }
 
 /// How a simulated agent plays a task.

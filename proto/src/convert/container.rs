@@ -8,6 +8,7 @@ use mete_model::{Bytes, Container, ContainerGroup, MilliCpu};
 use super::faults::{At, Faults};
 use super::quantity::{read_amount, read_cpu};
 use super::task::{has_no_nul, read_directory, read_environment, read_user};
+use super::topology::{read_pages, write_pages};
 use crate::types::v1 as wire;
 
 mod life;
@@ -192,6 +193,7 @@ fn read_container(
         terminal: container.terminal,
         stdin_once: container.stdin_once,
         oom_score: container.oom_score,
+        pages: read_pages(&container.pages, at.field("pages"), faults)?,
     })
 }
 
@@ -268,5 +270,6 @@ pub fn write_container(container: &Container) -> wire::Container {
         terminal: container.terminal,
         stdin_once: container.stdin_once,
         oom_score: container.oom_score,
+        pages: write_pages(&container.pages),
     }
 }

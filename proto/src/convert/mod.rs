@@ -21,6 +21,7 @@ pub mod quantity;
 pub mod quota;
 pub mod resources;
 pub mod shape;
+mod size;
 pub mod status;
 pub mod task;
 pub mod terms;
@@ -44,6 +45,7 @@ pub use quota::{
 };
 pub use resources::{read_resources, write_resources};
 pub use shape::{read_shape, write_shape};
+pub use size::{read_group_size, read_size, write_group_size, write_size};
 pub use status::{
     read_exit, read_phase, read_source, read_status, read_usage, write_exit, write_phase,
     write_status, write_usage,

@@ -13,7 +13,7 @@ use crate::types::v1 as wire;
 /// Classes of devices that one shape may name.
 pub const MOST_CLASSES: usize = 64;
 
-/// Reads a shape: something must be asked for; shared CPU and exclusive cores exclude each other.
+/// Reads a shape: something must be asked for.
 pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -> Option<Shape> {
     let Some(shape) = shape else {
         faults.add(at, "must be given");
@@ -27,13 +27,6 @@ pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -
     let counted = read_counts(shape.counted, at.field("counted"), faults);
     let pages = read_pages(&shape.pages, at.field("pages"), faults);
     let layout = read_layout(shape.layout, at.field("layout"), faults);
-    if shape.cores > 0 && shape.cpu_milli > 0 {
-        faults.add(
-            at.field("cores"),
-            "exclusive cores and shared cpu_milli exclude each other: set one of them to 0",
-        );
-        return None;
-    }
     let about_cores = layout.is_some_and(|wish| wish.whole_cores || wish.spread.is_some());
     if shape.cores == 0 && about_cores {
         faults.add(

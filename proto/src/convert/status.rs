@@ -158,6 +158,7 @@ pub fn read_status(
         exit: exit?,
         usage: usage?,
         coalesced: status.coalesced,
+        resized: status.resized,
     };
     (read.sequence > 0).then_some((framework, read))
 }
@@ -208,6 +209,7 @@ pub fn write_status(framework: FrameworkId, status: &Status, agent: String) -> w
         exit: status.exit.map(write_exit),
         usage: status.usage.map(write_usage),
         coalesced: status.coalesced,
+        resized: status.resized,
         agent_id: agent,
     }
 }

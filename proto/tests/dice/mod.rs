@@ -315,6 +315,16 @@ impl Dice {
         }
     }
 
+    pub(crate) fn size(&mut self) -> mete_model::Size {
+        let group = mete_model::GroupSize::of(&self.group());
+        let names = group.containers.iter().map(|it| it.name.clone());
+        mete_model::Size {
+            restart: names.filter(|_| self.yes()).collect(),
+            resources: self.resources(),
+            group,
+        }
+    }
+
     fn group(&mut self) -> ContainerGroup {
         let (steps, beside) = (self.upto(2), self.upto(2));
         let restarts = [Restart::Never, Restart::OnFailure, Restart::Always];
@@ -424,6 +434,7 @@ impl Dice {
             terminal: self.yes(),
             stdin_once: self.yes(),
             oom_score: self.small(0, 1000),
+            pages: self.apart().pages(),
         }
     }
 
@@ -505,6 +516,7 @@ impl Dice {
                 wall_ms: dice.upto(LARGEST),
             }),
             coalesced: self.yes(),
+            resized: if self.yes() { self.roll() } else { 0 },
         }
     }
 

@@ -46,7 +46,10 @@ pub(super) fn pick(
     topology: &Topology,
 ) -> Result<Resources, Miss> {
     let rooms = cpus::rooms(&free.cores, topology);
-    let most_shared = super::shared_cpu(free, Some(topology)).0 / 1000;
+    let most_shared = super::shared_cpu(free, Some(topology))
+        .saturating_sub(shape.cpu)
+        .0
+        / 1000;
     let search = Search {
         shape,
         free,

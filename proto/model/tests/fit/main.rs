@@ -142,6 +142,18 @@ fn shared_work_gets_nothing_of_isolated_cpus() {
         "2-3",
         "exclusive ones come from there first"
     );
+    let both = |cores, cpu| {
+        fit_on(
+            &Shape {
+                cores,
+                ..shared(cpu)
+            },
+            &machine.free,
+            topology,
+        )
+    };
+    assert_eq!(both(3, 50).expect("room").cpu, MilliCpu(3050));
+    both(1, 2500).expect_err("what it shares is not isolated either");
     // Shared work has all of the others: no exclusive task may take its CPUs away.
     let mut free = machine.free.clone();
     free.subtract(&fit_on(&shared(2000), &free, topology).expect("room"))

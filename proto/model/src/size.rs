@@ -1,0 +1,190 @@
+//! What may become different of a run of containers while it goes on: CPU, cores and memory.
+
+use std::collections::BTreeSet;
+
+use crate::container::{Container, ContainerGroup};
+use crate::quantity::{Bytes, MilliCpu};
+use crate::resources::Resources;
+
+/// The whole of a run's new size, so that the last one that is heard says everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Size {
+    /// Its grant. Disk, devices, huge pages and what is counted are as before.
+    pub resources: Resources,
+    /// How its containers divide that.
+    pub group: GroupSize,
+    /// Containers that begin anew if their size changes; the others go on.
+    pub restart: BTreeSet<String>,
+}
+
+/// The limits of a group and of its containers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct GroupSize {
+    /// As [`ContainerGroup::memory_limit`].
+    pub memory_limit: Option<Bytes>,
+    /// One for each of [`ContainerGroup::lasting`], in that order.
+    pub containers: Vec<ContainerSize>,
+}
+
+/// The fields of a [`Container`] that say how large it is; they mean what they mean there.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ContainerSize {
+    /// Which container.
+    pub name: String,
+    /// Its weight.
+    pub cpu: MilliCpu,
+    /// The most CPU.
+    pub cpu_limit: Option<MilliCpu>,
+    /// The most memory; zero = the group's.
+    pub memory: Bytes,
+    /// Cores of its own.
+    pub cores: u32,
+    /// Holds from its next start.
+    pub oom_score: u32,
+}
+
+impl GroupSize {
+    /// How large a group is.
+    #[must_use]
+    pub fn of(group: &ContainerGroup) -> Self {
+        let size = |container: &Container| ContainerSize {
+            name: container.name.clone(),
+            cpu: container.cpu,
+            cpu_limit: container.cpu_limit,
+            memory: container.memory,
+            cores: container.cores,
+            oom_score: container.oom_score,
+        };
+        Self {
+            memory_limit: group.memory_limit,
+            containers: group.lasting().map(size).collect(),
+        }
+    }
+
+    /// The size of one container.
+    #[must_use]
+    pub fn container(&self, name: &str) -> Option<&ContainerSize> {
+        self.containers.iter().find(|size| size.name == name)
+    }
+
+    /// Makes a group so large.
+    pub fn apply(&self, group: &mut ContainerGroup) {
+        group.memory_limit = self.memory_limit;
+        for container in group.init.iter_mut().chain(&mut group.containers) {
+            if let Some(size) = self.container(&container.name) {
+                container.cpu = size.cpu;
+                container.cpu_limit = size.cpu_limit;
+                container.memory = size.memory;
+                container.cores = size.cores;
+                container.oom_score = size.oom_score;
+            }
+        }
+    }
+}
+
+impl Size {
+    /// Why a run of this grant and group can never have this size: the field and its rule.
+    #[must_use]
+    pub fn fault(
+        &self,
+        grant: &Resources,
+        group: &GroupSize,
+    ) -> Option<(&'static str, &'static str)> {
+        let new = &self.resources;
+        let pairs = || group.containers.iter().zip(&self.group.containers);
+        let is_limited = |group: &GroupSize, grant: &Resources| {
+            !group.memory_limit.unwrap_or(grant.memory).is_zero()
+        };
+        let loses_limit = |(old, new): (&ContainerSize, &ContainerSize)| {
+            (old.cpu_limit.is_some() && new.cpu_limit.is_none())
+                || (!old.memory.is_zero() && new.memory.is_zero())
+        };
+        let own = pairs().fold(0_u32, |sum, (_, new)| sum.saturating_add(new.cores));
+        let needs_common =
+            own > 0 && !new.has_shared_cpu() && pairs().any(|(_, new)| new.cores == 0);
+        let rules = [
+            (
+                fixed(new) != fixed(grant),
+                "resources",
+                "disk, devices, huge pages, licences and NUMA nodes stay as they were granted",
+            ),
+            (
+                (new.cores.is_empty(), new.has_shared_cpu())
+                    != (grant.cores.is_empty(), grant.has_shared_cpu()),
+                "resources.cores",
+                "a run keeps having cores of its own, shared CPU, or both, as it began",
+            ),
+            (
+                group.containers.len() != self.group.containers.len()
+                    || pairs().any(|(old, new)| old.name != new.name),
+                "group.containers",
+                "must be the run's containers, then its steps that stay, in their order",
+            ),
+            (
+                pairs().any(|(old, new)| (old.cores == 0) != (new.cores == 0)),
+                "group.containers",
+                "one that began with cores of its own keeps some, and no other gets any",
+            ),
+            (
+                own.saturating_add(needs_common.into()) > new.cores.len(),
+                "group.containers",
+                "ask for more cores than the grant names",
+            ),
+            (
+                pairs().any(loses_limit)
+                    || (is_limited(group, grant) && !is_limited(&self.group, new)),
+                "group",
+                "a limit can be raised, lowered or added, and not taken away",
+            ),
+            (
+                self.restart
+                    .iter()
+                    .any(|name| group.container(name).is_none()),
+                "restart",
+                "names a container that the run does not have",
+            ),
+        ];
+        let broken = rules.into_iter().find(|(is_broken, ..)| *is_broken);
+        broken.map(|(_, field, rule)| (field, rule))
+    }
+
+    /// What has to be added to `grant` for it to hold this size too. A core that is taken in
+    /// exchange for another one counts: for a moment the run has both.
+    #[must_use]
+    pub fn growth(&self, grant: &Resources) -> Resources {
+        let new = &self.resources;
+        let cores = new.cores.difference(&grant.cores);
+        let named = MilliCpu(u64::from(cores.len()).saturating_mul(1000));
+        let mut local = new.local.clone();
+        local.subtract(&grant.local);
+        Resources {
+            cpu: new
+                .shared_cpu()
+                .saturating_sub(grant.shared_cpu())
+                .saturating_add(named),
+            memory: new.memory.saturating_sub(grant.memory),
+            cores,
+            local,
+            ..Resources::default()
+        }
+    }
+
+    /// The grant of a run that had `grant`, once this size is in force.
+    #[must_use]
+    pub fn grant(&self, grant: &Resources) -> Resources {
+        Resources {
+            // What its devices draw was written down when they were granted.
+            counters: grant.counters.clone(),
+            ..self.resources.clone()
+        }
+    }
+}
+
+/// What of a grant never changes. Of ordinary memory that is on which NUMA nodes it lies.
+fn fixed(grant: &Resources) -> impl PartialEq {
+    let local = grant.local.iter();
+    let local: Vec<_> = local
+        .map(|(of, amount)| (*of, of.page.map(|_| amount)))
+        .collect();
+    (grant.disk, &grant.devices, &grant.counted, local)
+}
