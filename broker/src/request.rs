@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use mete_model::quota::{RolePatch, RootPatch, TicketId};
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath, RunId, Span, TaskSpec,
+    AgentId, Claim, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath, RunId, Size, Span,
+    TaskSpec,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{Caller, FieldFault, ItemVerdict, Rejection, Said, Verdict};
@@ -78,6 +79,13 @@ pub enum FrameworkAction {
         grace: Option<Span>,
         /// For people.
         reason: String,
+    },
+    /// Another size for a run.
+    Resize {
+        /// Which.
+        run: RunId,
+        /// All of its size.
+        size: Box<Size>,
     },
     /// What is done about a ticket that wants runs to make room.
     AnswerReclaim {

@@ -142,6 +142,12 @@ impl FrameworkAction {
             Self::Kill { runs, reason, .. } => {
                 runs.len().saturating_mul(64).saturating_add(reason.len())
             }
+            Self::Resize { size, .. } => size
+                .group
+                .containers
+                .len()
+                .saturating_add(size.resources.devices.len())
+                .saturating_mul(LEAST),
             Self::AnswerReclaim { said, .. } => match said {
                 Said::Accept(runs) => runs.len().saturating_mul(64),
                 Said::Counter(agents) => agents.len().saturating_mul(16),

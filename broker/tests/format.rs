@@ -285,6 +285,11 @@ fn commands(dice: &mut Dice) -> Vec<Command> {
             agent: dice.agent(),
             actor: dice.text(),
         },
+        Command::Resize {
+            caller: caller(dice),
+            run: dice.run(),
+            size: Box::new(dice.size()),
+        },
     ]
 }
 
@@ -409,6 +414,9 @@ fn run(dice: &mut Dice, spec: &Arc<TaskSpec>) -> Box<Run> {
                 reclaimed: None,
             })
         }),
+        resizing: dice
+            .maybe(|dice| mete_state::Resizing::to(dice.roll(), dice.size()))
+            .unwrap_or_default(),
         replacement: Replacement::from(Places {
             replaceable: dice.maybe(time),
             replaces: dice.maybe(Dice::run),

@@ -444,6 +444,7 @@ async fn an_agent_with_more_runs_than_a_message_holds_tells_and_hears_of_them_in
             Hears::DiscardRuns(discard) => discard.runs,
             Hears::StartTasks(_)
             | Hears::OpenGates(_)
+            | Hears::ResizeTask(_)
             | Hears::KillTasks(_)
             | Hears::ForgetStatuses(_)
             | Hears::Redirect(_)

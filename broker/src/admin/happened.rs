@@ -242,6 +242,7 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         Command::OpenTicket(_)
         | Command::ExpireTicket { .. }
         | Command::CancelTicket { .. }
+        | Command::Resize { .. }
         | Command::AnswerReclaim { .. } => Vec::new(),
         Command::DrainAgent { agent, actor, .. } => {
             vec![What::NodeDrained(*agent, true, actor.as_str().into())]
@@ -420,6 +421,7 @@ fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         | Command::SetRole { .. }
         | Command::ChangeRoles(_)
         | Command::OpenTicket(_)
+        | Command::Resize { .. }
         | Command::AnswerReclaim { .. }
         | Command::EvictTicket { .. }
         | Command::ExpireTicket { .. }

@@ -4,7 +4,8 @@ use mete_model::quota::{RootPatch, TicketId};
 use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_inventory, read_role, read_role_change, read_root_patch, read_run,
-    write_claim, write_inventory, write_phase, write_role_change, write_root_patch, write_run,
+    read_size, write_claim, write_inventory, write_phase, write_role_change, write_root_patch,
+    write_run, write_size,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -217,6 +218,11 @@ fn put(command: &Command) -> Stored {
             caller: put_caller(caller),
             ticket: ticket.0,
             said: Some(put_said(said)),
+        }),
+        Command::Resize { caller, run, size } => Stored::Resize(stored::StoredResize {
+            caller: put_caller(caller),
+            run: Some(write_run(run)),
+            size: Some(write_size(size)),
         }),
         Command::EvictTicket { ticket } => {
             Stored::EvictTicket(stored::StoredTicketRef { ticket: ticket.0 })
@@ -477,6 +483,11 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             caller: caller(answer.caller, faults)?,
             ticket: TicketId(answer.ticket),
             said: read_said(answer.said, root("said"), faults)?,
+        },
+        Stored::Resize(resize) => Command::Resize {
+            caller: caller(resize.caller, faults)?,
+            run: read_run(resize.run, root("run"), faults)?,
+            size: Box::new(read_size(resize.size, root("size"), faults)?),
         },
         Stored::EvictTicket(evict) => Command::EvictTicket {
             ticket: TicketId(evict.ticket),

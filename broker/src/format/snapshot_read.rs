@@ -7,14 +7,14 @@ use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::{GrantId, RunId, TaskId, TaskSpec, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_claim_id, read_inventory, read_resources, read_role,
-    read_role_patch, read_root_patch, read_run, read_spec, read_terms,
+    read_role_patch, read_root_patch, read_run, read_size, read_spec, read_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
 use mete_proto::types::v1 as wire;
 use mete_state::{
     Agent, ClaimRecord, Deactivation, EndedRun, Framework, Kill, Master, Meta, Part, Places,
-    Replacement, Restored, Role, Run, StoreRecord, Texts, Tombstone,
+    Replacement, Resizing, Restored, Role, Run, StoreRecord, Texts, Tombstone,
 };
 
 use super::edit::read_edit;
@@ -275,6 +275,13 @@ fn read_one_run(
         acknowledged: record.acknowledged,
         statuses,
         kill,
+        resizing: match record.resize {
+            None => Resizing::default(),
+            size => Resizing::to(
+                record.resized_at,
+                read_size(size, at.field("resize"), faults)?,
+            ),
+        },
         replacement: read_replacement(record.replacement, at.field("replacement"), faults)?,
         revision: record.revision,
         id,

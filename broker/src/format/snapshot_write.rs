@@ -6,7 +6,7 @@ use mete_model::TaskSpec;
 use mete_model::quota::{RoleQuota, RootQuota};
 use mete_proto::convert::{
     write_claim, write_inventory, write_phase, write_resources, write_role_quota, write_root_quota,
-    write_run, write_spec, write_terms,
+    write_run, write_size, write_spec, write_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -198,6 +198,8 @@ fn put_run(
         kill: run.kill.as_deref().map(put_kill),
         revision: run.revision,
         replacement: put_replacement(&run.replacement),
+        resize: run.resizing.get().map(|(_, size)| write_size(size)),
+        resized_at: run.resizing.get().map_or(0, |(number, _)| *number),
     }
 }
 

@@ -26,6 +26,7 @@ pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> sto
         exit: status.exit.map(write_exit),
         usage: status.usage.map(write_usage),
         coalesced: status.coalesced,
+        resized: status.resized,
     }
 }
 
@@ -56,6 +57,7 @@ pub(super) fn read_status(
         exit: read_exit(status.exit, at.field("exit"), faults)?,
         usage: read_usage(status.usage, at.field("usage"), faults)?,
         coalesced: status.coalesced,
+        resized: status.resized,
     })
 }
 

@@ -76,6 +76,8 @@ pub(super) struct Call {
 #[derive(Debug)]
 pub(super) enum Kind {
     Accept(Box<AcceptOnTheWay>),
+    /// A run grows: these hold the place of what it gains in the book.
+    Growth(Vec<mete_model::OfferId>),
     /// Claims were put or withdrawn.
     Demand,
     /// These roles were revived; empty = all.
@@ -104,6 +106,7 @@ impl Kind {
             FrameworkAction::Suppress { .. }
             | FrameworkAction::UpdateFramework { .. }
             | FrameworkAction::Kill { .. }
+            | FrameworkAction::Resize { .. }
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::WriteStore { .. }
             | FrameworkAction::Teardown
@@ -182,7 +185,9 @@ impl LeaderTerm {
         };
         match waiting {
             Waiting::Call(call) => {
-                if let Kind::Accept(accept) = &call.kind {
+                if let Kind::Growth(held) = &call.kind {
+                    held.iter().for_each(|offer| self.book.reopen(*offer));
+                } else if let Kind::Accept(accept) = &call.kind {
                     for offer in &accept.offers {
                         self.book.reopen(*offer);
                     }
@@ -336,6 +341,11 @@ impl LeaderTerm {
             replies,
             kind,
         } = call;
+        if let Kind::Growth(held) = &kind {
+            // It is in the ledger now, or free.
+            held.iter().for_each(|offer| self.book.reopen(*offer));
+            self.grants.look_again();
+        }
         let again = self.orders.done(caller);
         let replies: Vec<ReplyTo> = replies.into_iter().chain(again).collect();
         let answer = match result {
@@ -381,7 +391,7 @@ impl LeaderTerm {
                 self.counters.acknowledged = self.counters.acknowledged.saturating_add(items);
                 verdict
             }
-            (Kind::Other | Kind::Demand | Kind::Accept(_), verdict) => verdict,
+            (Kind::Other | Kind::Demand | Kind::Accept(_) | Kind::Growth(_), verdict) => verdict,
         }
     }
 
@@ -484,6 +494,7 @@ impl LeaderTerm {
             | Command::SetRole { .. }
             | Command::ChangeRoles(_)
             | Command::OpenTicket(_)
+            | Command::Resize { .. }
             | Command::AnswerReclaim { .. }
             | Command::EvictTicket { .. }
             | Command::ExpireTicket { .. }

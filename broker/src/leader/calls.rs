@@ -176,6 +176,7 @@ impl LeaderTerm {
             | FrameworkAction::Suppress { .. }
             | FrameworkAction::UpdateFramework { .. }
             | FrameworkAction::Kill { .. }
+            | FrameworkAction::Resize { .. }
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::Acknowledge { .. }
             | FrameworkAction::WriteStore { .. }
@@ -224,7 +225,16 @@ impl LeaderTerm {
                 );
             }
             Ok(Preview::NoChange(_) | Preview::Change) => {
-                self.send_call(caller, command, replies, kind, now);
+                match self.hold_growth(&command, state, now) {
+                    Ok(held) => self.send_call(
+                        caller,
+                        command,
+                        replies,
+                        held.map_or(kind, Kind::Growth),
+                        now,
+                    ),
+                    Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
+                }
             }
         }
         Done::Yes

@@ -11,7 +11,9 @@ use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, RunId, Status};
 use mete_proto::agent::v1 as agent_wire;
 use mete_proto::agent::v1::master_message::Message;
-use mete_proto::convert::{write_resources, write_run, write_run_ref, write_spec, write_status};
+use mete_proto::convert::{
+    write_resources, write_run, write_run_ref, write_size, write_spec, write_status,
+};
 use mete_proto::framework::v1 as framework_wire;
 use mete_proto::types::v1::RunRef;
 use mete_state::{AgentCondition, Effect, Run, State};
@@ -30,6 +32,7 @@ pub struct ToAgent {
     specs: BTreeMap<usize, u32>,
     bytes: usize,
     gates: Vec<RunRef>,
+    resizes: Vec<agent_wire::ResizeTask>,
     kills: Vec<agent_wire::KillTask>,
     discards: Vec<RunRef>,
     forgets: Vec<agent_wire::ForgetStatus>,
@@ -46,7 +49,8 @@ impl ToAgent {
         let discards = discards(self.discards);
         let forgets = in_parts(self.forgets)
             .map(|items| Message::ForgetStatuses(agent_wire::ForgetStatuses { items }));
-        let starts = starts.chain(gates);
+        let resizes = self.resizes.into_iter().map(Message::ResizeTask);
+        let starts = starts.chain(gates).chain(resizes);
         starts.chain(kills).chain(discards).chain(forgets)
     }
 
@@ -158,6 +162,7 @@ impl Dispatched {
                 framework,
                 run,
             } => self.to(*agent).gates.push(write_run_ref(*framework, run)),
+            Effect::ResizeTask { framework, run, .. } => self.resize(state.run(*framework, run)),
             Effect::KillTask {
                 agent,
                 framework,
@@ -208,6 +213,18 @@ impl Dispatched {
 
     fn tell(&mut self, framework: FrameworkId, what: ToFramework) {
         self.frameworks.entry(framework).or_default().push(what);
+    }
+
+    fn resize(&mut self, run: Option<&Run>) {
+        if let Some(run) = run
+            && let Some((number, size)) = run.resizing.get()
+        {
+            self.to(run.agent).resizes.push(agent_wire::ResizeTask {
+                run: Some(write_run_ref(run.framework, &run.id)),
+                number: *number,
+                size: Some(write_size(size)),
+            });
+        }
     }
 
     fn kill(&mut self, state: &State, agent: AgentId, framework: FrameworkId, run: &RunId) {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_allocator::{Bound, Direct, Short, Taking, Withheld};
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
-use mete_state::{Caller, LaunchVerdict, State};
+use mete_state::{Caller, Command, LaunchVerdict, State};
 
 use super::accept::{self, Judged, Passed, refusal};
 use super::calls::Done;
@@ -90,6 +90,12 @@ impl Grants {
     }
 }
 
+fn in_doubt() -> Refusal {
+    let detail = "nothing new is started while the masters' state is in doubt; \
+                  `mete status` says why";
+    Refusal::new(Code::Busy, detail)
+}
+
 /// Somebody else was quicker.
 fn is_conflict(code: Code) -> bool {
     matches!(
@@ -134,13 +140,57 @@ impl LeaderTerm {
             return Done::Yes;
         };
         if self.are_offers_stopped() {
-            let detail = "nothing new is started while the masters' state is in doubt; \
-                          `mete status` says why";
-            self.refuse_all(replies, &Refusal::new(Code::Busy, detail));
+            self.refuse_all(replies, &in_doubt());
             return Done::Yes;
         }
         let judged = self.judge_grant(caller, &grant, state, now);
         self.launch_judged(caller, (Basis::Grant(grant), judged), replies, state, now)
+    }
+
+    /// Books what a command lets a run gain, as a grant of as much without a claim; `None` = it
+    /// lets none gain anything.
+    pub(super) fn hold_growth(
+        &mut self,
+        command: &Command,
+        state: &State,
+        now: Now,
+    ) -> Result<Option<Vec<OfferId>>, Refusal> {
+        let Command::Resize { caller, run, size } = command else {
+            return Ok(None);
+        };
+        let run = state.run(caller.framework, run);
+        let growth = run.map(|run| (run, size.growth(&run.resources)));
+        let Some((run, resources)) = growth.filter(|(_, growth)| !growth.is_zero()) else {
+            return Ok(None);
+        };
+        if self.are_offers_stopped() {
+            return Err(in_doubt());
+        }
+        let launch = AcceptLaunch {
+            run: run.id.clone(),
+            claim: None,
+            agent: Some(run.agent),
+            resources,
+            spec: run.spec.clone(),
+            environment: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            replaces: None,
+        };
+        let grant = Grant {
+            role: run.role.clone(),
+            launches: vec![launch],
+            each_alone: false,
+            topology_epochs: BTreeMap::new(),
+        };
+        if let Judged::Refused(verdicts) = self.judge_grant(*caller, &grant, state, now)
+            && let Some(no) = verdicts.into_iter().next()
+        {
+            return Err(Refusal::new(
+                no.code,
+                format!("resize {}: {}", run.id, no.detail),
+            ));
+        }
+        Ok(Some(self.hold(*caller, &grant, &[None], state, now)))
     }
 
     fn judge_grant(&mut self, caller: Caller, grant: &Grant, state: &State, now: Now) -> Judged {

@@ -226,7 +226,12 @@ pub fn write_run_status(
             .claim
             .as_ref()
             .map_or_else(String::new, ToString::to_string),
-        resources: Some(write_resources(&run.resources)),
+        // Its framework goes by the size that it has asked for last.
+        resources: Some(write_resources(
+            run.resizing
+                .get()
+                .map_or(&run.resources, |(_, size)| &size.resources),
+        )),
         labels: run.labels.to_map(),
         grant_id: run.grant.0,
         agent_condition: condition.into(),

@@ -80,6 +80,7 @@ pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
             grace,
             reason,
         },
+        FrameworkAction::Resize { run, size } => Command::Resize { caller, run, size },
         FrameworkAction::AnswerReclaim { ticket, said } => Command::AnswerReclaim {
             caller,
             ticket,

@@ -473,6 +473,7 @@ fn stopped(run: &Run, at: Timestamp) -> Status {
         exit: None,
         usage: None,
         coalesced: false,
+        resized: 0,
     }
 }
 

@@ -7,8 +7,8 @@ use mete_model::quota::TicketId;
 use mete_model::{Counters, Resources, RunId, Span};
 use mete_proto::convert::{
     At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_framework,
-    read_labels, read_offer_id, read_resources, read_role, read_roles, read_run, read_spec,
-    read_text, whole,
+    read_labels, read_offer_id, read_resources, read_role, read_roles, read_run, read_size,
+    read_spec, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
@@ -368,6 +368,17 @@ pub(super) fn kill(request: wire::KillRequest, faults: &mut Faults) -> Option<Fr
         runs: runs?,
         grace: request.grace_ms.map(Span),
         reason: reason?,
+    })
+}
+
+pub(super) fn resize(request: wire::ResizeRequest, faults: &mut Faults) -> Option<FrameworkAction> {
+    let run = read_run(request.run, At::root("run"), faults);
+    let mut size = read_size(request.size, At::root("size"), faults)?;
+    // What devices draw is the agent's word, not the caller's.
+    size.resources.counters = Counters::NONE;
+    Some(FrameworkAction::Resize {
+        run: run?,
+        size: Box::new(size),
     })
 }
 

@@ -270,6 +270,16 @@ impl FrameworkService for Frameworks {
         }))
     }
 
+    async fn resize(
+        &self,
+        request: Request<wire::ResizeRequest>,
+    ) -> Result<Response<wire::ResizeResponse>, Status> {
+        let mut request = request.into_inner();
+        let header = request.header.take();
+        let (revision, _) = self.change(header, request, read::resize).await?;
+        Ok(Response::new(wire::ResizeResponse { revision }))
+    }
+
     async fn answer_reclaim(
         &self,
         request: Request<wire::AnswerReclaimRequest>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mete_model::quota::{Cause, RolePatch, RootPatch, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
-    Span, Status, TaskPhase, TaskSpec, Timestamp,
+    Size, Span, Status, TaskPhase, TaskSpec, Timestamp,
 };
 
 use crate::record::Seat;
@@ -201,6 +201,15 @@ pub enum Command {
     /// Capacity to be taken back: refused, with nothing changed, where the plan does not hold any
     /// more.
     OpenTicket(OpenTicket),
+    /// A running group of containers gets another size.
+    Resize {
+        /// Who calls.
+        caller: Caller,
+        /// Which run.
+        run: RunId,
+        /// All of its size.
+        size: Box<Size>,
+    },
     /// What a framework says to a ticket that wants runs of it to make room.
     AnswerReclaim {
         /// Who calls.
@@ -354,6 +363,7 @@ impl Command {
             | Self::UpdateDemand { caller, .. }
             | Self::Suppress { caller, .. }
             | Self::Kill { caller, .. }
+            | Self::Resize { caller, .. }
             | Self::Acknowledge { caller, .. }
             | Self::WriteStore { caller, .. }
             | Self::AnswerReclaim { caller, .. }

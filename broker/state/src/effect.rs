@@ -125,6 +125,15 @@ pub enum Effect {
         /// Which.
         run: RunId,
     },
+    /// A run that is to have another size, which is in the state.
+    ResizeTask {
+        /// Where.
+        agent: AgentId,
+        /// Whose.
+        framework: FrameworkId,
+        /// Which.
+        run: RunId,
+    },
     /// A run to be ended; grace and reason are in the state.
     KillTask {
         /// Where.

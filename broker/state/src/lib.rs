@@ -54,8 +54,8 @@ pub use edits::{Edited, RoleEdit};
 pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdict, Verdict};
 pub use invariants::Violation;
 pub use record::{
-    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Restored,
-    Role, Run, Seat, StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Resizing,
+    Restored, Role, Run, Seat, StoreRecord, StoredVerdict, Tombstone,
 };
 pub use refound::Refounding;
 pub use rejection::{FieldFault, Rejection};

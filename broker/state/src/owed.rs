@@ -12,7 +12,7 @@ use crate::state::State;
 
 impl State {
     /// Starts of runs that the agent has never reported, gates of those that are ready, and kills
-    /// that are not done.
+    /// and resizes that are not done.
     #[must_use]
     pub fn owed_to_agent(&self, agent: AgentId) -> Vec<Effect> {
         let owed = |run: &Run| owed_of_run(run).or_else(|| self.owed_gate(run));
@@ -85,6 +85,13 @@ fn owed_of_run(run: &Run) -> Option<Effect> {
     let (agent, framework, id) = (run.agent, run.framework, run.id.clone());
     if run.kill.is_some() {
         return Some(Effect::KillTask {
+            agent,
+            framework,
+            run: id,
+        });
+    }
+    if run.resizing.get().is_some() {
+        return Some(Effect::ResizeTask {
             agent,
             framework,
             run: id,

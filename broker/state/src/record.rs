@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, NodeKey, Resources, RolePath,
-    RunId, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp, task::KILL_GRACE,
+    RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp, task::KILL_GRACE,
 };
 
 use crate::command::{AgentCondition, FrameworkSettings};
@@ -256,6 +256,8 @@ pub struct Run {
     pub kill: Option<Box<Kill>>,
     /// Whose place it took, and who took its.
     pub replacement: Replacement,
+    /// A size that is not in force yet; until it is, `resources` hold the old one too.
+    pub resizing: Resizing,
     /// Of the last change.
     pub revision: u64,
 }
@@ -342,6 +344,24 @@ impl Replacement {
         let mut places = self.0.take().map_or(Places::NONE, |places| *places);
         change(&mut places);
         *self = Self::from(places);
+    }
+}
+
+/// A size that is committed and not in force yet. Nearly no run has one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Resizing(Option<Box<(u64, Size)>>);
+
+impl Resizing {
+    /// On the way to this size; `number` is the revision that gave it.
+    #[must_use]
+    pub fn to(number: u64, size: Size) -> Self {
+        Self(Some(Box::new((number, size))))
+    }
+
+    /// Its number and the size, if there is one.
+    #[must_use]
+    pub fn get(&self) -> Option<&(u64, Size)> {
+        self.0.as_deref()
     }
 }
 

@@ -14,7 +14,7 @@ use mete_model::{
 
 use crate::apply::{
     Plan, Turn, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks, kill,
-    launch, masters, replace, roles, settle, status, store, teardown, tick, tickets,
+    launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
 };
 use crate::command::{Command, Stamped};
 use crate::cow_map::CowMap;
@@ -242,6 +242,10 @@ macro_rules! plan {
             }
             Command::OpenTicket(open) => {
                 let $plan = tickets::open($state, open)?;
+                $then
+            }
+            Command::Resize { caller, run, size } => {
+                let $plan = resize::resize($state, *caller, run, size)?;
                 $then
             }
             Command::AnswerReclaim {

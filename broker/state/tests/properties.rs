@@ -332,6 +332,11 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
             framework,
             run,
         }
+        | Effect::ResizeTask {
+            agent,
+            framework,
+            run,
+        }
         | Effect::OpenGate {
             agent,
             framework,

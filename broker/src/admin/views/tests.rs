@@ -39,6 +39,7 @@ fn run(of: u128, name: &str, phase: TaskPhase) -> Box<Run> {
         acknowledged: 1,
         statuses: Vec::new(),
         kill: None,
+        resizing: mete_state::Resizing::default(),
         replacement: mete_state::Replacement::default(),
         revision: 1,
     })

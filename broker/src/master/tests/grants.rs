@@ -315,3 +315,51 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
     world.pass(5000);
     assert!(view(&world, since(changed.basis)).whole);
 }
+
+#[test]
+fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() {
+    use mete_model::{Container, ContainerGroup, GroupSize, Size, TaskPhase};
+    let mut world = World::new();
+    world.set_role("a");
+    world.set_role("b");
+    let agent = world.agent("n1", 4000);
+    let (mut ours, mut other) = (
+        world.framework("ours", &["a"]),
+        world.framework("other", &["b"]),
+    );
+    let at = free(&world)[0].0;
+    let group = ContainerGroup::single(Container {
+        name: "main".to_owned(),
+        image: "image".to_owned(),
+        ..Container::default()
+    });
+    let mut pod = task("pod", 1000);
+    let spec = std::sync::Arc::make_mut(&mut pod.spec);
+    (spec.command, spec.containers) = (Vec::new(), Some(Box::new(group.clone())));
+    assert_eq!(
+        codes(&launched(world.call(&mut ours, grant("a", at, vec![pod])))),
+        [Code::Ok]
+    );
+    world.status(&agent, ours.id, status("pod", 1, TaskPhase::Running));
+    world.demand(&mut other, vec![claim("c", "b", 2000, 1)]);
+    world.pass(100);
+    assert_eq!(other.offers().len(), 1);
+
+    let to = |milli| FrameworkAction::Resize {
+        run: run("pod"),
+        size: Box::new(Size {
+            resources: cpu(milli),
+            group: GroupSize::of(&group),
+            ..Size::default()
+        }),
+    };
+    assert_eq!(
+        world.call(&mut ours, to(2500)).unwrap_err().code(),
+        Code::NamesOffered
+    );
+    assert_eq!(free(&world), [(at, 1000)]);
+    world.call(&mut ours, to(1500)).unwrap();
+    assert_eq!(free(&world), [(at, 500)]);
+    let heard = format!("{:?}", agent.hears());
+    assert_eq!(heard.matches("ResizeTask(").count(), 1, "{heard}");
+}

@@ -1,7 +1,7 @@
 //! What is lent comes back in time, the whole way from a claim that waits to its tasks.
 
-use mete_model::quota::RolePatch;
-use mete_model::{Code, Span, TaskPhase};
+use mete_model::quota::{Band, RolePatch};
+use mete_model::{ClaimTerms, Code, Span, TaskPhase};
 use mete_state::{Ticket, TicketPhase, VictimEnd};
 
 use super::quota::cores;
@@ -320,4 +320,39 @@ fn who_is_offered_more_does_not_have_to_give_what_he_owns() {
 
     let tickets: Vec<Ticket> = (world.master).read_state(|it| it.open_tickets().cloned().collect());
     assert_eq!(tickets, []);
+}
+
+/// Case B15 of nodes.
+#[test]
+fn an_urgent_claim_on_a_full_agent_has_room_made_once() {
+    let mut shared = lent();
+    let patch = RolePatch {
+        max_band: Some(Band::Production),
+        ..RolePatch::default()
+    };
+    shared.world.change_role("a", patch);
+    shared
+        .world
+        .demand(&mut shared.owner, vec![claim("rest", "b", 1000, 5)]);
+    for _ in 0..3 {
+        shared.world.take(&mut shared.owner, "rest");
+        shared.pass(1000);
+    }
+    assert_eq!(shared.running("b"), 5);
+
+    let mut urgent = claim("urgent", "a", 1000, 2);
+    urgent.terms = ClaimTerms {
+        band: Band::Production,
+        ..ClaimTerms::default()
+    }
+    .into();
+    shared.world.demand(&mut shared.borrower, vec![urgent]);
+    let (mut ended, mut begun) = (0, 0);
+    for _ in 0..120 {
+        shared.pass(1000);
+        ended += shared.end_what_is_killed();
+        begun += shared.world.take(&mut shared.borrower, "urgent");
+    }
+    assert_eq!((ended, begun), (2, 2), "{:?}", shared.tickets());
+    assert_eq!((shared.running("a"), shared.running("b")), (15, 5));
 }

@@ -572,6 +572,7 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
         exit: None,
         usage: None,
         coalesced: false,
+        resized: 0,
     }
 }
 

@@ -202,6 +202,7 @@ fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
         exit: None,
         usage: None,
         coalesced: true,
+        resized: 0,
     })
 }
 

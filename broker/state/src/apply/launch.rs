@@ -18,11 +18,11 @@ use mete_model::{
 use super::role_tree::{self, Limit};
 use super::validate::{Faults, bytes_of};
 use super::{Plan, Turn, calls, gangs, preview_of, replace, tickets};
-use crate::command::{AgentCondition, Launch, LaunchTask, LaunchTogether};
+use crate::command::{AgentCondition, Caller, Launch, LaunchTask, LaunchTogether};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, LaunchVerdict, Verdict};
 use crate::limits::{LABEL_BYTES, RUNS_OF_A_FRAMEWORK, SPEC_BYTES, TASKS_OF_A_LAUNCH};
-use crate::record::{Places, Replacement, Run};
+use crate::record::{Places, Replacement, Resizing, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::texts::Texts;
@@ -106,6 +106,30 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
         verdicts,
         passes,
     })
+}
+
+/// Says whether a run could be granted so much more, by the rules of a launch without a claim.
+pub(super) fn room_for(
+    state: &State,
+    caller: Caller,
+    run: &Run,
+    more: &Resources,
+) -> Result<(), LaunchVerdict> {
+    let inventory = state.inventory(run.agent);
+    let launch = Launch {
+        caller,
+        role: run.role.clone(),
+        agent: run.agent,
+        topology_epoch: inventory.map_or(0, |inventory| inventory.topology_epoch),
+        tasks: Vec::new(),
+        each_alone: false,
+    };
+    let mut judge = Judge::new(state, &launch);
+    if let Some((code, why)) = judge.here.unavailable.take() {
+        return Err(refused(code, why));
+    }
+    judge.within_limits(more)?;
+    judge.take(more)
 }
 
 pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
@@ -530,6 +554,7 @@ fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) 
         acknowledged: 0,
         statuses: Vec::new(),
         kill: None,
+        resizing: Resizing::default(),
         replacement: Replacement::from(Places {
             replaces: task.replaces.clone(),
             ..Places::default()

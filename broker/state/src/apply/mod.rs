@@ -16,6 +16,7 @@ pub(crate) mod kill;
 pub(crate) mod launch;
 pub(crate) mod masters;
 pub(crate) mod replace;
+pub(crate) mod resize;
 pub(crate) mod role_tree;
 pub(crate) mod roles;
 pub(crate) mod runs;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mete_model::{Code, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
-use super::{Turn, gates, replace};
+use super::{Turn, gates, replace, resize};
 use crate::due::Lapse;
 use crate::effect::{Change, Effect};
 use crate::ledger::Stage;
@@ -26,6 +26,7 @@ pub(crate) fn record(state: &mut State, turn: &mut Turn, framework: FrameworkId,
     };
     let (id, sequence) = (run.id.clone(), status.sequence);
     let run = Arc::make_mut(run);
+    resize::confirm(&mut state.ledger, turn, run, status.resized);
     let before = Stage::of(run);
     let over = note(run, turn, status);
     state.ledger.pass_gate(run, before, Stage::of(run));
@@ -133,6 +134,7 @@ pub(crate) fn lose(
         exit: None,
         usage: None,
         coalesced: false,
+        resized: 0,
     };
     record(state, turn, framework, status);
 }

@@ -176,12 +176,6 @@ impl Faults {
                 format!("is {}, at most {cores} is permitted", shape.cores),
             );
         }
-        if shape.cores > 0 && !shape.cpu.is_zero() {
-            self.add(
-                format!("{field}.cpu_milli"),
-                "must be 0 when exclusive cores are asked for",
-            );
-        }
         let devices = &shape.devices;
         self.list(
             &format!("{field}.devices"),

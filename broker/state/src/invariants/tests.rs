@@ -101,6 +101,7 @@ fn failed(run: &str) -> Status {
         exit: None,
         usage: None,
         coalesced: false,
+        resized: 0,
     }
 }
 

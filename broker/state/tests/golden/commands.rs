@@ -169,11 +169,19 @@ pub(crate) fn record_statuses(args: &Args) -> Command {
     let statuses = args.pairs.iter().map(|(run, said)| {
         let (framework, run) = framework_run(run);
         let parts: Vec<&str> = said.split('.').collect();
-        let reason = parts.get(2).map(|code| code.parse().unwrap());
+        // A reason, or the number of a resize.
+        let resized = parts.get(2).and_then(|it| it.parse().ok()).unwrap_or(0);
+        let reason = parts
+            .get(2)
+            .filter(|_| resized == 0)
+            .map(|code| code.parse().unwrap());
         let phase = phase_of(parts[1]);
         (
             framework,
-            status(run, parts[0].parse().unwrap(), phase, reason),
+            mete_model::Status {
+                resized,
+                ..status(run, parts[0].parse().unwrap(), phase, reason)
+            },
         )
     });
     Command::RecordStatuses {

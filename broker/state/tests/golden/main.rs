@@ -228,6 +228,11 @@ impl Script {
                 caller: self.caller(args),
                 items: acknowledged(args),
             },
+            "resize" => support::resize(
+                self.caller(args),
+                run_of(&args.words[1]),
+                args.resources(&args.words[1]),
+            ),
             "write-store" => self.write_store(args),
             "teardown" => Command::Teardown {
                 caller: self.caller(args),
@@ -374,6 +379,9 @@ impl Script {
         let one = |name: &String| {
             let mut task = task(run_of(name), claim.clone(), args.resources(name));
             Arc::make_mut(&mut task.spec).partition = partition;
+            if args.get("containers").is_some() {
+                support::contain(&mut task);
+            }
             task.replaces = args.get("replaces").map(run_of);
             task
         };

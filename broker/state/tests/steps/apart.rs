@@ -147,11 +147,12 @@ pub(super) fn launched(
 ) -> LaunchTask {
     let mut task = task(run(one.run), claim, held_by(one));
     Arc::make_mut(&mut task.spec).partition = policy(one.policy);
+    crate::support::contain(&mut task);
     task.replaces = replaced(state, framework, one);
     task
 }
 
-fn held_by(task: Task) -> mete_model::Resources {
+pub(super) fn held_by(task: Task) -> mete_model::Resources {
     let cores: Vec<String> = (0..4_u8)
         .filter(|core| task.cores < 8 && task.cores & (1 << core) != 0)
         .map(|core| core.to_string())

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 mod agents;
 mod apart;
+mod sizes;
 mod tickets;
 
 pub(crate) use apart::{step_apart, step_together};
@@ -131,6 +132,8 @@ pub(crate) enum Step {
     /// Framework, what it says, and about which run or agent.
     AnswerReclaim(u8, u8, u8),
     CancelTicket(u8),
+    /// Which run, and what it is to hold.
+    Resize(Task),
     /// Agent, and whether it ends.
     Drain(u8, bool),
     Tick,
@@ -258,6 +261,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(framework, said, what)| Step::AnswerReclaim(framework, said, what)),
         1 => (0..4_u8).prop_map(Step::CancelTicket),
         1 => (0..4_u8, any::<bool>()).prop_map(|(agent, ends)| Step::Drain(agent, ends)),
+        8 => a_task().prop_map(Step::Resize),
         1 => Just(Step::Tick),
         1 => (0..8_u8).prop_map(Step::Wait),
         2 => Just(Step::Due),
@@ -327,6 +331,7 @@ pub(crate) fn command(state: &State, step: &Step) -> Option<Command> {
         .or_else(|| call_about_its_store(state, step))
         .or_else(|| call_about_runs(state, step))
         .or_else(|| tickets::command(state, step))
+        .or_else(|| sizes::command(state, step))
         .or_else(|| matches!(step, Step::Tick).then_some(Command::Tick))
 }
 

@@ -177,6 +177,30 @@ pub(crate) fn task(run: RunId, claim: Option<ClaimId>, resources: Resources) -> 
     }
 }
 
+fn group() -> mete_model::ContainerGroup {
+    mete_model::ContainerGroup::single(mete_model::Container {
+        name: "main".to_owned(),
+        image: "image".to_owned(),
+        ..Default::default()
+    })
+}
+
+/// Makes a task one container.
+pub(crate) fn contain(task: &mut LaunchTask) {
+    let spec = Arc::make_mut(&mut task.spec);
+    (spec.command, spec.containers) = (Vec::new(), Some(Box::new(group())));
+}
+
+/// Another size for such a task.
+pub(crate) fn resize(caller: mete_state::Caller, run: RunId, resources: Resources) -> Command {
+    let size = Box::new(mete_model::Size {
+        resources,
+        group: mete_model::GroupSize::of(&group()),
+        ..Default::default()
+    });
+    Command::Resize { caller, run, size }
+}
+
 pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option<Code>) -> Status {
     Status {
         run,
@@ -189,6 +213,7 @@ pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option
         exit: None,
         usage: None,
         coalesced: false,
+        resized: 0,
     }
 }
 
@@ -425,6 +450,7 @@ pub(crate) fn owed(state: &State) -> Vec<mete_state::Effect> {
         let owed = state.owed_to_agent(of.agent).into_iter();
         owed.filter(|effect| {
             let (mete_state::Effect::StartTask { framework, run, .. }
+            | mete_state::Effect::ResizeTask { framework, run, .. }
             | mete_state::Effect::OpenGate { framework, run, .. }
             | mete_state::Effect::KillTask { framework, run, .. }) = effect
             else {

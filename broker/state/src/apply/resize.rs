@@ -1,0 +1,124 @@
+//! A run gets another size in two steps. It is granted what it gains at once, and holds the old and
+//! the new size together; what it loses is free when its agent says that it has let go of it.
+
+use std::sync::Arc;
+
+use mete_model::{Code, FrameworkId, GroupSize, Resources, RunId, Size, TaskPhase};
+
+use super::validate::Faults;
+use super::{Plan, Turn, launch, masters};
+use crate::command::Caller;
+use crate::effect::{Change, Effect, Verdict};
+use crate::ledger::{Ledger, Stage};
+use crate::record::{Resizing, Run};
+use crate::rejection::Rejection;
+use crate::state::{Preview, State};
+
+/// From this level on every master knows runs that change their size.
+const LEVEL: u32 = 1;
+
+/// A size that a run may have, and for which there is room.
+#[derive(Debug)]
+pub(crate) struct Resize<'a> {
+    framework: FrameworkId,
+    run: &'a RunId,
+    size: &'a Size,
+}
+
+pub(crate) fn resize<'a>(
+    state: &State,
+    caller: Caller,
+    id: &'a RunId,
+    size: &'a Size,
+) -> Result<Resize<'a>, Rejection> {
+    masters::all_know(state, LEVEL, "runs that change their size")?;
+    let mut faults = Faults::default();
+    faults.grant("size.resources", &size.resources);
+    faults.result()?;
+    let framework = caller.framework;
+    let no = |code, why: &str| Err(Rejection::new(code, format!("resize {id}: {why}")));
+    let Some(run) = state.run(framework, id) else {
+        return no(Code::NotFound, "the framework has no such run");
+    };
+    let Some(group) = &run.spec.containers else {
+        return no(
+            Code::Unsupported,
+            "only containers change their size; launch the command anew",
+        );
+    };
+    if let Some((field, rule)) = size.fault(&run.resources, &GroupSize::of(group)) {
+        return Err(Rejection::field(format!("size.{field}"), rule));
+    }
+    if run.phase != TaskPhase::Running {
+        return no(
+            Code::NotReady,
+            &format!("it is {}, and has to be running", run.phase),
+        );
+    }
+    let growth = size.growth(&run.resources);
+    if !growth.is_zero() {
+        if let Some(ticket) = state.ticket_of_run(framework, id) {
+            return no(
+                Code::Reclaiming,
+                &format!("it has to make room for {}", ticket.id),
+            );
+        }
+        if let Err(verdict) = launch::room_for(state, caller, run, &growth) {
+            // What follows the facts is advice to those who launch.
+            let facts = verdict.detail.split(';').next().unwrap_or_default();
+            return no(verdict.code, &format!("{facts}; it keeps its size"));
+        }
+    }
+    Ok(Resize {
+        framework,
+        run: id,
+        size,
+    })
+}
+
+impl Plan for Resize<'_> {
+    fn preview(&self) -> Preview {
+        Preview::Change
+    }
+
+    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+        let runs = state.runs.get_mut(&self.framework);
+        let Some(run) = runs.and_then(|runs| runs.get_mut(self.run)) else {
+            return Verdict::Done;
+        };
+        let run = Arc::make_mut(run);
+        let mut both = run.resources.clone();
+        both.add(&self.size.growth(&run.resources));
+        regrant(&mut state.ledger, turn, run, both);
+        if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
+            self.size.group.apply(group);
+        }
+        run.resizing = Resizing::to(turn.revision, self.size.clone());
+        run.revision = turn.revision;
+        turn.changed(Change::Run(self.framework, run.id.clone()));
+        turn.owe(Effect::ResizeTask {
+            agent: run.agent,
+            framework: self.framework,
+            run: run.id.clone(),
+        });
+        Verdict::Done
+    }
+}
+
+/// The agent of a live run says that the resize of this number is in force. An earlier one than the
+/// last frees nothing: the agent may be on its way to any that came since.
+pub(super) fn confirm(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, number: u64) {
+    if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
+        let grant = size.grant(&run.resources);
+        regrant(ledger, turn, run, grant);
+        run.resizing = Resizing::default();
+    }
+}
+
+fn regrant(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, grant: Resources) {
+    ledger.pass_gate(run, Stage::of(run), None);
+    ledger.release(run);
+    run.resources = grant;
+    ledger.book(run);
+    turn.holdings_changed(run);
+}
