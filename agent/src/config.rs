@@ -78,6 +78,8 @@ pub struct Config {
     pub log_files: u32,
     /// SIGTERM to SIGKILL for what is left of a task when its command has ended.
     pub rest_grace: Span,
+    /// Resource limits of tasks that are processes, in place of the usual ones of their names.
+    pub ulimits: Vec<crate::runtime::ResourceLimit>,
     /// What tasks see of the machine.
     pub view: View,
     /// Interrupts of devices keep off cores that tasks have for themselves.
@@ -127,6 +129,7 @@ impl Config {
             log_file_bytes: 10 << 20,
             log_files: 5,
             rest_grace: Span::seconds(2),
+            ulimits: Vec::new(),
             view: View::Own,
             quiet_cores: false,
             variables: BTreeMap::new(),

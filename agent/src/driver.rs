@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::{BootTime, Contact};
-use crate::core::{Action, AgentCore, Event, HeldRun, Record, RunKey, StartTask};
+use crate::core::{Action, AgentCore, Event, HeldRun, Record, ResizeTask, RunKey, StartTask};
 use crate::link::{FromLink, ToLink};
 
 /// Events taken in one turn from link and host each; one message of the link is never cut.
@@ -38,6 +38,9 @@ pub trait Host: Send {
 
     /// Starts a run that is held; harmless when repeated.
     fn open(&mut self, key: &RunKey);
+
+    /// Gives the run another size, with which it is as `start` says; [`Event::Resized`] follows.
+    fn resize(&mut self, resize: ResizeTask, start: &StartTask);
 
     /// Ends the run.
     fn stop(&mut self, key: &RunKey, grace: Span);
@@ -291,6 +294,7 @@ async fn carry_out<H: Host>(
             Action::Record(record) => records.push(record),
             Action::Prepare(_)
             | Action::Open(_)
+            | Action::Resize { .. }
             | Action::Stop { .. }
             | Action::Adopt(_)
             | Action::Release(_)
@@ -307,6 +311,7 @@ async fn carry_out<H: Host>(
             Action::Prepare(start) => host.prepare(*start),
             Action::Open(key) => host.open(&key),
             Action::Stop { key, grace } => host.stop(&key, grace),
+            Action::Resize { resize, start } => host.resize(*resize, &start),
             Action::Adopt(key) => host.adopt(&key),
             Action::Release(key) => host.release(&key),
             Action::Send(list) => statuses.extend(list),
@@ -364,6 +369,8 @@ mod tests {
         }
 
         fn open(&mut self, _key: &RunKey) {}
+
+        fn resize(&mut self, _resize: ResizeTask, _start: &StartTask) {}
 
         fn stop(&mut self, _key: &RunKey, _grace: Span) {}
 

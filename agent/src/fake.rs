@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::contact::BootTime;
-use crate::core::{AgentCore, Ending, Event, Record, RunEnd, RunKey, StartTask};
+use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::driver::{AgentState, Host, Wiring, drive};
 use crate::link::{Identity, LinkSettings, link};
 
@@ -103,6 +103,7 @@ pub fn wall_clock() -> Timestamp {
 /// What happens to a pretended run next.
 #[derive(Debug)]
 enum Step {
+    Resized(RunKey, u64),
     /// A run is ready, and begins if it is not held.
     Ready(StartTask),
     Start(StartTask),
@@ -158,6 +159,7 @@ impl FakeHost {
     /// Plays one step; `None` when it means nothing any more.
     fn play(&mut self, step: Step) -> Option<Event> {
         match step {
+            Step::Resized(key, number) => Some(Event::Resized { key, number }),
             Step::Ready(start) if start.held && self.live.contains_key(&start.key) => {
                 let key = start.key.clone();
                 self.held.insert(key.clone(), start);
@@ -267,6 +269,10 @@ impl Host for FakeHost {
             end.stop_asked = true;
             self.after(Duration::ZERO, Step::End(key.clone(), end));
         }
+    }
+
+    fn resize(&mut self, resize: ResizeTask, _start: &StartTask) {
+        self.after(Duration::ZERO, Step::Resized(resize.key, resize.number));
     }
 
     fn adopt(&mut self, _key: &RunKey) {}

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::BootTime;
-use crate::core::{Event, Record, RunEnd, RunKey, StartTask};
+use crate::core::{Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::cri::Answering;
 use crate::device::Edits;
 use crate::driver::Host;
@@ -40,7 +40,7 @@ use crate::isolate::Isolation;
 use crate::records::to_entry;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
-use crate::runtime::{Events, RunName, Runtime, RuntimeEvent, Stop};
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
 
 pub use self::groups::remove_groups;
 pub use self::inventory::{ReserveError, offered};
@@ -72,7 +72,7 @@ struct NodeHost {
     memory: SharedMemory,
     /// Devices of runs.
     equipment: Equipment,
-    runtime: Arc<dyn Runtime>,
+    runtime: Runtimes,
     /// The container runtime, as it has answered.
     answering: watch::Receiver<Option<Answering>>,
     events: Events,
@@ -104,7 +104,7 @@ impl NodeHost {
             memory: equipment.memory(),
             equipment,
             answering: runtimes.containers.answering(),
-            runtime: Arc::new(runtimes),
+            runtime: runtimes,
             events,
             own_events: VecDeque::new(),
             keys: BTreeMap::new(),
@@ -129,6 +129,10 @@ impl NodeHost {
         match event {
             RuntimeEvent::Prepared { .. } => Some(Event::Prepared(key)),
             RuntimeEvent::Stopping { .. } => None,
+            RuntimeEvent::Resized { number, .. } => Some(Event::Resized {
+                key,
+                number: *number,
+            }),
             RuntimeEvent::Started { at_ms, .. } => Some(Event::Started {
                 key,
                 at: Timestamp(*at_ms),
@@ -302,6 +306,17 @@ impl Host for NodeHost {
                 signal: 0,
             },
         );
+    }
+
+    fn resize(&mut self, resize: ResizeTask, start: &StartTask) {
+        match launch::launch(&self.state_directory, start, &self.usual, Edits::default()) {
+            Ok(launch) => self.runtime.containers.resize(Resize {
+                number: resize.number,
+                restart: resize.size.restart,
+                launch,
+            }),
+            Err(why) => tracing::warn!(run = %start.key, why, "a run keeps its size"),
+        }
     }
 
     fn adopt(&mut self, key: &RunKey) {

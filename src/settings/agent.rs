@@ -13,7 +13,7 @@ use mete_proto::dial::TcpDial;
 
 use super::kinds::{
     BYTES, CLASS, COUNTER, CPU_SET, DEVICE, DEVICE_PART, DIRECTORY, DRAW, FEW, LISTENER, NODE,
-    PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, VIEW,
+    PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, alike};
 use crate::args::values::Share;
@@ -466,6 +466,14 @@ fn tasks() -> Vec<Setting> {
             |agent| &mut agent.agent.view,
         )
         .flag("view", "own|host"),
+        Setting::many(
+            "tasks.ulimits",
+            "Resource limits of tasks that are processes; a task may go up to the hard one",
+            ULIMIT,
+            &["memlock=unlimited:unlimited", "core=0:unlimited"],
+            |agent| &mut agent.agent.ulimits,
+        )
+        .flag("ulimit", "NAME=SOFT:HARD"),
         Setting::switch(
             "tasks.quiet_cores",
             "Keep interrupts of devices off cores that tasks have for themselves; only root can",

@@ -313,6 +313,12 @@ pub const DOOR: Kind<Door> = Kind {
     },
 };
 
+/// `NAME=SOFT:HARD` of a resource limit.
+pub const ULIMIT: Kind<mete_agent::runtime::ResourceLimit> = Kind {
+    read: str::parse,
+    show: ToString::to_string,
+};
+
 /// The socket of a container runtime.
 pub const SOCKET: Kind<Socket> = Kind {
     read: |text| match text {

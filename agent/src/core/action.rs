@@ -14,6 +14,13 @@ pub enum Action {
     Prepare(Box<StartTask>),
     /// Let a held run begin.
     Open(RunKey),
+    /// Give the run another size, and go on trying until it has it.
+    Resize {
+        /// As it was asked for.
+        resize: Box<super::ResizeTask>,
+        /// The run as it is with that size.
+        start: Box<StartTask>,
+    },
     /// End the run.
     Stop {
         /// Which.

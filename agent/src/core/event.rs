@@ -26,6 +26,15 @@ pub enum Event {
     Start(Box<StartTask>),
     /// A run to be ended; a later one may shorten the grace.
     Kill(KillTask),
+    /// A run is to have another size; the last one counts.
+    Resize(Box<super::ResizeTask>),
+    /// A size is in force.
+    Resized {
+        /// Of which run.
+        key: RunKey,
+        /// That of the resize.
+        number: u64,
+    },
     /// A run to be ended and forgotten without telling anybody.
     Discard(RunKey),
     /// Statuses up to `sequence` are durable on the master's side.

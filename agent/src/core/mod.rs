@@ -13,6 +13,7 @@ mod adopt;
 mod ending;
 mod event;
 mod ledger;
+mod resize;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ pub use self::adopt::{Found, FoundState, RecordedRun};
 pub use self::ending::{Ending, RunEnd};
 pub use self::event::{Event, KillTask, StartTask};
 pub use self::ledger::LedgerRow;
+pub use self::resize::ResizeTask;
 
 use self::task::Task;
 
@@ -105,6 +107,8 @@ impl AgentCore {
             Event::LinkLost => self.linked = false,
             Event::Start(start) => self.start(*start, now, &mut actions),
             Event::Kill(kill) => self.kill(kill, now, &mut actions),
+            Event::Resize(resize) => self.resize(resize, &mut actions),
+            Event::Resized { key, number } => self.resized(&key, number, now, &mut actions),
             Event::Discard(key) => self.discard(&key, now, &mut actions),
             Event::Forget { key, sequence } => self.forget(&key, sequence, now, &mut actions),
             Event::Prepared(key) => self.prepared(&key, now, &mut actions),

@@ -7,7 +7,7 @@ use super::action::{Action, Record};
 use super::ending::{RunEnd, judge};
 use super::event::{KillTask, StartTask};
 use super::updates::Updates;
-use super::{AgentCore, RunKey};
+use super::{AgentCore, ResizeTask, RunKey};
 
 /// A kill that was asked for.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +46,8 @@ pub(super) struct Task {
     pub(super) quarantined: Option<String>,
     /// Its devices that do not work.
     failed_devices: Vec<DeviceId>,
+    /// A size that is not in force yet.
+    pub(super) resize: Option<Box<ResizeTask>>,
 }
 
 impl Task {
@@ -63,6 +65,7 @@ impl Task {
             since,
             quarantined: None,
             failed_devices: Vec::new(),
+            resize: None,
         }
     }
 
@@ -82,19 +85,35 @@ impl Task {
         is_staging && !self.discarded && now.since(self.since) >= limit
     }
 
+    /// A further status of a run that goes on: that devices have failed, for as long as they have,
+    /// else `news`.
+    pub(super) fn how_it_runs(&self, news: &str, now: Timestamp) -> Saying {
+        let mut saying = Saying::plain(TaskPhase::Running, now);
+        let names: Vec<&str> = self.failed_devices.iter().map(DeviceId::as_str).collect();
+        if names.is_empty() {
+            news.clone_into(&mut saying.message);
+        } else {
+            saying.reason = Some(Code::DeviceGone);
+            let names = names.join(", ");
+            saying.message = format!("{names} failed; the task goes on with what it has");
+        }
+        saying
+    }
+
     fn spec_grace(&self) -> Span {
         self.start.spec.kill_grace.unwrap_or(KILL_GRACE)
     }
 }
 
 /// What a status says, before it is numbered.
-struct Saying {
+pub(super) struct Saying {
     phase: TaskPhase,
     reason: Option<Code>,
     message: String,
     exit: Option<mete_model::Exit>,
     usage: Option<Usage>,
     at: Timestamp,
+    pub(super) resized: u64,
 }
 
 impl Saying {
@@ -106,6 +125,7 @@ impl Saying {
             exit: None,
             usage: None,
             at,
+            resized: 0,
         }
     }
 }
@@ -341,7 +361,7 @@ impl AgentCore {
         }
     }
 
-    /// The one status that may have the phase of the one before: only its reason is news. Told of
+    /// A status that may have the phase of the one before: only its reason is news. Told of
     /// what runs; of one that is being ended nothing is left to choose.
     fn tell_of_devices(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
         let Some(task) = self.tasks.get(key) else {
@@ -350,15 +370,7 @@ impl AgentCore {
         if task.phase != TaskPhase::Running || task.discarded {
             return;
         }
-        let mut saying = Saying::plain(TaskPhase::Running, now);
-        let names: Vec<&str> = task.failed_devices.iter().map(DeviceId::as_str).collect();
-        if names.is_empty() {
-            "its devices work again".clone_into(&mut saying.message);
-        } else {
-            saying.reason = Some(Code::DeviceGone);
-            let names = names.join(", ");
-            saying.message = format!("{names} failed; the task goes on with what it has");
-        }
+        let saying = task.how_it_runs("its devices work again", now);
         self.say(key, saying, actions);
     }
 
@@ -432,6 +444,7 @@ impl AgentCore {
             exit: verdict.exit,
             usage: end.usage,
             at: end.at.unwrap_or(now),
+            resized: 0,
         };
         self.tell(key, saying, actions);
         // The end is in this turn's records, so the runtime's own trace is not needed any more.
@@ -451,7 +464,7 @@ impl AgentCore {
     }
 
     /// Numbers a status, records it, sends it.
-    fn say(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
+    pub(super) fn say(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
         let Some(task) = self.tasks.get_mut(key) else {
             return;
         };
@@ -467,6 +480,7 @@ impl AgentCore {
             exit: saying.exit,
             usage: saying.usage,
             coalesced: false,
+            resized: saying.resized,
         });
         actions.push(Action::Record(Record::Update {
             framework: key.framework,

@@ -12,6 +12,8 @@ use uuid::Uuid;
 
 use super::*;
 
+mod resize;
+
 const NOW: Timestamp = Timestamp(1_000);
 
 fn key(task: &str) -> RunKey {
@@ -98,6 +100,7 @@ fn sent(actions: &[Action]) -> Vec<Status> {
             Action::Record(_)
             | Action::Prepare(_)
             | Action::Open(_)
+            | Action::Resize { .. }
             | Action::Stop { .. }
             | Action::Adopt(_)
             | Action::Release(_)

@@ -72,6 +72,8 @@ impl Updates {
         self.next_sequence = sequence.saturating_add(1);
         let mut last = self.unconfirmed.pop_back()?;
         last.coalesced = last.coalesced || !self.unconfirmed.is_empty();
+        let merged = self.unconfirmed.iter().map(|status| status.resized);
+        last.resized = merged.fold(last.resized, u64::max);
         self.unconfirmed.clear();
         Some(self.number(last))
     }

@@ -16,11 +16,11 @@ use super::api::{
 };
 use super::client::Failed;
 use super::clock;
-use super::plan::{labels_of_run, plan};
+use super::plan::{cores_of, held, labels_of_run, plan};
 use super::record::Record;
 use super::run::{AGAIN, Halt, PATIENCE, Run};
 use super::runtime::Shared;
-use crate::isolate::LeafName;
+use crate::isolate::{LeafName, Seat, limit_disk};
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{held_to_wire, leaf_to_wire};
 use crate::runtime::{Ending, Launch, logs};
@@ -77,6 +77,10 @@ pub(super) fn begin(shared: &Shared, launch: &Launch) -> Result<(), Ending> {
 }
 
 fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), Ending> {
+    // Before anything is in its directory.
+    if let Some(disk) = &launch.limits.disk {
+        limit_disk(disk).map_err(at("limit its disk"))?;
+    }
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the file of its grant"))?;
     }
@@ -94,13 +98,7 @@ fn write_down(shared: &Shared, launch: &Launch, record: &Record) -> Result<(), E
         text,
     })?;
     make_logs(launch, &group).map_err(at("make the directory of logs"))?;
-    // Devices are guarded for each container: the runtime is told which.
-    let mut held = launch.limits.clone();
-    held.devices.clear();
-    if let Some(limit) = group.memory_limit {
-        let granted = held.memory_bytes.unwrap_or(0);
-        held.memory_bytes = (!limit.is_zero()).then(|| limit.0.max(granted));
-    }
+    let held = held(launch, &group);
     let name = LeafName {
         group: launch.run.as_str(),
         run: NEST,
@@ -288,6 +286,8 @@ impl Run {
                 None => (self.make(sandbox, step, attempt).await?, Start::Wanted),
             };
             if start == Start::Wanted {
+                let seated = self.seat(step, &id).await?;
+                seated.map_err(at("give it its cores and pages"))?;
                 start = self.start(&id).await?;
             }
             if start == Start::Done {
@@ -297,6 +297,39 @@ impl Run {
         Err(self.failed(&Failed::Refused(
             "its start was given up again and again; see the runtime's log".to_owned(),
         )))
+    }
+
+    /// Gives a container its part of the group's cores and huge pages.
+    pub(super) async fn seat(
+        &self,
+        step: &ContainerStep,
+        id: &str,
+    ) -> Result<Result<(), String>, Halt> {
+        let has_cores = self
+            .asked
+            .held
+            .as_ref()
+            .is_some_and(|held| !held.cores.is_empty());
+        let seat = has_cores.then(|| seat_of(step, id));
+        let are_divided = self
+            .group
+            .all()
+            .any(|container| !container.pages.is_empty());
+        let own = are_divided.then(|| self.container(&step.name).pages);
+        let pages = own.map(|own| own.iter().map(|(size, count)| (size.0, count)).collect());
+        if seat.is_none() && pages.is_none() {
+            return Ok(Ok(()));
+        }
+        let (isolation, nest, id) = (
+            self.shared.isolation.clone(),
+            self.nest.clone(),
+            id.to_owned(),
+        );
+        let seated = self.shared.blocking(move || {
+            pages.map_or(Ok(()), |pages| isolation.limit_pages(&nest, &id, pages))?;
+            seat.map_or(Ok(()), |seat| isolation.seat_container(&nest, seat))
+        });
+        Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
     }
 
     /// Creates an attempt of a container, and writes it down before it is started.
@@ -313,6 +346,7 @@ impl Run {
             attempt,
             id: id.clone(),
             life: life_behind(&self.shared.socket),
+            begins_anew: false,
         });
         if !self.save().await {
             let text = "it cannot be written down that it begins; see the agent's log".to_owned();
@@ -468,6 +502,15 @@ impl Run {
                 }
             }
         }
+    }
+}
+
+/// Where an attempt of a container belongs.
+pub(super) fn seat_of(step: &ContainerStep, id: &str) -> Seat {
+    Seat {
+        name: step.name.clone(),
+        id: id.to_owned(),
+        cores: cores_of(step),
     }
 }
 

@@ -22,11 +22,12 @@ use super::api::{
     AttachRequest, AuthConfig, CgroupDriver, Container, ContainerConfig, ContainerFilter,
     ContainerStats, ContainerStatsFilter, ContainerStatus, ContainerStatusRequest,
     CreateContainerRequest, ExecRequest, ExecSyncRequest, ExecSyncResponse, Image, ImageSpec,
-    ImageStatusRequest, ListContainerStatsRequest, ListContainersRequest, ListPodSandboxRequest,
-    PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStatus, PodSandboxStatusRequest,
-    PortForwardRequest, PullImageRequest, RemoveContainerRequest, RemovePodSandboxRequest,
-    ReopenContainerLogRequest, RunPodSandboxRequest, RuntimeConfigRequest, StartContainerRequest,
-    StatusRequest, StopContainerRequest, StopPodSandboxRequest, VersionRequest,
+    ImageStatusRequest, LinuxContainerResources, ListContainerStatsRequest, ListContainersRequest,
+    ListPodSandboxRequest, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStatus,
+    PodSandboxStatusRequest, PortForwardRequest, PullImageRequest, RemoveContainerRequest,
+    RemovePodSandboxRequest, ReopenContainerLogRequest, RunPodSandboxRequest, RuntimeConfigRequest,
+    StartContainerRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
+    UpdateContainerResourcesRequest, VersionRequest,
 };
 
 /// To reach the socket, and for what is answered from memory.
@@ -325,6 +326,22 @@ impl Client {
         let mut line = self.runtime.clone();
         let start = line.start_container(StartContainerRequest { container_id });
         self.in_turn(start).await.map(drop)
+    }
+
+    /// Gives a container other limits while it runs.
+    pub(super) async fn update(
+        &self,
+        id: &str,
+        linux: LinuxContainerResources,
+    ) -> Result<(), Failed> {
+        let request = UpdateContainerResourcesRequest {
+            container_id: id.to_owned(),
+            linux: Some(linux),
+        };
+        let mut line = self.runtime.clone();
+        self.in_turn(line.update_container_resources(request))
+            .await
+            .map(drop)
     }
 
     /// Ends a container: its stop signal, and SIGKILL after the grace. One that has ended is ended.

@@ -54,7 +54,7 @@ pub(super) struct Life {
 
 impl Run {
     /// The container as it was asked for.
-    fn container(&self, name: &str) -> Container {
+    pub(super) fn container(&self, name: &str) -> Container {
         let found = self.group.all().find(|container| container.name == name);
         found.cloned().unwrap_or_default()
     }
@@ -331,11 +331,43 @@ impl Run {
         Ok(())
     }
 
+    /// Ends a container that begins anew at once, however it ends; says whether it has ended.
+    pub(super) async fn end_to_begin_anew(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
+        let mut all = self.progress.begun.iter_mut();
+        let Some(begun) = all.find(|begun| begun.name == step.name) else {
+            return Ok(true);
+        };
+        begun.begins_anew = true;
+        let id = begun.id.clone();
+        // Whichever agent process sees the end must not take it for that of its work.
+        if !self.save().await {
+            return Ok(false);
+        }
+        self.stop_one(
+            &step.name,
+            None,
+            "it begins anew with its new size".to_owned(),
+        )
+        .await?;
+        let status = self.status(&id).await?;
+        if status.finished_at > 0 {
+            self.end_one(step, &status).await;
+        }
+        Ok(status.finished_at > 0)
+    }
+
     /// A container has ended: for good, or it begins anew after a pause.
     async fn end_one(&mut self, step: &ContainerStep, status: &ContainerStatus) -> Way {
         self.probing.remove(&step.name);
         let fault = self.life(&step.name).fault.take();
         let (code, ran) = self.tell_ended(&step.name, status, fault).await;
+        if let Some(begun) = self.begun(&step.name).filter(|begun| begun.begins_anew) {
+            *self.life(&step.name) = Life {
+                next: Some(begun.attempt.saturating_add(1)),
+                ..Life::default()
+            };
+            return Way::Waits;
+        }
         let begins_anew = match step.restart() {
             ContainerRestart::Unspecified => false,
             ContainerRestart::OnFailure => code != 0,

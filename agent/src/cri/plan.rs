@@ -2,13 +2,13 @@
 //!
 //! Pure but for looks at the node's files. It does not know when anything is done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use mete_model::container::{GroupNetwork, Propagation, PullImage, Resolver, Restart};
-use mete_model::{Container, ContainerGroup};
-use mete_proto::convert::write_group;
+use mete_model::{Container, ContainerGroup, GroupSize};
+use mete_proto::convert::{At, read_group, whole, write_group};
 use mete_proto::internal::v1::{ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
 use prost::Message;
 
@@ -19,11 +19,14 @@ use super::api::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, Mount, NamespaceMode, NamespaceOption,
     PodSandboxConfig, PodSandboxMetadata, SecurityProfile,
 };
+use super::cores::{Cores, also_shares, divide};
 use super::files::seen;
 use super::record::nest;
-use crate::discover::cpu::format_list;
+use crate::discover::cpu::{format_list, parse_list};
+use crate::isolate::Limits;
 use crate::runtime::launch::GRANT_FILE;
 use crate::runtime::leftovers::MARK;
+use crate::runtime::records::held_to_wire;
 use crate::runtime::{Gate, Launch, RunName, contact, logs};
 
 /// Whose a sandbox or container is: the agent's own name, unlike any other on the machine.
@@ -89,17 +92,16 @@ pub(super) fn plan(
     if !launch.edits.slices.is_empty() {
         return Err("only tasks that are processes can have ways of a cache".to_owned());
     }
-    let cores = divide(&launch.cores, group)?;
+    let cores = divide(&launch.cores, launch.limits.cpu_milli, group, &Cores::new())?;
     let sandbox = sandbox(agent, launch, group);
-    let whole: &[u32] = &launch.cores;
+
     let first = group.containers.first().map(|first| &first.name);
-    let step = |container: &Container, cores: &[u32]| {
+    let step = |container: &Container| {
         let is_task = Some(&container.name) == first;
-        step(agent, launch, container, (cores, is_task))
+        step(agent, launch, container, (&own(&cores, container), is_task))
     };
-    let init = group.init.iter().map(|container| step(container, whole));
-    let others = group.containers.iter().zip(&cores);
-    let others = others.map(|(container, cores)| step(container, cores));
+    let init = group.init.iter().map(step);
+    let others = group.containers.iter().map(step);
     Ok(ContainerRun {
         version: 1,
         run: launch.run.as_str().to_owned(),
@@ -180,34 +182,75 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// The cores of each container: its own, or those that are nobody's. None where the group has none.
-fn divide(cores: &[u32], group: &ContainerGroup) -> Result<Vec<Vec<u32>>, String> {
-    let wanted = |container: &Container| usize::try_from(container.cores).unwrap_or(usize::MAX);
-    let all = group.containers.iter();
-    let sum = all.clone().map(wanted).fold(0, usize::saturating_add);
-    let shares = all.clone().any(|container| container.cores == 0);
-    if sum == 0 {
-        return Ok(all.map(|_| cores.to_vec()).collect());
+/// What the control groups around all containers are to hold.
+pub(super) fn held(launch: &Launch, group: &ContainerGroup) -> Limits {
+    let mut held = launch.limits.clone();
+    // Devices are guarded for each container: the runtime is told which.
+    held.devices.clear();
+    held.also_shares = also_shares(&held.cores, held.cpu_milli, group);
+    if let Some(limit) = group.memory_limit {
+        let granted = held.memory_bytes.unwrap_or(0);
+        held.memory_bytes = (!limit.is_zero()).then(|| limit.0.max(granted));
     }
-    let has = cores.len();
-    if sum > has || (shares && sum == has) {
-        let rest = if shares {
-            ", and one at least for those that name none"
-        } else {
-            ""
-        };
-        return Err(format!(
-            "its containers ask for {sum} cores of their own{rest}, and it was granted {has}"
-        ));
+    held
+}
+
+/// The limits that a container is made with.
+pub(super) fn resources_of(step: &ContainerStep) -> LinuxContainerResources {
+    let config = ContainerConfig::decode(step.config.clone()).unwrap_or_default();
+    config
+        .linux
+        .and_then(|linux| linux.resources)
+        .unwrap_or_default()
+}
+
+/// The cores that a container is made with.
+pub(super) fn cores_of(step: &ContainerStep) -> BTreeSet<u32> {
+    parse_list(&resources_of(step).cpuset_cpus).unwrap_or_default()
+}
+
+/// What is asked for once a run has the size of this launch.
+///
+/// # Errors
+/// What no node can run, as a sentence.
+pub(super) fn resized(asked: &ContainerRun, launch: &Launch) -> Result<ContainerRun, String> {
+    let wire = asked.group.clone().unwrap_or_default();
+    let group = whole(|faults| read_group(wire, At::root("group"), faults));
+    // With its guests, of whom no launch knows.
+    let mut group = group.map_err(|faults| faults.to_string())?;
+    if let Some(sized) = &launch.containers {
+        GroupSize::of(sized).apply(&mut group);
     }
-    let (own, common) = cores.split_at(sum);
-    let mut own = own.iter().copied();
-    Ok(all
-        .map(|container| match wanted(container) {
-            0 => common.to_vec(),
-            count => own.by_ref().take(count).collect(),
-        })
-        .collect())
+    let mut now = asked.clone();
+    let steps = now.init.iter_mut().chain(&mut now.containers);
+    let steps: Vec<&mut ContainerStep> = steps.chain(&mut now.guests).collect();
+    let before = steps.iter().map(|step| (step.name.clone(), cores_of(step)));
+    let cores = divide(
+        &launch.cores,
+        launch.limits.cpu_milli,
+        &group,
+        &before.collect(),
+    )?;
+    for step in steps {
+        let container = group.all().find(|container| container.name == step.name);
+        let mut config = ContainerConfig::decode(step.config.clone()).unwrap_or_default();
+        config.linux.get_or_insert_default().resources =
+            container.map(|it| resources(launch, it, &own(&cores, it)));
+        step.config = config.encode_to_vec().into();
+    }
+    now.reference = launch.reference.clone().into();
+    now.held = Some(held_to_wire(&held(launch, &group)));
+    now.group = Some(write_group(&group));
+    Ok(now)
+}
+
+fn own(cores: &Cores, container: &Container) -> Vec<u32> {
+    cores
+        .get(&container.name)
+        .into_iter()
+        .flatten()
+        .copied()
+        .collect()
 }
 
 fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxConfig {
@@ -469,49 +512,4 @@ fn devices(launch: &Launch) -> Vec<Device> {
         permissions: node.access.clone(),
     });
     nodes.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn group(cores: &[u32]) -> ContainerGroup {
-        let container = |cores: &u32| Container {
-            cores: *cores,
-            ..Container::default()
-        };
-        ContainerGroup {
-            containers: cores.iter().map(container).collect(),
-            ..ContainerGroup::default()
-        }
-    }
-
-    #[test]
-    fn every_core_of_a_group_is_one_containers_or_common_to_those_that_name_none() {
-        for (granted, wanted, given) in [
-            (
-                vec![4, 5, 6],
-                vec![0, 0],
-                vec![vec![4, 5, 6], vec![4, 5, 6]],
-            ),
-            (vec![4, 5, 6], vec![2, 0], vec![vec![4, 5], vec![6]]),
-            (
-                vec![4, 5, 6],
-                vec![0, 1, 1],
-                vec![vec![6], vec![4], vec![5]],
-            ),
-            (vec![4, 5], vec![1, 1], vec![vec![4], vec![5]]),
-            (vec![], vec![0], vec![vec![]]),
-        ] {
-            assert_eq!(divide(&granted, &group(&wanted)), Ok(given), "{wanted:?}");
-        }
-        for (granted, wanted) in [
-            (vec![4], vec![2]),
-            (vec![4, 5], vec![2, 0]),
-            (vec![], vec![1]),
-        ] {
-            let why = divide(&granted, &group(&wanted)).expect_err("too few");
-            assert!(why.contains("cores of their own"), "{why}");
-        }
-    }
 }

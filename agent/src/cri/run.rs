@@ -83,6 +83,7 @@ pub(super) struct Run {
     /// When the logs are looked at again.
     pub(super) logs_at: Instant,
     pub(super) has_told_start: bool,
+    pub(super) stalled: Option<super::resize::Stalled>,
 }
 
 /// A launch from the beginning.
@@ -198,6 +199,7 @@ impl Run {
             listings: shared.listings.clone(),
             logs_at: Instant::now(),
             has_told_start: false,
+            stalled: None,
             group,
             shared: Arc::clone(shared),
             desk,

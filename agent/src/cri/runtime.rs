@@ -318,6 +318,18 @@ impl Runtime for CriRuntime {
             if let (FoundState::Alive, Ok(asked)) = (&run.state, record.asked()) {
                 // Before the first launch: what it holds is not given out again.
                 let (nest, held) = nest(&asked);
+                for begun in record.progress().unwrap_or_default().begun {
+                    let mut steps = asked
+                        .init
+                        .iter()
+                        .chain(&asked.containers)
+                        .chain(&asked.guests);
+                    if let Some(step) = steps.find(|step| step.name == begun.name) {
+                        self.shared
+                            .isolation
+                            .know_seat(&nest, super::begin::seat_of(step, &begun.id));
+                    }
+                }
                 self.shared.isolation.know(&nest.leaf, &held);
             }
             found.push(run);

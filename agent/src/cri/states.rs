@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use mete_model::Container;
+use mete_model::{Container, GroupSize};
+use mete_proto::convert::write_group_size;
 use mete_proto::internal::v1::ContainerBegun;
 use mete_proto::node::v1::GroupState;
 use mete_proto::types::v1::{ContainerPhase, ContainerState};
@@ -205,6 +206,12 @@ impl Run {
             ready_ms: self.progress.sandbox_ms,
             awaits_supplies: self.awaits_supplies,
             over: self.progress.end.is_some(),
+            size: Some(write_group_size(&GroupSize::of(&self.group))),
+            resize_fault: self
+                .stalled
+                .as_ref()
+                .map(|it| it.why.clone())
+                .unwrap_or_default(),
         }
     }
 

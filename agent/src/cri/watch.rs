@@ -92,6 +92,7 @@ impl Run {
         loop {
             self.listings.mark_unchanged();
             self.hear_findings().await?;
+            Box::pin(self.see_to_size()).await?;
             if self.see_to_all(sandbox).await? {
                 return Ok(());
             }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{IsolateError, Leaf, Limits};
+use super::{IsolateError, Leaf, Limits, Seat};
 use crate::discover::cpu::format_list;
 
 /// The CPUs of those who have none of their own. An empty set is nobody's, and is never written.
@@ -31,6 +31,8 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Book {
     leaves: BTreeMap<String, Entry>,
+    /// The containers of nests, by the names of those.
+    pub(super) seats: BTreeMap<String, Vec<Seat>>,
     /// The CPUs that may be shared at all: neither kept back nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
     /// The sets of all others were written by this process.
@@ -88,7 +90,7 @@ impl Book {
         let before = self.leaves.insert(name.to_owned(), entry);
         let sharing = self.leaves.values();
         let sharing = sharing
-            .filter(|entry| entry.limits.cores.is_empty())
+            .filter(|entry| entry.limits.cores.is_empty() || entry.limits.also_shares)
             .count();
         let is_shared = limits.cores.is_empty();
         let starved = all.filter(|all| sharing > 0 && self.common(all).shared.is_empty());
@@ -141,6 +143,7 @@ impl Book {
 
     /// Takes a leaf out that is gone; says whether it had CPUs of its own.
     pub(super) fn leave(&mut self, name: &str) -> bool {
+        self.seats.remove(name);
         let gone = self.leaves.remove(name);
         gone.is_some_and(|gone| !gone.limits.cores.is_empty())
     }
@@ -149,7 +152,11 @@ impl Book {
     pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &Leaf) -> bool) {
         self.leaves.retain(|name, entry| {
             let leaf = entry.leaf.as_ref();
-            !leaf.is_some_and(|leaf| is_gone(name, leaf))
+            let has_gone = leaf.is_some_and(|leaf| is_gone(name, leaf));
+            if has_gone {
+                self.seats.remove(name);
+            }
+            !has_gone
         });
     }
 
@@ -167,6 +174,16 @@ impl Book {
 
     pub(super) fn names(&self) -> Vec<String> {
         self.leaves.keys().cloned().collect()
+    }
+
+    /// The names of the nests that have cores of their own.
+    pub(super) fn pinned_nests(&self) -> impl Iterator<Item = &String> {
+        let is_one = |entry: &Entry| {
+            !entry.limits.cores.is_empty() && entry.leaf.as_ref().is_some_and(|leaf| leaf.is_nest)
+        };
+        self.leaves
+            .iter()
+            .filter_map(move |(name, entry)| is_one(entry).then_some(name))
     }
 
     /// The leaves without cores of their own.

@@ -243,6 +243,9 @@ impl Isolation {
         for version in self.versions() {
             found.extend(version.share(&common, &sharing)?);
         }
+        for nest in book.pinned_nests() {
+            found.extend(self.confine(book, nest, &all)?);
+        }
         book.is_settled = true;
         if let Some(own_threads) = self.own_threads.get() {
             own_threads.keep_off(book.own(""));
@@ -356,7 +359,10 @@ impl Isolation {
         let all = self.cpus();
         let mut book = self.book();
         book.enter(&name, &limits, all.as_ref())?;
-        book.note(name, Some(leaf.clone()), limits.clone());
+        book.note(name.clone(), Some(leaf.clone()), limits.clone());
+        if let Some(all) = all.filter(|_| leaf.is_nest && !limits.cores.is_empty()) {
+            self.confine(&book, &name, &all)?;
+        }
         self.versions()
             .try_for_each(|version| version.hold(leaf, &limits).map(drop))?;
         self.share(&mut book).map(drop)

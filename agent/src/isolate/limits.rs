@@ -10,6 +10,9 @@ use super::files::{self, CgroupFiles};
 use super::pages::PageSize;
 use super::{Controller, DiskLimit, IsolateError};
 
+/// The files that limit huge pages: those in use, and those promised to a mapping.
+pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
+pub(super) const PAGES_V2: [&str; 2] = ["max", "rsvd.max"];
 /// The period of CPU quota, microseconds.
 const PERIOD_US: u64 = 100_000;
 /// The kernel refuses a quota below 1 ms, which is 10 mCPU of the period.
@@ -32,6 +35,8 @@ pub struct Limits {
     pub pids: Option<u64>,
     /// Named logical CPUs; empty: the shared set.
     pub cores: Vec<u32>,
+    /// Of a nest with `cores`: some of its containers run on the shared set.
+    pub also_shares: bool,
     /// NUMA nodes that its memory comes from; empty: all.
     pub mems: Vec<u32>,
     /// Huge pages by their size in bytes; of every other size there are none for it.
@@ -161,11 +166,7 @@ pub(super) fn leaf_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     settings.extend(memory_v1(limits.memory_bytes));
     settings.extend(pids(limits.pids));
     settings.extend(cpuset(limits));
-    settings.extend(pages(
-        limits,
-        sizes,
-        ["limit_in_bytes", "rsvd.limit_in_bytes"],
-    ));
+    settings.extend(pages(limits, sizes, PAGES_V1));
     settings
 }
 
@@ -186,7 +187,7 @@ pub(super) fn leaf_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     }
     settings.extend(pids(limits.pids));
     settings.extend(cpuset(limits));
-    settings.extend(pages(limits, sizes, ["max", "rsvd.max"]));
+    settings.extend(pages(limits, sizes, PAGES_V2));
     settings
 }
 
@@ -254,6 +255,22 @@ fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
     ]
 }
 
+/// Memory alone may never be above memory with swap: where a limit rises, that one goes first.
+pub(super) fn raise_swap_v1(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+    limits: &Limits,
+) -> Result<Option<Difference>, IsolateError> {
+    let Some(with_swap) = memory_v1(limits.memory_bytes).pop() else {
+        return Ok(None);
+    };
+    let held = files.read(&directory.join(&*with_swap.file)).ok();
+    match held.and_then(|text| text.trim().parse::<u64>().ok()) {
+        Some(held) if Some(held) < limits.memory_bytes => apply(files, directory, &with_swap),
+        Some(_) | None => Ok(None),
+    }
+}
+
 fn memory_v2(bytes: Option<u64>) -> Vec<Setting> {
     let Some(bytes) = bytes.map(whole_pages) else {
         return Vec::new();
@@ -271,10 +288,13 @@ fn pids(most: Option<u64>) -> Vec<Setting> {
 }
 
 fn cpuset(limits: &Limits) -> Vec<Setting> {
-    let named = [
-        ("cpuset.mems", &limits.mems),
-        ("cpuset.cpus", &limits.cores),
-    ];
+    // Those of a nest that also shares follow the shared set.
+    let cores = if limits.also_shares {
+        &Vec::new()
+    } else {
+        &limits.cores
+    };
+    let named = [("cpuset.mems", &limits.mems), ("cpuset.cpus", cores)];
     named
         .into_iter()
         .filter(|(_, numbers)| !numbers.is_empty())
@@ -284,7 +304,7 @@ fn cpuset(limits: &Limits) -> Vec<Setting> {
 
 /// Both what is used and what is promised to a mapping, for every size: where nothing was granted
 /// there is nothing.
-fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Vec<Setting> {
+pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Vec<Setting> {
     let [used, promised] = files;
     let mut settings = Vec::new();
     for size in sizes {

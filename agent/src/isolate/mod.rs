@@ -67,7 +67,7 @@ pub use self::isolation::Isolation;
 pub use self::limits::{Difference, LEAST_MEMORY, Limits, PartLimits};
 pub(crate) use self::mounts::mounted_below;
 pub use self::mounts::{Hierarchies, Home};
-pub use self::nest::{Nest, NoNests};
+pub use self::nest::{Nest, NoNests, Seat};
 pub use self::own_threads::OwnThreads;
 pub use self::reconcile::Reconciled;
 pub use self::v1::V1;

@@ -5,10 +5,21 @@
 //! apart, so that nobody's cores reach a container. What is in it is never wider than it is, since
 //! the kernel permits nothing else.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::files::{self, path_down};
-use super::{Controller, Hierarchies, IsolateError, Isolation, Leaf, LeafName, Limits, check_name};
+use super::book::Book;
+use super::files::{self, CgroupFiles, path_down};
+use super::limits::{self, PAGES_V1, PAGES_V2, give_cpus};
+use super::pages::PageSize;
+use super::{
+    Controller, Difference, Hierarchies, IsolateError, Isolation, Leaf, LeafName, Limits,
+    check_name,
+};
+use crate::discover::cpu::parse_list;
+
+/// How often the CPUs of a nest are written when containers begin in it at that moment.
+const TRIES: u32 = 10;
 
 /// The control groups around all containers of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +28,17 @@ pub struct Nest {
     pub leaf: Leaf,
     /// The path in every hierarchy, for the container runtime.
     pub parent: String,
+}
+
+/// Where one container belongs in a nest that has cores.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Seat {
+    /// The same for all its attempts.
+    pub name: String,
+    /// The container runtime's, after which it names the container's control groups.
+    pub id: String,
+    /// None = the shared set.
+    pub cores: BTreeSet<u32>,
 }
 
 /// Why no container can be kept within limits here.
@@ -56,7 +78,148 @@ pub(super) fn directories(mount: &Path, inside: &Path) -> Vec<PathBuf> {
     path_down(mount, &names)
 }
 
+/// Gives `all` to a nest, and to each directory in it what `cpus_of` says of its name. The kernel
+/// lets nobody have a CPU that the directory above does not have: so first that is widened, and
+/// narrowed last.
+pub(super) fn confine(
+    files: &dyn CgroupFiles,
+    nest: &Path,
+    all: &BTreeSet<u32>,
+    cpus_of: impl Fn(&str) -> BTreeSet<u32>,
+) -> Result<Vec<Difference>, IsolateError> {
+    let give =
+        |at: &Path, cpus: &BTreeSet<u32>| give_cpus(files, std::iter::once((at.to_owned(), cpus)));
+    let mut tries = 0_u32;
+    loop {
+        let Ok(before) = files.read(&nest.join("cpuset.cpus")) else {
+            // Gone meanwhile.
+            return Ok(Vec::new());
+        };
+        let inner = files.names(nest).unwrap_or_default().directories;
+        if !inner.is_empty() {
+            give(nest, &(&parse_list(&before).unwrap_or_default() | all))?;
+        }
+        let mut found = Vec::new();
+        for name in inner {
+            found.extend(give(&nest.join(&name), &cpus_of(&name))?);
+        }
+        // One that had none yet was not written by anybody.
+        found.retain(|difference| !difference.found.is_empty());
+        tries = tries.saturating_add(1);
+        match give(nest, all) {
+            // A container that began meanwhile has what the nest had.
+            Err(error) if error.is_busy() && tries < TRIES => {}
+            given => return Ok([found, given?].concat()),
+        }
+    }
+}
+
+/// Where the CPUs of a nest are written.
+fn cpuset_of(nest: &Leaf) -> Option<&PathBuf> {
+    let v1 = nest.v1.get(&Controller::Cpuset);
+    v1.map(|own| &own.directory).or(nest.v2.as_ref())
+}
+
 impl Isolation {
+    /// Has each container of a nest with cores on its own, as far as they are online, and whatever
+    /// else is in it on the shared set if the nest has that too.
+    pub(super) fn confine(
+        &self,
+        book: &Book,
+        name: &str,
+        online: &BTreeSet<u32>,
+    ) -> Result<Vec<Difference>, IsolateError> {
+        let Some((nest, limits)) = book.get(name) else {
+            return Ok(Vec::new());
+        };
+        let own = &BTreeSet::from_iter(limits.cores) & online;
+        let others = if limits.also_shares {
+            book.common(online).shared
+        } else {
+            own.clone()
+        };
+        let cpus_of = |directory: &str| {
+            let mut seats = book.seats.get(name).into_iter().flatten();
+            // Some runtimes put their own name before the id.
+            let seat = seats.find(|seat| directory.ends_with(&seat.id));
+            seat.map(|seat| &seat.cores & &own)
+                .filter(|cores| !cores.is_empty())
+                .unwrap_or_else(|| others.clone())
+        };
+        cpuset_of(&nest).map_or(Ok(Vec::new()), |at| {
+            confine(&*self.files, at, &(&own | &others), cpus_of)
+        })
+    }
+
+    /// Takes a container into the book, in place of an earlier one of its name; changes nothing.
+    pub fn know_seat(&self, nest: &Nest, seat: Seat) {
+        let mut book = self.book();
+        let seats = book
+            .seats
+            .entry(nest.leaf.name().unwrap_or_default())
+            .or_default();
+        seats.retain(|other| other.name != seat.name);
+        seats.push(seat);
+    }
+
+    /// Keeps a container of a nest with cores in its place. Before its start that makes the cpuset
+    /// which the runtime would make, and would give all that the nest has.
+    ///
+    /// # Errors
+    /// What the kernel refused.
+    pub fn seat_container(&self, nest: &Nest, seat: Seat) -> Result<(), IsolateError> {
+        let (Some(at), Some(online)) = (cpuset_of(&nest.leaf), self.cpus()) else {
+            return Ok(());
+        };
+        files::make(&*self.files, &at.join(&seat.id))?;
+        self.know_seat(nest, seat);
+        self.confine(&self.book(), &nest.leaf.name().unwrap_or_default(), &online)
+            .map(drop)
+    }
+
+    /// Gives a container these of its nest's huge pages, by size in bytes, and none of other sizes.
+    /// Container runtimes do that only when they are set up for it.
+    ///
+    /// # Errors
+    /// What the kernel refused.
+    pub fn limit_pages(
+        &self,
+        nest: &Nest,
+        id: &str,
+        pages: BTreeMap<u64, u64>,
+    ) -> Result<(), IsolateError> {
+        let (at, names) = match (nest.leaf.v1.get(&Controller::Hugetlb), &nest.leaf.v2) {
+            (Some(own), _) => (&own.directory, PAGES_V1),
+            (None, Some(own)) => (own, PAGES_V2),
+            (None, None) => return Ok(()),
+        };
+        let at = at.join(id);
+        files::make(&*self.files, &at)?;
+        let sizes = PageSize::of_directory(&*self.files, &at);
+        let settings = limits::pages(
+            &Limits {
+                pages,
+                ..Limits::default()
+            },
+            &sizes,
+            names,
+        );
+        settings
+            .iter()
+            .try_for_each(|setting| limits::apply(&*self.files, &at, setting).map(drop))
+    }
+
+    /// The bytes of memory in a nest that the kernel gets back only by killing.
+    #[must_use]
+    pub fn memory_held(&self, nest: &Leaf) -> Option<u64> {
+        let (at, keys) = match nest.v1.get(&Controller::Memory) {
+            Some(own) => (&own.directory, ["total_rss", "total_shmem"]),
+            None => (nest.v2.as_ref()?, ["anon", "shmem"]),
+        };
+        let text = self.files.read(&at.join("memory.stat")).ok()?;
+        keys.iter().map(|key| files::keyed(&text, key)).sum()
+    }
+
     /// Says whether nests can be made here.
     ///
     /// # Errors

@@ -22,9 +22,6 @@ use super::{
 /// How long a freeze may take before the processes are signalled anyway.
 const FREEZE: Duration = Duration::from_millis(50);
 
-/// How often the CPUs of a nest are written when containers begin in it at that moment.
-const SHARE_TRIES: u32 = 10;
-
 /// The v1 hierarchies of a host.
 #[derive(Debug, Clone)]
 pub struct V1 {
@@ -121,34 +118,6 @@ impl V1 {
         let value = files::read(&*self.files, &parent.join(file))?;
         let setting = Setting::new(Controller::Cpuset, file, value.trim());
         limits::apply(&*self.files, directory, &setting)
-    }
-
-    /// Gives CPUs to a nest and to all that is in it. The kernel lets nobody have a CPU that the
-    /// directory above does not have: so first it is widened, and narrowed last.
-    fn share_in(&self, nest: &Path, cpus: &BTreeSet<u32>) -> Result<Vec<Difference>, IsolateError> {
-        let give = |at: &Path, cpus: &BTreeSet<u32>| {
-            limits::give_cpus(&*self.files, std::iter::once((at.to_owned(), cpus)))
-        };
-        let mut tries = 0_u32;
-        loop {
-            let Ok(before) = self.files.read(&nest.join("cpuset.cpus")) else {
-                // Gone meanwhile.
-                return Ok(Vec::new());
-            };
-            let inner = self.files.names(nest).unwrap_or_default().directories;
-            if !inner.is_empty() {
-                give(nest, &self::cpus(&before).union(cpus).copied().collect())?;
-            }
-            for name in inner {
-                give(&nest.join(name), cpus)?;
-            }
-            tries = tries.saturating_add(1);
-            match give(nest, cpus) {
-                // A container that began meanwhile has what the nest had.
-                Err(error) if error.is_busy() && tries < SHARE_TRIES => {}
-                given => return given,
-            }
-        }
     }
 
     /// The kernel takes a CPU that goes offline out of every v1 cpuset for good: when it is back it
@@ -483,6 +452,9 @@ impl Cgroups for V1 {
 
     fn hold(&self, leaf: &Leaf, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
         let mut found = Vec::new();
+        if let Some(memory) = Self::owned(leaf, Controller::Memory) {
+            found.extend(limits::raise_swap_v1(&*self.files, memory, limits)?);
+        }
         for directory in leaf.owned_v1() {
             let here = leaf.v1.iter().filter(|(_, at)| at.directory == directory);
             let controllers: Vec<Controller> = here.map(|(controller, _)| *controller).collect();
@@ -521,7 +493,9 @@ impl Cgroups for V1 {
             .iter()
             .filter_map(|nest| Self::owned(nest, Controller::Cpuset));
         for nest in nests.filter(|_| !common.shared.is_empty()) {
-            found.extend(self.share_in(nest, &common.shared)?);
+            found.extend(nest::confine(&*self.files, nest, &common.shared, |_| {
+                common.shared.clone()
+            })?);
         }
         Ok(found)
     }

@@ -4,14 +4,14 @@ use mete_model::{AgentId, Code, GrantId, RolePath, Span, TaskSpec};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::{agent_message, master_message};
 use mete_proto::convert::{
-    At, Faults, read_resources, read_run_ref, read_spec, whole, write_inventory, write_phase,
-    write_run_ref, write_status,
+    At, Faults, read_resources, read_run_ref, read_size, read_spec, whole, write_inventory,
+    write_phase, write_run_ref, write_status,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Identity, ToLink};
-use crate::core::{Event, HeldRun, KillTask, RunKey, StartTask};
+use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
 use crate::driver::Hello;
 
 /// Held runs of one message: with the longest names they take less than half of what one may.
@@ -106,6 +106,9 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
                 one(event, "a run whose gate the master opens cannot be read")
             })
             .collect(),
+        master_message::Message::ResizeTask(resize) => {
+            one(read_resize(resize), "a resize of the master cannot be read")
+        }
         master_message::Message::Redirect(_) | master_message::Message::Beacon(_) => Vec::new(),
     }
 }
@@ -157,6 +160,14 @@ fn read_kill(kill: wire::KillTask) -> Result<Event, Faults> {
         grace: kill.grace_ms.map(Span),
         reason,
     }))
+}
+
+fn read_resize(resize: wire::ResizeTask) -> Result<Event, Faults> {
+    Ok(Event::Resize(Box::new(ResizeTask {
+        key: read_key(resize.run, "run")?,
+        number: resize.number,
+        size: whole(|faults| read_size(resize.size, At::root("size"), faults))?,
+    })))
 }
 
 fn read_starts(start: wire::StartTasks) -> Vec<Event> {

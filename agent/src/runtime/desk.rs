@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use super::process::sessions::Request;
-use super::{Launch, RunName, Stop};
+use super::{Launch, Resize, RunName, Stop};
 
 /// Sessions that wait to be asked for; a shim takes them within milliseconds.
 const MOST_SESSIONS: usize = 256;
@@ -22,6 +22,7 @@ struct Wanted {
     go: Option<BTreeMap<String, String>>,
     stop: Option<(Instant, u32)>,
     stop_is_new: bool,
+    resize: Option<Box<Resize>>,
     signals: VecDeque<u32>,
     sessions: VecDeque<Request>,
     /// A process may exist.
@@ -169,7 +170,17 @@ impl Desk {
         self.supplied.notify_one();
     }
 
-    /// Waits for that. What came before is not missed.
+    /// The run is to have another size; the last one counts.
+    pub(crate) fn resize(&self, resize: Resize) {
+        self.wanted().resize = Some(Box::new(resize));
+        self.supply();
+    }
+
+    pub(crate) fn take_resize(&self) -> Option<Box<Resize>> {
+        self.wanted().resize.take()
+    }
+
+    /// Waits for supplies or a size. What came before is not missed.
     pub(crate) async fn supplied(&self) {
         self.supplied.notified().await;
     }

@@ -47,6 +47,7 @@ mod fork_server;
 mod found;
 mod reconcile;
 mod supervise;
+mod ulimit;
 
 pub use self::identity::RunName;
 pub use self::session::Sessions;
@@ -318,6 +319,13 @@ pub enum RuntimeEvent {
         /// Unix milliseconds.
         at_ms: u64,
     },
+    /// A new size is in force.
+    Resized {
+        /// Which.
+        run: RunName,
+        /// That of the [`Resize`].
+        number: u64,
+    },
     /// A stop is under way.
     Stopping {
         /// Which.
@@ -351,11 +359,23 @@ impl RuntimeEvent {
         match self {
             Self::Prepared { run, .. }
             | Self::Started { run, .. }
+            | Self::Resized { run, .. }
             | Self::Stopping { run, .. }
             | Self::Stuck { run, .. }
             | Self::Ended { run, .. } => run,
         }
     }
+}
+
+/// Another size for a run that goes on.
+#[derive(Debug, Clone)]
+pub struct Resize {
+    /// Told back when it is in force.
+    pub number: u64,
+    /// As the run would be launched with that size.
+    pub launch: Launch,
+    /// Containers that begin anew if their size changes.
+    pub restart: std::collections::BTreeSet<String>,
 }
 
 /// What a run left behind by an earlier agent process is now.

@@ -262,6 +262,7 @@ pub fn held_to_wire(limits: &Limits) -> ShimHeld {
         memory_bytes: limits.memory_bytes,
         pids: limits.pids,
         cores: limits.cores.clone(),
+        also_shares: limits.also_shares,
         mems: limits.mems.clone(),
         pages: limits.pages.clone(),
         devices: limits
@@ -286,6 +287,7 @@ pub fn held_from_wire(wire: &ShimHeld) -> Limits {
         memory_bytes: wire.memory_bytes,
         pids: wire.pids,
         cores: wire.cores.clone(),
+        also_shares: wire.also_shares,
         mems: wire.mems.clone(),
         pages: wire.pages.clone(),
         devices: wire

@@ -11,6 +11,8 @@
 //! The child dies with the shim (parent-death signal); everything below it comes to the shim
 //! (subreaper). The shim decides nothing about why a run is, and touches no process outside of it.
 
+pub(super) use self::child::resource;
+
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use crate::core::{RunKey, StartTask};
 use crate::device::Edits;
 use crate::isolate::{DiskLimit, Limits};
 use crate::records;
-use crate::runtime::{Gate, GrantFile, Launch, RunName, user};
+use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
 
 /// What of a launch is the node's, where the task does not say it.
 #[derive(Clone, Debug)]
@@ -28,6 +28,7 @@ pub(super) struct Usual {
     pub(super) log_files: u32,
     /// For what is left when the command itself has ended.
     pub(super) rest_grace: Span,
+    pub(super) ulimits: Vec<ResourceLimit>,
     /// What every task finds in its environment.
     pub(super) variables: BTreeMap<String, String>,
 }
@@ -98,6 +99,7 @@ pub(super) fn launch(
             } else {
                 Vec::new()
             },
+            also_shares: false,
             mems: memory_nodes(&start.resources),
             pages: pages(&start.resources),
             devices: Vec::new(),
@@ -111,7 +113,7 @@ pub(super) fn launch(
         tmp: Some(own.join("private/tmp")),
         volumes: own.join("private/volumes"),
         grant: Some(grant(start, &own)),
-        resource_limits: Vec::new(),
+        resource_limits: usual.ulimits.clone(),
         kill_grace_ms: spec.kill_grace.unwrap_or(KILL_GRACE).0,
         rest_grace_ms: usual.rest_grace.0,
         prepare_timeout_ms: spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT).0,

@@ -288,6 +288,7 @@ fn held(
         log_file_bytes: config.log_file_bytes,
         log_files: config.log_files,
         rest_grace: config.rest_grace,
+        ulimits: config.ulimits.clone(),
         variables: config.variables.clone(),
     };
     let groups = isolation.enforcement().into_iter();

@@ -11,6 +11,7 @@ mod killed;
 mod leader;
 mod limits;
 mod node;
+mod parts;
 mod pods;
 #[path = "../devices/scripted.rs"]
 #[expect(

@@ -150,6 +150,7 @@ impl World {
                 }
                 Action::Adopt(key) => assert!(self.live.contains_key(&key), "{key} is not there"),
                 Action::Open(_)
+                | Action::Resize { .. }
                 | Action::Stop { .. }
                 | Action::Release(_)
                 | Action::Send(_)

@@ -116,3 +116,50 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
     assert!(looked.repaired.is_empty(), "it stays there: {looked:?}");
     assert_eq!(fake.content(&seats), "7");
 }
+
+#[test]
+fn beside_a_pinned_container_one_that_shares_follows_the_shared_set() {
+    for (version, at) in [(1, "/cg/cpuset/mete/a/g/r"), (2, "/cg/unified/mete/a/g/r")] {
+        let (fake, isolation) = shared_by(version);
+        let seat = |name: &str, cores: &[u32]| Seat {
+            name: name.to_owned(),
+            id: name.to_owned(),
+            cores: cores.iter().copied().collect(),
+        };
+        let with = |cores: &[u32], also_shares| Limits {
+            cores: cores.to_vec(),
+            also_shares,
+            ..limits()
+        };
+        let nest = isolation
+            .create_nest(NAME, &with(&[3], true))
+            .expect("free");
+        isolation
+            .seat_container(&nest, seat("main", &[3]))
+            .expect("room");
+        isolation
+            .seat_container(&nest, seat("side", &[]))
+            .expect("room");
+        let cpus =
+            || ["", "/main", "/side"].map(|name| fake.content(&format!("{at}{name}/cpuset.cpus")));
+        assert_eq!(cpus(), ["0-3", "3", "0-2"]);
+
+        let other = LeafName {
+            group: "h",
+            run: "r",
+        };
+        isolation
+            .create(other, &with(&[0, 1, 2], false))
+            .expect_err("the last shared CPU");
+        let leaf = isolation.create(other, &with(&[1], false)).expect("free");
+        fake.write(Path::new(&format!("{at}/main/cpuset.cpus")), "0")
+            .expect("there");
+        isolation.reconcile();
+        assert_eq!(cpus(), ["0,2-3", "3", "0,2"]);
+        isolation.remove(&leaf).expect("empty");
+        isolation
+            .change(&nest.leaf, &with(&[2, 3], true))
+            .expect("free");
+        assert_eq!(cpus(), ["0-3", "3", "0-1"]);
+    }
+}

@@ -264,7 +264,7 @@ fn heed_disk_limit() -> io::Result<()> {
     }
 }
 
-fn resource(name: &str) -> Option<Resource> {
+pub(crate) fn resource(name: &str) -> Option<Resource> {
     Some(match name {
         "cpu" => Resource::Cpu,
         "fsize" => Resource::Fsize,

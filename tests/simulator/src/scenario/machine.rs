@@ -151,6 +151,8 @@ impl Machine {
                     }
                 }
                 Action::Stop { .. } if self.is_deaf => {}
+                // No task here is made of containers.
+                Action::Resize { .. } => {}
                 Action::Open(key) => doings.add(self.begin(key, now)),
                 Action::Stop { key, grace } => {
                     let stops = self.live.get(&key).map_or(Span::ZERO, stops);

@@ -1,0 +1,84 @@
+//! A run gets another size: it holds the old and the new one until the runtime has let go of what
+//! it loses. What is wanted is not recorded; the master owes it again to an agent that is back.
+
+use std::sync::Arc;
+
+use mete_model::{Size, TaskPhase, Timestamp};
+
+use super::action::{Action, Record};
+use super::event::StartTask;
+use super::task::Task;
+use super::{AgentCore, RunKey};
+
+/// Another size for a run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResizeTask {
+    /// Which.
+    pub key: RunKey,
+    /// By which the master is told that it is in force.
+    pub number: u64,
+    /// All of the size.
+    pub size: Size,
+}
+
+impl AgentCore {
+    pub(super) fn resize(&mut self, resize: Box<ResizeTask>, actions: &mut Vec<Action>) {
+        let goes_on = |task: &&mut Task| task.phase <= TaskPhase::Running && !task.discarded;
+        let Some(task) = self.tasks.get_mut(&resize.key).filter(goes_on) else {
+            return;
+        };
+        let growth = resize.size.growth(&task.start.resources);
+        task.start.resources.add(&growth);
+        record_anew(task, actions);
+        let start = Box::new(sized(&task.start, &resize.size));
+        task.resize = Some(resize.clone());
+        actions.push(Action::Resize { resize, start });
+    }
+
+    pub(super) fn resized(
+        &mut self,
+        key: &RunKey,
+        number: u64,
+        now: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        // Of one that is being ended all is free soon.
+        let runs = |task: &&mut Task| task.phase == TaskPhase::Running && !task.discarded;
+        let Some(task) = self.tasks.get_mut(key).filter(runs) else {
+            return;
+        };
+        let Some(resize) = task.resize.take_if(|last| last.number == number) else {
+            return;
+        };
+        task.start = sized(&task.start, &resize.size);
+        record_anew(task, actions);
+        let mut saying = task.how_it_runs("it has its new size", now);
+        saying.resized = number;
+        self.say(key, saying, actions);
+        self.retry_waiting(now, actions);
+    }
+}
+
+/// A start as it would have been with this size.
+fn sized(start: &StartTask, size: &Size) -> StartTask {
+    let mut start = start.clone();
+    start.resources = size.grant(&start.resources);
+    if let Some(group) = &mut Arc::make_mut(&mut start.spec).containers {
+        size.group.apply(group);
+    }
+    start
+}
+
+/// The record of a run stands for all that was recorded of it before, so what is open follows it.
+fn record_anew(task: &Task, actions: &mut Vec<Action>) {
+    actions.push(Action::Record(Record::Run {
+        start: Box::new(task.start.clone()),
+        phase: task.phase,
+        next_sequence: task.updates.last_sequence().saturating_add(1),
+    }));
+    let open = task.updates.unconfirmed().map(|status| Record::Update {
+        framework: task.start.key.framework,
+        status: Box::new(status.clone()),
+    });
+    actions.extend(open.map(Action::Record));
+}

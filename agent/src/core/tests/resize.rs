@@ -1,0 +1,40 @@
+//! Runs that change their size.
+
+use super::*;
+
+fn resize(number: u64, cores: &str) -> Event {
+    let size = mete_model::Size {
+        resources: start_on("t", cores).resources,
+        ..Default::default()
+    };
+    Event::Resize(Box::new(ResizeTask {
+        key: key("t"),
+        number,
+        size,
+    }))
+}
+
+#[test]
+fn a_core_that_a_run_leaves_is_the_next_ones_only_when_the_last_size_is_in_force() {
+    let mut core = agent();
+    core.step(Event::Start(Box::new(start_on("t", "0"))), NOW);
+    core.step(started("t"), NOW);
+    core.step(resize(5, "1"), NOW);
+    core.step(resize(6, "2"), NOW);
+    assert_eq!(core.free().cores.to_string(), "3");
+    let prepares = |actions: &[Action]| actions.iter().any(|it| matches!(it, Action::Prepare(_)));
+    assert!(!prepares(
+        &core.step(Event::Start(Box::new(start_on("next", "0"))), NOW)
+    ));
+
+    let resized = |number| Event::Resized {
+        key: key("t"),
+        number,
+    };
+    assert_eq!(core.step(resized(5), NOW), []);
+    let actions = core.step(resized(6), NOW);
+    assert!(prepares(&actions));
+    let tells = |action: &Action| matches!(action, Action::Send(all) if all[0].1.resized == 6);
+    assert!(actions.iter().any(tells), "{actions:?}");
+    assert_eq!(core.free().cores.to_string(), "1,3");
+}
