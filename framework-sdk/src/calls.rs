@@ -82,6 +82,7 @@ calls! {
     ReviveRequest => ReviveResponse, revive, true, Revive;
     UpdateFrameworkRequest => UpdateFrameworkResponse, update_framework, true, UpdateFramework;
     KillRequest => KillResponse, kill, true, Kill;
+    ResizeRequest => ResizeResponse, resize, true, Resize;
     AnswerReclaimRequest => AnswerReclaimResponse, answer_reclaim, true, AnswerReclaim;
     StoreWriteRequest => StoreWriteResponse, store_write, true, StoreWrite;
     TeardownRequest => TeardownResponse, teardown, true, Teardown;

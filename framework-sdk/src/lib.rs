@@ -115,6 +115,7 @@ pub mod free;
 pub mod node;
 mod offer_queue;
 mod offers;
+mod resize;
 mod runner;
 mod session;
 pub mod store;

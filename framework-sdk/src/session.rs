@@ -475,6 +475,12 @@ impl Session {
             .await
     }
 
+    /// The claims that stand, without the cost of a whole [`Session::snapshot`].
+    #[must_use]
+    pub fn claims(&self) -> Vec<ClaimInfo> {
+        self.core.view().claims()
+    }
+
     async fn say_to(&self, ticket: TicketId, answer: Answer) -> Result<Vec<RunId>> {
         let request = fw::AnswerReclaimRequest {
             header: None,

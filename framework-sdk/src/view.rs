@@ -108,6 +108,10 @@ impl View {
         launching.map(|run| run.since).fold(self.complete, u64::min)
     }
 
+    pub(crate) fn claims(&self) -> Vec<ClaimInfo> {
+        self.claims.values().cloned().collect()
+    }
+
     pub(crate) fn claim(&self, id: &ClaimId) -> Option<&ClaimInfo> {
         self.claims.get(id)
     }
@@ -132,7 +136,7 @@ impl View {
         runs.sort_unstable_by(|a, b| a.run.cmp(&b.run));
         Snapshot {
             runs: runs.into_iter().cloned().collect(),
-            claims: self.claims.values().cloned().collect(),
+            claims: self.claims(),
             suppressed_roles: self.suppressed.clone(),
             revision: self.revision,
         }
@@ -217,6 +221,13 @@ impl View {
             self.not_replaceable(&old);
         }
         self.confirm(run, true);
+    }
+
+    /// A new size was committed.
+    pub(crate) fn resized(&mut self, run: &RunId, size: &mete_model::Size) {
+        if let Some(known) = self.runs.get_mut(run) {
+            known.info.resources = size.grant(&known.info.resources);
+        }
     }
 
     /// The launch was refused, or nobody will ever answer it.

@@ -1,11 +1,13 @@
 //! `mete framework`: list, show, set, rm.
 
 use mete_model::Code;
+use mete_model::quota::Band;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     ClaimRow, Filter, Framework, Kind, LaunchCounts, Object, RemoveFrameworkRequest,
     SetFrameworkRequest,
 };
+use mete_proto::convert::{At, read_terms, whole};
 use serde_json::{Value, json};
 
 use super::support::client::{Client, admin};
@@ -298,7 +300,10 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
     let shape = claim.shape.clone().unwrap_or_default();
     let mut each = format!("{} cpu", mete_model::MilliCpu(shape.cpu_milli));
     if shape.cores > 0 {
-        each = format!("{} cores", shape.cores);
+        each = match shape.cpu_milli {
+            0 => format!("{} cores", shape.cores),
+            _ => format!("{} cores, {each}", shape.cores),
+        };
     }
     if shape.memory_bytes > 0 {
         each = format!("{each}, {}", mete_model::Bytes(shape.memory_bytes));
@@ -308,6 +313,11 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
     }
     for more in words::counted(&shape.counted).chain(words::layout(&shape)) {
         each = format!("{each}, {more}");
+    }
+    let terms = whole(|faults| read_terms(claim.terms.clone(), At::root("terms"), faults));
+    let band = terms.unwrap_or_default().band;
+    if band != Band::default() {
+        each = format!("{each}, band {}", band.as_str());
     }
     Some(Row::new(
         claim.id.clone(),

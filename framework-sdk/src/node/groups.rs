@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mete_model::{Code, Container, RunId, Span};
+use mete_model::{Code, Container, GroupSize, RunId, Span};
+use mete_proto::convert::{At, Faults, read_group_size};
 use mete_proto::node::v1 as pb;
 use mete_proto::node::v1::group_service_client::GroupServiceClient;
 pub use mete_proto::node::v1::{
@@ -25,6 +26,12 @@ use super::NodeClient;
 use super::sessions::{LONGEST_PIECE, MOST_PIECES, down, reference, refused, up};
 use crate::core::Backoff;
 use crate::error::{Error, Reason, Result};
+
+/// The limits that are in force for a group; `None` = its agent cannot change them.
+#[must_use]
+pub fn size_of(state: &GroupState) -> Option<GroupSize> {
+    read_group_size(state.size.clone()?, At::root("size"), &mut Faults::new())
+}
 
 /// What belongs to a group and passes no master; each time all of it.
 #[derive(Clone, Debug, Default, PartialEq)]

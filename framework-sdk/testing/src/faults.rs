@@ -31,6 +31,7 @@ pub enum Method {
     Revive,
     UpdateFramework,
     Kill,
+    Resize,
     AnswerReclaim,
     Acknowledge,
     Reconcile,

@@ -116,6 +116,7 @@ proxied! {
     revive Revive ReviveRequest ReviveResponse nothing;
     update_framework UpdateFramework UpdateFrameworkRequest UpdateFrameworkResponse nothing;
     kill Kill KillRequest KillResponse nothing;
+    resize Resize ResizeRequest ResizeResponse nothing;
     answer_reclaim AnswerReclaim AnswerReclaimRequest AnswerReclaimResponse nothing;
     acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse acknowledged;
     reconcile Reconcile ReconcileRequest ReconcileResponse nothing;

@@ -121,6 +121,7 @@ scripted! {
     revive Revive ReviveRequest ReviveResponse;
     update_framework UpdateFramework UpdateFrameworkRequest UpdateFrameworkResponse;
     kill Kill KillRequest KillResponse;
+    resize Resize ResizeRequest ResizeResponse;
     answer_reclaim AnswerReclaim AnswerReclaimRequest AnswerReclaimResponse;
     acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse;
     reconcile Reconcile ReconcileRequest ReconcileResponse;

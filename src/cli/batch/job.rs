@@ -279,7 +279,8 @@ pub fn shape_text(shape: &Option<Shape>) -> String {
     let mut words = Vec::new();
     if shape.cores > 0 {
         words.push(format!("{} exclusive cores", shape.cores));
-    } else {
+    }
+    if shape.cores == 0 || shape.cpu_milli > 0 {
         words.push(format!("{} cpu", MilliCpu(shape.cpu_milli)));
     }
     if shape.memory_bytes > 0 {
