@@ -7,6 +7,18 @@
 
 mod support;
 
+#[path = "pods/machines.rs"]
+mod machines;
+#[path = "pods/outages.rs"]
+mod outages;
+#[path = "../agent/tests/devices/scripted.rs"]
+#[expect(dead_code, reason = "the agent's own tests use the rest of it")]
+mod scripted;
+#[path = "pods/sizes.rs"]
+mod sizes;
+#[path = "pods/stage.rs"]
+mod stage;
+
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;
 

@@ -19,7 +19,10 @@ pub async fn start(settings: &Kube) -> Outcome {
     let config = settings.config();
     let mut listen = settings.listen.clone();
     loop {
-        let listener = bind(&listen, settings.insecure).await?;
+        let listener = tokio::select! {
+            listener = Box::pin(turn(settings, &listen)) => listener?,
+            () = stop_signal() => return Ok(()),
+        };
         let address = listener.local_addr().map(|address| address.to_string());
         listen = address.unwrap_or(listen);
         let ready = || {
@@ -33,7 +36,49 @@ pub async fn start(settings: &Kube) -> Outcome {
             Err(mete_kubernetes::Error::Session(mete_sdk::Error::Restored)) => {
                 note("the cluster was restored from a backup: beginning anew with what it knows");
             }
+            Err(error) if settings.standby && error.code() == Code::StaleIncarnation => {}
             Err(error) => return Err(advised(&error, &settings.role)),
+        }
+    }
+}
+
+/// The listener, once this process is to work. A standby has none: so one address can lead the
+/// scheduler to whichever process works, on one machine or behind a balancer.
+async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener> {
+    let failed = |error| advised(&error, &settings.role);
+    loop {
+        if settings.standby {
+            note("kube stands by: it takes over when no other process of its name is at work");
+            mete_kubernetes::stand_by(&settings.config())
+                .await
+                .map_err(failed)?;
+        }
+        match bind(listen, settings.insecure).await {
+            Err(error) if settings.standby && error.is(Code::AddressInUse) => {}
+            bound => return bound,
+        }
+        // The one before hangs. Until it is gone nothing new is scheduled; all else goes on.
+        let aside = bind("127.0.0.1:0", false).await?;
+        let ready = || {
+            note(&format!(
+                "kube keeps nodes and pods; end the process that has {listen}"
+            ))
+        };
+        let meanwhile =
+            mete_kubernetes::run(settings.config(), aside, ready, std::future::pending());
+        let freed = async {
+            loop {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                if let Ok(listener) = bind(listen, settings.insecure).await {
+                    return listener;
+                }
+            }
+        };
+        tokio::select! {
+            listener = freed => return Ok(listener),
+            Err(error) = Box::pin(meanwhile) => if error.code() != Code::StaleIncarnation {
+                return Err(failed(error));
+            },
         }
     }
 }

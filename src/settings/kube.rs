@@ -9,6 +9,7 @@ use mete_kubernetes::{Config, Interface};
 use super::batch::{WITHOUT_FRAMEWORK, faults_of};
 use super::kinds::{DIRECTORY, DOOR, DURATION, Door, FEW, FRAMEWORK, LISTENER, ROLE, TEXT};
 use super::{Daemon, alike};
+use crate::args::values;
 
 type Setting = super::Setting<Kube>;
 
@@ -27,6 +28,10 @@ pub struct Kube {
     pub role: String,
     /// Roles of namespaces that have one of their own.
     pub namespaces: BTreeMap<String, String>,
+    /// Bands of PriorityClasses.
+    pub bands: BTreeMap<String, String>,
+    /// It works only while no other process of its name does.
+    pub standby: bool,
     /// How long pods live without it.
     pub failover_timeout: Duration,
     /// The file with the credentials for the API server.
@@ -58,6 +63,8 @@ impl Default for Kube {
             name: "kubernetes".to_owned(),
             role: "kubernetes".to_owned(),
             namespaces: BTreeMap::new(),
+            bands: BTreeMap::new(),
+            standby: false,
             failover_timeout: Duration::from_secs(7 * 86_400),
             kubeconfig: None,
             context: None,
@@ -84,6 +91,11 @@ impl Kube {
         let others = others.into_iter().filter(|role| **role != self.role);
         session.roles.extend(others.cloned());
         config.namespaces.clone_from(&self.namespaces);
+        config.bands = self
+            .bands
+            .iter()
+            .filter_map(|(class, band)| Some((class.clone(), values::band(band).ok()?)))
+            .collect();
         config.kubeconfig.clone_from(&self.kubeconfig);
         config.context.clone_from(&self.context);
         config.most_pods = self.pods;
@@ -137,6 +149,11 @@ impl Daemon for Kube {
             "name" => "framework.name",
             _ => "framework.namespaces",
         });
+        for band in self.bands.values() {
+            if let Err(why) = values::band(band) {
+                faults.push(("framework.bands", why));
+            }
+        }
         for address in &self.dns {
             if address.parse::<std::net::IpAddr>().is_err() {
                 faults.push(("cluster.dns", format!("'{address}' is no address")));
@@ -175,6 +192,19 @@ fn framework() -> Vec<Setting> {
             |kube| &mut kube.namespaces,
         )
         .flag("namespace", "NAMESPACE=ROLE"),
+        Setting::pairs(
+            "framework.bands",
+            "Bands of PriorityClasses: spill, batch, production or system",
+            &["urgent=production"],
+            |kube| &mut kube.bands,
+        )
+        .flag("band", "CLASS=BAND"),
+        Setting::switch(
+            "framework.standby",
+            "Work only when no other process of this name has for 12 s",
+            |kube| &mut kube.standby,
+        )
+        .flag("standby", ""),
         Setting::within(
             "framework.failover_timeout",
             "How long pods live while it is away",

@@ -10,13 +10,15 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use kube::api::PostParams;
-use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, Shape, TaskPhase};
+use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, Shape, TaskPhase};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::book::{is_waiting, node_of};
 use crate::places::Obstacle;
+use crate::reboot::{REBOOTED, ended_attempt};
 use crate::shared::{Shared, locked};
+use crate::tell::write_with;
 use crate::{demand, pod};
 
 /// A grant that others take first is tried again so often.
@@ -71,6 +73,11 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
         Ok(()) => {
             let mut bound = Pod::clone(&pod);
             bound.spec.get_or_insert_default().node_name = Some(asked.node.clone());
+            bound
+                .metadata
+                .annotations
+                .get_or_insert_default()
+                .insert(GRANTED.to_owned(), text);
             shared.book().note(&bound);
             if let Some(names) = names_of(&granted) {
                 shared.say(&pod, ("Granted", &names), false);
@@ -116,6 +123,31 @@ impl Unbound {
         let (Self::Surely(why) | Self::Perhaps(why)) = self;
         why
     }
+}
+
+/// Writes on a pod what its run holds, if that is other than what stands there. A pod that others
+/// have bound has it written only if it was granted something by name.
+///
+/// # Errors
+/// The API server did not take it.
+pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
+    let (granted, names) = (
+        serde_json::to_string(&info.resources).unwrap_or_default(),
+        names_of(&info.resources),
+    );
+    let is_shown = pod::note(pod, GRANTED).map_or(names.is_none(), |shown| shown == granted);
+    let is_on_its_way = locked(&shared.granting).contains_key(&info.run);
+    if is_on_its_way || (is_shown && ended_attempt(pod).is_none()) {
+        return Ok(());
+    }
+    let notes = json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string() });
+    let begun = ended_attempt(pod).map(|_| json!({ "type": REBOOTED, "$patch": "delete" }));
+    let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
+    write_with(shared, pod, notes, status).await?;
+    if let Some(names) = names {
+        shared.say(pod, ("Granted", &names), false);
+    }
+    Ok(())
 }
 
 /// What was granted by name, for people; `None` = nothing was.

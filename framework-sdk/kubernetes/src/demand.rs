@@ -3,8 +3,9 @@
 //! So quota, reclaim and `mete why` work for them as for all others. A claim is named after what it
 //! asks for: the next process of this framework finds it again, with the time that it has waited.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::ClaimId;
@@ -16,7 +17,7 @@ use crate::book::is_waiting;
 use crate::lives::is_to_admit;
 use crate::node::PREFIX;
 use crate::pod::shape_of;
-use crate::shared::Shared;
+use crate::shared::{Shared, locked, rest};
 
 /// The scheduler that asks us, if a pod names none.
 const SCHEDULER: &str = "default-scheduler";
@@ -30,15 +31,22 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// All names of ours begin so.
 const NAME: &str = "pods-";
 
+/// The claim of each pod that waits and its name, with the pod as it was when that was worked out.
+pub(crate) type Known = HashMap<String, (Arc<Pod>, Option<(String, Claim)>)>;
+
 /// Declares the claims whenever pods have changed.
 pub(crate) async fn run(shared: &Shared) {
+    let mut took = Duration::ZERO;
     loop {
         shared.demand_changed.notified().await;
-        tokio::time::sleep(TOGETHER).await;
+        rest(took, TOGETHER).await;
         if !shared.book().is_complete() {
             continue;
         }
-        if let Err(error) = declare(shared).await {
+        let begun = Instant::now();
+        let wanted = wanted(shared);
+        took = begun.elapsed();
+        if let Err(error) = declare(shared, &wanted).await {
             tracing::warn!(%error, "pods that wait are not declared");
             tokio::time::sleep(AGAIN).await;
             shared.demand_changed.notify_one();
@@ -46,9 +54,8 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-async fn declare(shared: &Shared) -> Result<()> {
-    let wanted = wanted(shared);
-    for (id, (claim, count)) in &wanted {
+async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Result<()> {
+    for (id, (claim, count)) in wanted {
         let declared = shared
             .session
             .want_remaining(id, claim.clone(), *count)
@@ -61,7 +68,7 @@ async fn declare(shared: &Shared) -> Result<()> {
             tracing::warn!(%error, id, "pods cannot be declared");
         }
     }
-    let stands = shared.session.snapshot().claims;
+    let stands = shared.session.claims();
     let names = stands.iter().map(|info| info.claim.id.as_str());
     let over = names.filter(|id| id.starts_with(NAME) && !wanted.contains_key(*id));
     let over: Vec<&str> = over.collect();
@@ -83,15 +90,27 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
             .collect()
     };
     let mut wanted: BTreeMap<String, (Claim, u32)> = BTreeMap::new();
+    let mut known = locked(&shared.claims);
+    let mut before = std::mem::take(&mut *known);
     for (uid, pod) in pods {
-        let is_placed = shared.run_of(&uid).is_ok_and(|(_, run)| run.is_some());
-        // What is no shape has its obstacle told by the extender.
-        let Some(shape) = shape_of(&pod).ok().filter(|_| !is_placed) else {
+        if shared.run_of(&uid).is_ok_and(|(_, run)| run.is_some()) {
             continue;
+        }
+        let claim = match before
+            .remove(&uid)
+            .filter(|(old, _)| Arc::ptr_eq(old, &pod))
+        {
+            Some((_, claim)) => claim,
+            // What is no shape has its obstacle told by the extender.
+            None => shape_of(&pod).ok().map(|shape| claim(shared, &pod, &shape)),
         };
-        let (id, claim) = claim(shared, &pod, &shape);
-        let (_, count) = wanted.entry(id).or_insert((claim, 0));
-        *count = count.saturating_add(1);
+        if let Some((id, claim)) = &claim {
+            let (_, count) = wanted
+                .entry(id.clone())
+                .or_insert_with(|| (claim.clone(), 0));
+            *count = count.saturating_add(1);
+        }
+        known.insert(uid, (pod, claim));
     }
     wanted
 }
@@ -142,7 +161,16 @@ pub(crate) fn claim(shared: &Shared, pod: &Pod, shape: &Shape) -> (String, Claim
         };
     }
     let key = serde_json::to_string(&(role, namespace, priority, shape, &wishes));
-    let id = format!("{NAME}{namespace}-{:016x}", hash(&key.unwrap_or_default()));
+    let mut key = key.unwrap_or_default();
+    let class = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.priority_class_name.as_ref());
+    if let Some(band) = class.and_then(|class| shared.config.bands.get(class)) {
+        claim = claim.band(*band);
+        key.push_str(band.as_str());
+    }
+    let id = format!("{NAME}{namespace}-{:016x}", hash(&key));
     (id, claim)
 }
 

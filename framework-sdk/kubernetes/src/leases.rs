@@ -17,6 +17,9 @@ use crate::shared::Shared;
 /// A lease lasts four times as long as until it is renewed.
 pub(crate) const RENEW: Duration = Duration::from_secs(10);
 
+/// Without a renewal for so long, a cluster that is impatient may have called the node unreachable.
+pub(crate) const LATE: Duration = Duration::from_secs(20);
+
 /// Where they are.
 const LEASES: &str = "kube-node-lease";
 
@@ -45,7 +48,7 @@ impl Lease {
     pub(crate) fn lives(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
-        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > RENEW * 4);
+        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LATE);
         has_lapsed && !std::mem::replace(&mut self.is_told, true)
     }
 

@@ -11,6 +11,8 @@
 //! | `demand` | pods that wait, as claims |
 //! | `extender`, `bind` | what the kube-scheduler asks, and the commit before each binding |
 //! | `lives`, `looks`, `tell` | from a run to its pod's status, from a pod's end to its run's |
+//! | `resize`, `reboot` | pods that get another size, or another run on the same node |
+//! | `standby` | which of several processes is at work |
 //! | `supply` | files, variables and logins for pods, sent to their nodes |
 //! | `quota` | what the role of a namespace may have, as a ResourceQuota there |
 //! | `evict` | pods that make room for others |
@@ -42,10 +44,13 @@ mod nodes;
 mod places;
 pub mod pod;
 mod quota;
+mod reboot;
+mod resize;
 mod run;
 pub mod server;
 mod serving;
 mod shared;
+mod standby;
 mod supply;
 mod tell;
 pub mod why;
@@ -53,3 +58,4 @@ pub mod why;
 pub use error::Error;
 pub use run::{Config, run};
 pub use serving::Interface;
+pub use standby::stand_by;

@@ -13,12 +13,13 @@ use kube::api::{DeleteParams, Preconditions};
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
 use serde_json::json;
 
-use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave};
+use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave, show_grant};
 use crate::book::{is_over, name_of, node_of, place_of};
-use crate::looks;
+use crate::resize::resize;
 use crate::shared::Shared;
 use crate::supply::{due, supply};
 use crate::tell::{tell, write};
+use crate::{looks, reboot};
 
 /// Between looks for runs without a pod and for supplies that are old.
 const ORPHANS: Duration = Duration::from_secs(15);
@@ -67,34 +68,66 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
             None => Ok(()),
         };
     };
-    tell(shared, &pod, update.as_ref()).await?;
+    if let Some(update) = update
+        .as_ref()
+        .filter(|update| reboot::outlives(&pod, update))
+    {
+        reboot::mark(shared, &pod, update).await?;
+        shared.told(update);
+        shared.again_in(uid, Duration::ZERO);
+        return Ok(());
+    }
+    let (run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
+    let is_last = |ended: &u32| standing.is_none() && run.attempt <= ended.saturating_add(1);
+    if let Some(ended) = reboot::ended_attempt(&pod).filter(is_last)
+        && is_to_admit(shared, &pod)
+    {
+        return readmit(shared, &pod, node, &RunId::new(run.task, ended)).await;
+    }
+    let sizing = match &standing {
+        Some(info) => resize(shared, &pod, info).await,
+        None => None,
+    };
+    tell(shared, &pod, update.as_ref(), sizing).await?;
+    keep_up(shared, &pod, node, update.as_ref()).await
+}
+
+/// What follows for a pod on a node of ours, once its status is written.
+async fn keep_up(
+    shared: &Arc<Shared>,
+    pod: &Pod,
+    node: &str,
+    update: Option<&TaskUpdate>,
+) -> Result<(), String> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let (run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
     if pod.metadata.deletion_timestamp.is_some() {
         return match standing {
-            Some(info) => end(shared, &pod, &info).await,
+            Some(info) => end(shared, pod, &info).await,
             // How it ended is about to be heard, and is written before the pod goes.
-            None if update.is_none() && shared.is_ending(uid) && !is_over(&pod) => Ok(()),
-            None => remove(shared, &pod).await,
+            None if update.is_none() && shared.is_ending(uid) && !is_over(pod) => Ok(()),
+            None => remove(shared, pod).await,
         };
     }
     if let Some(info) = standing {
+        show_grant(shared, pod, &info).await?;
         // An imagined agent takes nothing.
         let is_served = !shared.agent_of(&info).is_empty();
         return if is_served {
-            supply(shared, &pod, &info).await
+            supply(shared, pod, &info).await
         } else {
             Ok(())
         };
     }
-    let is_done = update.is_some() || is_over(&pod) || shared.is_ending(uid);
+    let is_done = update.is_some() || is_over(pod) || shared.is_ending(uid);
     if is_done {
         return Ok(());
     }
-    if run.attempt == 1 && is_to_admit(shared, &pod) {
-        return admit(shared, &pod, node).await;
+    if run.attempt == 1 && is_to_admit(shared, pod) {
+        return admit(shared, pod, node).await;
     }
     // The watch may be behind what was written of its end a moment ago.
-    let (namespace, name) = place_of(&pod);
+    let (namespace, name) = place_of(pod);
     let found = shared.pods_in(namespace).get_opt(name).await;
     let found = found.map_err(|error| error.to_string())?;
     if found.is_none_or(|found| is_over(&found)) {
@@ -103,14 +136,15 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
     // Nothing is run a second time because nobody knows of the first.
     let message = "the broker has no run of this pod any more";
     let status = json!({ "phase": "Failed", "reason": "Lost", "message": message });
-    write(shared, &pod, status).await
+    write(shared, pod, status).await
 }
 
-/// Says whether somebody else has put the pod on a node of ours that has never had it.
+/// Says whether somebody else has put the pod on a node of ours that has never had it, or it
+/// is to begin anew there.
 pub(crate) fn is_to_admit(shared: &Shared, pod: &Pod) -> bool {
     let is_here = node_of(pod).is_some_and(|node| shared.is_ours(node));
     let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
-    is_here && !is_leaving && !has_run(pod)
+    is_here && !is_leaving && (!has_run(pod) || reboot::ended_attempt(pod).is_some())
 }
 
 /// Says whether a node has ever had this pod, as far as the API server knows.
@@ -221,6 +255,27 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
     }
 }
 
+/// Its machine was booted: it waits for its next grant for as long as it takes, since devices come
+/// back when their plugins do, which may be pods themselves.
+async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> Result<(), String> {
+    let _one_at_a_time = shared.door(ended.task.as_str()).await;
+    shared.attempted(ended);
+    let Err(why) = commit(shared, &reboot::as_it_ran(pod), node).await else {
+        return Ok(());
+    };
+    if is_for_good(&why) {
+        let status = json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why });
+        return write(shared, pod, status).await;
+    }
+    shared.say(pod, ("AwaitingResources", &why), true);
+    Err(why)
+}
+
+/// Says whether no node would ever take a pod that was refused so.
+fn is_for_good(why: &str) -> bool {
+    matches!(why.split(':').next(), Some("UNSUPPORTED" | "INVALID"))
+}
+
 /// Somebody else has put the pod there: it gets its grant now, or fails.
 async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -230,7 +285,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
         return Ok(());
     };
     let code = why.split(':').next().unwrap_or_default();
-    let is_final = matches!(code, "UNSUPPORTED" | "INVALID");
+    let is_final = is_for_good(&why);
     // Of many pods that are put on nodes at once, the claim may not have counted all yet.
     let is_temporary = matches!(
         code,

@@ -24,6 +24,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     let mut waiting: BTreeSet<String> = BTreeSet::new();
     let mut failures: BTreeMap<String, u32> = BTreeMap::new();
     let mut busy = BTreeMap::new();
+    let mut looked_at = BTreeSet::new();
     let mut looks = JoinSet::new();
     loop {
         let done = tokio::select! {
@@ -36,10 +37,14 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                 Err(panic) => (panic.id(), Err(panic.to_string())),
             };
             let uid: String = busy.remove(&id).unwrap_or_default();
+            looked_at.remove(&uid);
             if let Err(why) = done {
                 tracing::warn!(uid, why, "a pod is looked at again");
                 let before = failures.entry(uid.clone()).or_default();
-                again_later(shared, uid, *before);
+                shared.again_in(
+                    &uid,
+                    AGAIN.0.saturating_mul(1 << (*before).min(5)).min(AGAIN.1),
+                );
                 *before = before.saturating_add(1);
             } else {
                 failures.remove(&uid);
@@ -50,11 +55,14 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         }
         waiting.extend(shared.book().take_changed());
         let free = AT_ONCE.saturating_sub(busy.len());
-        let is_busy = |uid: &String| busy.values().any(|other| other == uid);
-        let next = waiting.iter().filter(|uid| !is_busy(uid)).take(free);
+
+        let next = waiting
+            .iter()
+            .filter(|uid| !looked_at.contains(*uid))
+            .take(free);
         let next: Vec<String> = next.cloned().collect();
         for uid in next {
-            waiting.remove(&uid);
+            looked_at.extend(waiting.take(&uid));
             let (shared, pod) = (Arc::clone(shared), uid.clone());
             let look = async move {
                 let looked = tokio::time::timeout(LONGEST, look_at(&shared, &pod)).await;
@@ -63,14 +71,4 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
             busy.insert(looks.spawn(look).id(), uid);
         }
     }
-}
-
-fn again_later(shared: &Arc<Shared>, uid: String, failures: u32) {
-    let shared = Arc::clone(shared);
-    let pause = AGAIN.0.saturating_mul(1 << failures.min(5)).min(AGAIN.1);
-    tokio::spawn(async move {
-        tokio::time::sleep(pause).await;
-        shared.book().again(uid);
-        shared.pods_changed.notify_one();
-    });
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 /// Whose account it is, and where.
 const ACCOUNT: &str = "mete";
-const NAMESPACE: &str = "kube-system";
+pub(crate) const NAMESPACE: &str = "kube-system";
 
 /// What the framework does in the API server: group, resource, verbs.
 pub(crate) const RIGHTS: [(&str, &str, &[&str]); 16] = [

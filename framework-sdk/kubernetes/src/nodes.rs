@@ -20,12 +20,12 @@ use serde_json::{Value, json};
 use crate::book::node_of;
 use crate::facts::facts;
 use crate::front::Front;
-use crate::leases::RENEW;
+use crate::leases::{LATE, RENEW};
 use crate::lives::only;
 use crate::node::{AGENT, Common, amounts, applied, created, second, status};
 use crate::places::Place;
 use crate::serving::Serving;
-use crate::shared::Shared;
+use crate::shared::{Shared, rest};
 
 /// Whose fields they are.
 pub(crate) const MANAGER: &str = "mete";
@@ -79,14 +79,16 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         if !shared.is_fresh() {
             continue;
         }
+        let begun = Instant::now();
         let looks = looks(shared, &mut kept);
+        let took = begun.elapsed();
         let written = looks.into_iter().map(|look| one(shared, basis, look));
         let written = futures_util::stream::iter(written).buffer_unordered(AT_ONCE);
         let written: Vec<_> = written.collect().await;
         kept.extend(written.into_iter().flatten());
         shared.begin();
         // Each write lets the scheduler try again: what changes together is written together.
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        rest(took, Duration::from_millis(100)).await;
     }
 }
 
@@ -231,7 +233,7 @@ async fn one(
             }
         },
     };
-    let was_away = kept.alive.elapsed() > RENEW * 4;
+    let was_away = kept.alive.elapsed() > LATE;
     kept.alive = Instant::now();
     let has_lapsed = shared
         .leases()
@@ -304,11 +306,12 @@ async fn write(
 ) -> kube::Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     let params = PatchParams::apply(MANAGER).force();
-    let (object, amounts) = (applied(name, place), amounts(place, held, common));
+
     let last = kept.written.map(|at| at.elapsed());
     if last.is_some() && kept.touched.is_some_and(|at| at.elapsed() < WRITE.0) {
         return Ok(());
     }
+    let (object, amounts) = (applied(name, place), amounts(place, held, common));
     if object != kept.object {
         nodes.patch(name, &params, &Patch::Apply(&object)).await?;
         kept.object = object;
@@ -348,4 +351,17 @@ async fn forget(shared: &Shared, name: &str, uid: &str) -> kube::Result<()> {
     }
     shared.own(name, false);
     Ok(())
+}
+
+/// The framework is no more: its nodes go, and Kubernetes removes their leases and pods.
+pub(crate) async fn remove_all(shared: &Shared) {
+    let nodes: &Api<Node> = &Api::all(shared.client.clone());
+    let remove = |node: String| async move {
+        if let Err(error) = nodes.delete(&node, &only(None)).await {
+            tracing::warn!(%error, node, "a node stays; kubectl delete node removes it");
+        }
+    };
+    futures_util::stream::iter(shared.own_nodes())
+        .for_each_concurrent(AT_ONCE, remove)
+        .await;
 }

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
-use mete_sdk::{Event, Events, Refuse, Session, SessionConfig};
+use mete_sdk::model::quota::Band;
+use mete_sdk::{Code, Event, Events, Refuse, Session, SessionConfig};
 use tokio::net::TcpListener;
 
 use crate::error::Error;
 use crate::serving::Interface;
-use crate::shared::Shared;
-use crate::{demand, evict, extender, leases, lives, nodes, quota, why};
+use crate::shared::{Shared, rest};
+use crate::{demand, evict, extender, leases, lives, nodes, quota, standby, why};
 
 /// How often it is asked what is free, at least and at most; only what has changed is sent.
 const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -35,6 +36,8 @@ pub struct Config {
     pub session: SessionConfig,
     /// Roles of namespaces.
     pub namespaces: BTreeMap<String, String>,
+    /// Bands of PriorityClasses; pods of all others are ordinary work.
+    pub bands: BTreeMap<String, Band>,
     /// The file with the credentials; `None` = `KUBECONFIG`, else the user's, else those that a pod
     /// finds where it runs.
     pub kubeconfig: Option<PathBuf>,
@@ -58,6 +61,7 @@ impl Config {
         Self {
             session: SessionConfig::new(masters, "kubernetes", role),
             namespaces: BTreeMap::new(),
+            bands: BTreeMap::new(),
             kubeconfig: None,
             context: None,
             interface: Some(Interface::default()),
@@ -143,19 +147,30 @@ pub async fn run(
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
+    // On their own: no walk over all pods makes a lease late.
+    let mut beside = tokio::task::JoinSet::new();
+    let own = Arc::clone(&shared);
+    beside.spawn(async move { tokio::join!(leases::run(&own), standby::hold(&own)) });
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = listen(&shared, events) => ended,
         ended = extender::serve(Arc::clone(&shared), listener) => ended,
         () = look(&shared) => Ok(()),
         () = watch(&shared, watching) => Ok(()),
-        () = leases::run(&shared) => Ok(()),
+        _ = beside.join_next() => Err(mete_sdk::Error::Closed.into()),
         () = demand::run(&shared) => Ok(()),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),
         () = Box::pin(lives::run(&shared)) => Ok(()),
         ended = begun => ended,
     };
+    beside.shutdown().await;
+    if ended
+        .as_ref()
+        .is_err_and(|error| error.code() == Code::TornDown)
+    {
+        nodes::remove_all(&shared).await;
+    }
     if ended.is_ok() {
         session.disconnect().await;
     }
@@ -198,10 +213,13 @@ async fn look(shared: &Shared) {
     let mut view = mete_sdk::FreeView::default();
     loop {
         shared.places().look();
-        match shared.session.refresh(&mut view).await {
+        let refreshed = shared.session.refresh(&mut view).await;
+        let begun = Instant::now();
+        match refreshed {
             Ok(()) => shared.seen(&view),
             Err(error) => tracing::warn!(%error, "what is free is not known for the moment"),
         }
+        let took = begun.elapsed();
         let lapsing = shared.places().take_lapsing(LOOK.1 * 2);
         let why = "the scheduler has put no pod there";
         let declined = shared.session.decline(&lapsing, why, Refuse::For(REST));
@@ -210,7 +228,7 @@ async fn look(shared: &Shared) {
         }
         let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
         if asked.await.is_ok() {
-            tokio::time::sleep(LOOK.0).await;
+            rest(took, LOOK.0).await;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource as _};
+use mete_sdk::model::GroupSize;
 use mete_sdk::node::groups::GroupState;
 use mete_sdk::{FreeView, RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
 use tokio::sync::{Notify, watch};
@@ -63,6 +64,12 @@ pub(crate) struct Shared {
     early: Mutex<BTreeMap<String, Instant>>,
     /// Nodes whose agents are alive: their leases are renewed.
     leases: Mutex<BTreeMap<String, Lease>>,
+    /// The sizes that runs were given last by this process.
+    pub(crate) sizes: Mutex<BTreeMap<RunId, GroupSize>>,
+    /// Pods that are looked at again after a pause.
+    paused: Mutex<BTreeSet<String>>,
+    /// The claims of pods that wait.
+    pub(crate) claims: Mutex<demand::Known>,
     /// Grants on their way.
     pub(crate) granting: Mutex<BTreeMap<RunId, Granting>>,
     doors: [tokio::sync::Mutex<()>; DOORS],
@@ -116,6 +123,9 @@ impl Shared {
             reports: Mutex::default(),
             ours: Mutex::default(),
             granting: Mutex::default(),
+            sizes: Mutex::default(),
+            paused: Mutex::default(),
+            claims: Mutex::default(),
             doors: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             known: watch::Sender::new(false),
             ready: watch::Sender::new(false),
@@ -257,6 +267,20 @@ impl Shared {
         true
     }
 
+    /// Has a pod looked at again after a pause, unless one is running for it already.
+    pub(crate) fn again_in(self: &Arc<Self>, uid: &str, pause: Duration) {
+        if !locked(&self.paused).insert(uid.to_owned()) {
+            return;
+        }
+        let (shared, uid) = (Arc::clone(self), uid.to_owned());
+        tokio::spawn(async move {
+            tokio::time::sleep(pause).await;
+            locked(&shared.paused).remove(&uid);
+            shared.book().again(uid);
+            shared.pods_changed.notify_one();
+        });
+    }
+
     /// All that is known of a pod is written.
     pub(crate) fn not_early(&self, uid: &str) {
         locked(&self.early).remove(uid);
@@ -350,6 +374,7 @@ impl Shared {
         locked(&self.lacking).remove(uid);
         self.not_refused(uid);
         self.not_early(uid);
+        locked(&self.sizes).retain(|run, _| run.task.as_str() != uid);
         locked(&self.left).retain(|run| run.task.as_str() != uid);
         locked(&self.groups).retain(|run, _| run.task.as_str() != uid);
         locked(&self.ends).retain(|run, _| run.task.as_str() != uid);
@@ -417,6 +442,11 @@ impl Shared {
         locked(&self.ours).contains(node)
     }
 
+    /// The nodes that stand for our agents.
+    pub(crate) fn own_nodes(&self) -> BTreeSet<String> {
+        locked(&self.ours).clone()
+    }
+
     /// A node is ours from now on, or is no more.
     pub(crate) fn own(&self, node: &str, is_ours: bool) {
         let mut ours = locked(&self.ours);
@@ -443,6 +473,13 @@ impl Shared {
     pub(crate) async fn until_begun(&self) {
         until(&self.ready).await;
     }
+}
+
+/// Rests after a walk over all pods or nodes that took so long: at least `least`, and in a large
+/// cluster so long that such walks take a twentieth of a core.
+pub(crate) async fn rest(took: Duration, least: Duration) {
+    const MOST: Duration = Duration::from_secs(2);
+    tokio::time::sleep(took.saturating_mul(20).min(MOST).max(least)).await;
 }
 
 async fn until(holds: &watch::Sender<bool>) {

@@ -11,7 +11,7 @@ use mete_sdk::{AgentCondition, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::book::{is_over, node_of, place_of};
-use crate::pod::{NodeFacts, Told, news_of, status_of};
+use crate::pod::{NodeFacts, Sizing, Told, news_of, status_of};
 use crate::shared::{Shared, locked};
 
 /// For an agent to say how the containers of a group have ended.
@@ -33,6 +33,7 @@ pub(crate) async fn tell(
     shared: &Arc<Shared>,
     pod: &Pod,
     update: Option<&TaskUpdate>,
+    sizing: Option<Sizing>,
 ) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let run = update.map(TaskUpdate::run);
@@ -56,16 +57,20 @@ pub(crate) async fn tell(
         });
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let lacks = locked(&shared.lacking).get(uid).cloned();
-        let status = status_of(
+        let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
+        let mut status = status_of(
             pod,
             &Told {
                 group: group.as_ref(),
                 update,
                 lacks: lacks.as_ref(),
                 node: &facts,
-                now_ms: u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0),
+                now_ms,
             },
         );
+        if let Some(sizing) = sizing {
+            sizing.tell(pod, &mut status, now_ms);
+        }
         if let Some(changes) = changes(pod.status.as_ref(), &status) {
             let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
             if can_wait && shared.is_early(uid, TOGETHER) {
@@ -134,7 +139,15 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
         all.collect::<Vec<_>>()
     };
     let Some(before) = before else { return true };
-    if guests(before) != guests(status) {
+    // So does who has changed one that runs: a condition comes or goes, or it has what it asks for.
+    let answers = |status: &PodStatus| {
+        (
+            status.observed_generation,
+            status.conditions.as_ref().map(Vec::len),
+        )
+    };
+    let runs = status.phase.as_deref() == Some("Running");
+    if guests(before) != guests(status) || (runs && answers(before) != answers(status)) {
         return true;
     }
     before.phase != status.phase || ready(before) != ready(status) || ends(before) != ends(status)
@@ -158,7 +171,10 @@ fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
         } else {
             new
         };
-        changes.insert(key, new);
+        // The same in another order.
+        if new.as_array().is_none_or(|all| !all.is_empty()) {
+            changes.insert(key, new);
+        }
     }
     (!changes.is_empty()).then(|| changes.into())
 }
@@ -168,7 +184,20 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
     if key == "conditions" {
         // Others have conditions of their own there.
         let known = old.as_array().map(Vec::as_slice).unwrap_or_default();
+        let gone = known
+            .iter()
+            .filter(|old| new.iter().all(|it| it["type"] != old["type"]));
+        let gone: Vec<Value> = gone
+            .map(|old| json!({ "type": old["type"], "$patch": "delete" }))
+            .collect();
         new.retain(|condition| !known.contains(condition));
+        for condition in new.iter_mut().filter_map(Value::as_object_mut) {
+            // What a patch does not name would stay: why it was false before.
+            for field in ["reason", "message"] {
+                condition.entry(field).or_insert(Value::Null);
+            }
+        }
+        new.extend(gone);
     } else if KEPT.contains(&key) && !old.is_null() {
         new.insert(0, json!({ "$patch": "replace" }));
     }
@@ -180,8 +209,19 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
 /// # Errors
 /// The API server did not take it.
 pub(crate) async fn write(shared: &Shared, pod: &Pod, status: Value) -> Result<(), String> {
+    write_with(shared, pod, json!({}), status).await
+}
+
+/// As [`write()`], with annotations; those that are null go.
+pub(crate) async fn write_with(
+    shared: &Shared,
+    pod: &Pod,
+    notes: Value,
+    status: Value,
+) -> Result<(), String> {
     let (namespace, name) = place_of(pod);
-    let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": status });
+    let metadata = json!({ "uid": pod.metadata.uid, "annotations": notes });
+    let patch = json!({ "metadata": metadata, "status": status });
     let pods = shared.pods_in(namespace);
     let patch = Patch::Strategic(&patch);
     let written = pods

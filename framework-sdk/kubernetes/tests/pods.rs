@@ -58,7 +58,7 @@ initContainers: [{name: big, resources: {requests: {cpu: 1, memory: 3Gi}}},
         (
             "containers: [{name: a, resources: {limits: {cpu: 2, memory: 1Gi}}},
               {name: b, resources: {limits: {cpu: 500m, memory: 1Gi}}}]",
-            (0, 2 << 30, 3),
+            (500, 2 << 30, 2),
         ),
         (
             "containers: [{name: a, resources: {requests: {cpu: 2}, limits: {cpu: 4}}}]
@@ -96,6 +96,37 @@ fn whole_cores_go_to_the_containers_that_are_promised_them() {
     assert_eq!(qos_of(&pod), Qos::Guaranteed);
     let cores: Vec<u32> = group(&pod).containers.iter().map(|it| it.cores).collect();
     assert_eq!(cores, [2, 0]);
+}
+
+#[test]
+fn annotations_say_who_is_pinned_and_how_and_wrong_ones_are_named() {
+    let shape = |notes: &[(&str, &str)]| {
+        let mut pod =
+            with_spec("containers: [{name: a, resources: {requests: {cpu: 2}}}, {name: b}]");
+        let notes = notes
+            .iter()
+            .map(|(key, value)| (format!("mete/{key}"), (*value).to_owned()));
+        pod.metadata.annotations = Some(notes.collect());
+        shape_of(&pod)
+    };
+    assert_eq!(shape(&[]).expect("a shape").cores, 0);
+    let pinned = shape(&[
+        ("exclusive-cores", "a"),
+        ("smt", "whole"),
+        ("align", "numa"),
+    ])
+    .expect("a shape");
+    assert_eq!((pinned.cores, pinned.cpu), (2, MilliCpu(1)));
+    assert!(pinned.layout.whole_cores && pinned.layout.align.is_some_and(|it| it.required));
+    for wrong in [
+        ("exclusive-cores", "b"),
+        ("exclusive-cores", "c"),
+        ("smt", "whole"),
+        ("align", "rack"),
+    ] {
+        let obstacle = shape(&[wrong]).expect_err("it cannot be");
+        assert!(obstacle.field.contains(wrong.0), "{obstacle}");
+    }
 }
 
 /// As a controller makes it, with what the API server adds by itself.

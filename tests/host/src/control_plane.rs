@@ -103,6 +103,26 @@ impl ControlPlane {
         self.begin("kubelet", &flags);
     }
 
+    /// Has the API server take connections and answer nothing, or go on.
+    ///
+    /// # Panics
+    /// It has ended.
+    pub fn freeze(&self, is_frozen: bool) {
+        use rustix::process::{Pid, Signal, kill_process};
+        let signal = if is_frozen {
+            Signal::STOP
+        } else {
+            Signal::CONT
+        };
+        for (_, server) in self
+            .processes
+            .iter()
+            .filter(|(name, _)| *name == "kube-apiserver")
+        {
+            kill_process(Pid::from_child(server), signal).expect("it runs");
+        }
+    }
+
     /// The credentials of an administrator.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use mete_sdk::model::device::WHOLE;
-use mete_sdk::model::{Bytes, DeviceWant, MilliCpu, Shape};
+use mete_sdk::model::{Bytes, DeviceWant, MilliCpu, Pages, Shape};
 
 use super::Obstacle;
 use super::device::class_of;
+use super::pinning::{OwnCores, layout, own_cores};
 use super::quantity::{milli, whole};
 
-const CPU: &str = "cpu";
+pub(super) const CPU: &str = "cpu";
 const MEMORY: &str = "memory";
 const DISK: &str = "ephemeral-storage";
 const PAGES: &str = "hugepages-";
@@ -172,40 +173,36 @@ pub fn qos_of(pod: &Pod) -> Qos {
     }
 }
 
-/// How many cores a container has for itself: all that it asks for, if those are whole ones and the
-/// pod is promised them.
-pub(super) fn own_cores(container: &Container, qos: Qos) -> u32 {
-    let asked = of_container(container, Of::Requests);
-    match asked.get(CPU) {
-        Some(cpu) if qos == Qos::Guaranteed && *cpu > 0 && cpu % 1000 == 0 => {
-            u32::try_from(cpu / 1000).unwrap_or(u32::MAX)
-        }
-        Some(_) | None => 0,
-    }
+/// Those that run side by side: its containers, then the steps that stay beside them.
+pub(super) fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let steps = spec.init_containers.iter().flatten();
+    spec.containers
+        .iter()
+        .chain(steps.filter(|step| stays(step)))
 }
 
-/// The cores of a pod of which any container has some for itself: theirs, and enough whole ones for
-/// the others together.
-fn cores(spec: &PodSpec, asked: &Amounts, qos: Qos) -> u32 {
-    let own = |container: &Container| own_cores(container, qos);
-    if spec.containers.iter().all(|container| own(container) == 0) {
-        return 0;
+/// The cores and the shared CPU of a pod whose containers run.
+fn cpus(spec: &PodSpec, own: &OwnCores) -> (u32, MilliCpu) {
+    if own.is_empty() {
+        return (
+            0,
+            MilliCpu(of_pod(spec, Of::Requests).remove(CPU).unwrap_or(0)),
+        );
     }
-    let exclusive = spec.containers.iter().map(own).fold(0, u32::saturating_add);
-    let others = spec
-        .containers
-        .iter()
-        .filter(|container| own(container) == 0);
-    let shared = others.map(|other| of_container(other, Of::Requests).remove(CPU).unwrap_or(0));
-    let shared = shared.fold(None, |sum: Option<u64>, cpu| {
-        Some(sum.unwrap_or(0).saturating_add(cpu))
-    });
+    let others = lasting(spec).filter(|container| !own.contains_key(&container.name));
     // Even those that ask for nothing have to run somewhere.
-    let shared = shared.map_or(0, |shared| shared.div_ceil(1000).max(1));
-    let in_all = asked.get(CPU).copied().unwrap_or(0).div_ceil(1000);
-    let shared = u32::try_from(shared).unwrap_or(u32::MAX);
-    let in_all = u32::try_from(in_all).unwrap_or(u32::MAX);
-    exclusive.saturating_add(shared).max(in_all)
+    let others = others.map(|other| {
+        of_container(other, Of::Requests)
+            .remove(CPU)
+            .unwrap_or(0)
+            .max(1)
+    });
+    let overhead = spec.overhead.as_ref().and_then(|all| milli(all.get(CPU)?));
+    let shared = others.chain(overhead).fold(0, u64::saturating_add);
+    (
+        own.values().copied().fold(0, u32::saturating_add),
+        MilliCpu(shared),
+    )
 }
 
 /// What a claim for a pod asks for: requests summed as the stock scheduler does. A pod that is
@@ -217,26 +214,37 @@ pub fn shape_of(pod: &Pod) -> Result<Shape, Obstacle> {
     let Some(spec) = &pod.spec else {
         return Err(Obstacle::new("spec", "is missing"));
     };
+    let mut shape = shape_with(spec, &own_cores(pod, spec)?)?;
+    shape.layout = layout(pod, shape.cores > 0)?;
+    if shape.cores > 0 {
+        // A step before the containers runs on all cores, and may need more than they do.
+        let most = of_pod(spec, Of::Requests).remove(CPU).unwrap_or(0);
+        let most = most.saturating_sub(shape.cpu.0).div_ceil(1000);
+        shape.cores = shape.cores.max(u32::try_from(most).unwrap_or(u32::MAX));
+    }
+    Ok(shape)
+}
+
+/// What a pod needs while its containers run, of which these have cores of their own.
+pub(super) fn shape_with(spec: &PodSpec, own: &OwnCores) -> Result<Shape, Obstacle> {
     let asked = of_pod(spec, Of::Requests);
     let amount = |name: &str| asked.get(name).copied().unwrap_or(0);
-    let cores = cores(spec, &asked, qos_of(pod));
+    let (cores, cpu) = cpus(spec, own);
     let mut shape = Shape {
-        cpu: MilliCpu(if cores > 0 { 0 } else { amount(CPU) }),
+        cpu,
         memory: Bytes(amount(MEMORY)),
         disk: Bytes(amount(DISK)),
         cores,
         ..Shape::default()
     };
-    let mut pages = Vec::new();
+
     let others = asked
         .iter()
         .filter(|(name, count)| **count > 0 && ![CPU, MEMORY, DISK].contains(&name.as_str()));
     for (name, count) in others {
         let missing = |why: String| Obstacle::new("spec.containers[].resources", why);
-        if let Some(size) = name.strip_prefix(PAGES) {
-            let size = whole(&Quantity(size.to_owned())).filter(|size| *size > 0);
-            let size = size.ok_or_else(|| missing(format!("{name} names no size of pages")))?;
-            pages.push((Bytes(size), count.div_ceil(size)));
+        if name.starts_with(PAGES) {
+            page_size(name).ok_or_else(|| missing(format!("{name} names no size of pages")))?;
         } else {
             shape.devices.push(DeviceWant {
                 class: class_of(name).map_err(missing)?,
@@ -246,12 +254,25 @@ pub fn shape_of(pod: &Pod) -> Result<Shape, Obstacle> {
         }
     }
     shape.devices.sort();
-    shape.pages = pages.into_iter().collect();
+    shape.pages = pages_of(&asked);
     if shape.is_zero() {
         // A claim has to ask for something; this is less than anybody would miss.
         shape.cpu = MilliCpu(1);
     }
     Ok(shape)
+}
+
+/// The huge pages among these amounts.
+pub(super) fn pages_of(amounts: &Amounts) -> Pages {
+    let one = |(name, bytes): (&String, &u64)| {
+        let size = page_size(name)?;
+        Some((Bytes(size), bytes.div_ceil(size)))
+    };
+    amounts.iter().filter_map(one).collect()
+}
+
+fn page_size(resource: &str) -> Option<u64> {
+    whole(&Quantity(resource.strip_prefix(PAGES)?.to_owned())).filter(|size| *size > 0)
 }
 
 /// The user of all containers, if it is one.

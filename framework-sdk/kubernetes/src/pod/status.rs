@@ -3,6 +3,8 @@
 //! Only what a node answers for is written: what others have put into a status stays as it is. A
 //! phase that is an end never changes again.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated,
     ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodSpec, PodStatus,
@@ -15,7 +17,13 @@ use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState
 
 use super::guests::guests;
 use super::resources::stays;
-use super::{Missing, NodeFacts};
+use super::{Missing, NodeFacts, note};
+
+/// An annotation: how often each container had begun before the pod's present run, in JSON.
+pub(crate) const RESTARTS: &str = "mete/restarts";
+
+/// A condition of pods under which a device has ever failed.
+const DEVICES: &str = "mete/DevicesHealthy";
 
 /// How container runtimes write that a signal was the end.
 const BY_SIGNAL: i32 = 128;
@@ -38,7 +46,7 @@ pub struct Told<'a> {
     pub now_ms: u64,
 }
 
-fn time(ms: u64) -> Option<Time> {
+pub(super) fn time(ms: u64) -> Option<Time> {
     let ms = i64::try_from(ms).ok().filter(|ms| *ms > 0)?;
     // The API server keeps whole seconds; a part of one would look like a change.
     Timestamp::from_second(ms / 1000).ok().map(Time)
@@ -51,7 +59,10 @@ pub fn status_of(pod: &Pod, told: &Told<'_>) -> PodStatus {
     let Some(spec) = &pod.spec else {
         return before;
     };
-    let (steps, containers, guests) = statuses(spec, told, &before);
+    let (mut steps, mut containers, guests) = statuses(spec, told, &before);
+    if told.group.is_some() {
+        count_earlier_runs(pod, steps.iter_mut().chain(&mut containers));
+    }
     let ending = told.update.filter(|update| update.is_terminal());
     let is_over = ending.is_some() || told.group.is_some_and(|group| group.over);
     let was_over = matches!(before.phase.as_deref(), Some("Succeeded" | "Failed"));
@@ -95,6 +106,16 @@ pub fn status_of(pod: &Pod, told: &Told<'_>) -> PodStatus {
         ephemeral_container_statuses: (!guests.is_empty()).then_some(guests),
         observed_generation: pod.metadata.generation.or(before.observed_generation),
         ..before
+    }
+}
+
+/// A node counts the restarts within a run.
+fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut ContainerStatus>) {
+    let earlier = note(pod, RESTARTS).and_then(|text| serde_json::from_str(text).ok());
+    let earlier: BTreeMap<String, u16> = earlier.unwrap_or_default();
+    for status in statuses {
+        let more = earlier.get(&status.name).copied().unwrap_or(0);
+        status.restart_count = status.restart_count.saturating_add(more.into());
     }
 }
 
@@ -193,10 +214,12 @@ fn container_status(
         .unwrap_or_default()
         .iter()
         .find(|it| it.name == container.name);
+    let known = before
+        .unwrap_or_default()
+        .iter()
+        .find(|it| it.name == container.name);
     let Some(heard) = heard else {
-        let mut known = before.unwrap_or_default().iter();
-        let known = known.find(|it| it.name == container.name).cloned();
-        return known.unwrap_or_else(|| ContainerStatus {
+        return known.cloned().unwrap_or_else(|| ContainerStatus {
             name: container.name.clone(),
             image: container.image.clone().unwrap_or_default(),
             started: Some(false),
@@ -220,7 +243,10 @@ fn container_status(
         started: Some(heard.started),
         restart_count: i32::try_from(heard.restarts).unwrap_or(i32::MAX),
         state: Some(state(heard)),
-        last_state: last,
+        // That of an earlier run stays; the API server writes none as an empty one.
+        last_state: last.or_else(|| known?.last_state.clone()),
+        resources: known.and_then(|known| known.resources.clone()),
+        allocated_resources: known.and_then(|known| known.allocated_resources.clone()),
         ..ContainerStatus::default()
     }
 }
@@ -395,6 +421,16 @@ fn conditions(pod: &Pod, spec: &PodSpec, told: &Told<'_>, all: Statuses<'_>) -> 
         ("Ready", unready.or(gated)),
     ] {
         set(&mut conditions, kind, fault, (told, pod));
+    }
+    if let Some(update) = told
+        .update
+        .filter(|update| update.phase == TaskPhase::Running)
+    {
+        let fault = (update.reason == Some(Code::DeviceGone))
+            .then(|| ("DeviceFailed", update.message.clone()));
+        if fault.is_some() || conditions.iter().any(|it| it.type_ == DEVICES) {
+            set(&mut conditions, DEVICES, fault, (told, pod));
+        }
     }
     conditions
 }

@@ -7,7 +7,8 @@ use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
-use super::resources::{Of, Qos, of_container, of_pod, own_cores, qos_of, stays};
+use super::pinning::own_cores;
+use super::resources::{Of, Qos, of_container, of_pod, pages_of, qos_of, stays};
 use super::{NodeFacts, Obstacle, life, network, security, volumes};
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
@@ -28,7 +29,13 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
     };
     let mut obstacles = obstacles_of(spec);
     let qos = qos_of(pod);
-    let group = group(pod, spec, node, qos, &mut obstacles);
+    let mut group = group(pod, spec, node, qos, &mut obstacles);
+    let own = own_cores(pod, spec)
+        .map_err(|obstacle| obstacles.push(obstacle))
+        .unwrap_or_default();
+    for container in group.init.iter_mut().chain(&mut group.containers) {
+        container.cores = own.get(&container.name).copied().unwrap_or(0);
+    }
     if !obstacles.is_empty() {
         return Err(obstacles);
     }
@@ -107,7 +114,7 @@ fn steps(spec: &PodSpec, about: (&NodeFacts, Qos), obstacles: &mut Obstacles) ->
     made.collect()
 }
 
-fn group(
+pub(super) fn group(
     pod: &Pod,
     spec: &PodSpec,
     node: &NodeFacts,
@@ -125,11 +132,7 @@ fn group(
             Some(_) | None => Restart::Always,
         };
         let made = container(&at, spec, one, (node, qos), obstacles);
-        Container {
-            restart,
-            cores: own_cores(one, qos),
-            ..made
-        }
+        Container { restart, ..made }
     });
     let containers = containers.collect();
     let hostname = network::hostname(pod, spec, node);
@@ -191,7 +194,7 @@ fn oom_score(asked: u64, node: &NodeFacts, qos: Qos) -> u32 {
         Qos::Burstable => {
             let part = asked.saturating_mul(1000).checked_div(node.memory_bytes);
             let part = u32::try_from(part.unwrap_or(0)).unwrap_or(1000);
-            1000_u32.saturating_sub(part).clamp(2, 999)
+            1000_u32.saturating_sub(part).clamp(3, 999)
         }
     }
 }
@@ -231,6 +234,7 @@ pub(super) fn container(
         cpu_limit: limits.get("cpu").map(|cpu| MilliCpu(*cpu)),
         memory: Bytes(of(&limits, "memory")),
         cores: 0,
+        pages: pages_of(&asked),
         mounts: volumes::mounts(at, one, obstacles),
         restart: Restart::Never,
         security: rights,

@@ -19,7 +19,7 @@ const TABLE: &str = "docs/kubernetes-conformance.tsv";
 /// Specs that are quick and say the most, one a line.
 const SUBSET: &str = "tests/conformance/subset";
 /// The groups that say something about a node.
-const FOCUS: &str = r"^\[sig-(node|storage|auth|apps)\]";
+const FOCUS: &str = r"\[sig-(node|storage|auth|apps|cli|scheduling)\]";
 /// Where the suite leaves its reports.
 const REPORTS: &str = "target/conformance-reports";
 
@@ -42,7 +42,7 @@ pub(crate) fn run(root: &Path, options: &ConformanceOptions) -> Result<bool, Str
     let side = if options.kubelet { "kubelet" } else { "mete" };
     let mut cargo = Command::new("cargo");
     cargo
-        .args(["test", "--package", "mete", "--test", "conformance", "--"])
+        .args(["test", "--workspace", "--test", "conformance", "--"])
         .args(["--ignored", "--nocapture"])
         .env("METE_CONFORMANCE", script(&reports, &focus, options.procs))
         .env("METE_CONFORMANCE_BIN", &programs)
@@ -91,6 +91,7 @@ fn script(reports: &Path, focus: &str, procs: u32) -> String {
 \"$METE_CONFORMANCE_BIN\"/ginkgo --procs={procs} --timeout=6h --no-color --silence-skips \
 --label-filter='{labels}' --focus='{quoted}' \"$METE_CONFORMANCE_BIN\"/e2e.test -- \
 --provider=skeleton --kubeconfig=\"$KUBECONFIG\" --report-dir='{reports}' \
+--kubectl-path=\"$PWD\"/target/kubernetes/kubectl \
 --allowed-not-ready-nodes=0 --minStartupPods=0 --disable-log-dump \
 > '{reports}/log' 2>&1 || echo 'not all have passed: {reports}/log'
 "

@@ -1,0 +1,88 @@
+//! Which containers of a pod have cores of their own, and how these lie on the machine: by the rule
+//! that people know from the kubelet, or as the pod's annotations say.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use mete_sdk::model::Layout;
+
+use super::Obstacle;
+use super::resources::{CPU, Of, Qos, lasting, of_container, qos_of};
+
+/// Containers that have cores of their own, joined by commas; empty = none has.
+const EXCLUSIVE: &str = "mete/exclusive-cores";
+const ALIGN: &str = "mete/align";
+const SPREAD: &str = "mete/spread";
+const SMT: &str = "mete/smt";
+
+/// How many cores containers have for themselves, by their names; those without are left out.
+pub(super) type OwnCores = BTreeMap<String, u32>;
+
+/// An annotation of a pod.
+pub(crate) fn note<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+    Some(pod.metadata.annotations.as_ref()?.get(key)?.as_str())
+}
+
+fn wrong(key: &str, why: impl Display) -> Obstacle {
+    Obstacle::new(format!("metadata.annotations[{key}]"), why.to_string())
+}
+
+/// The CPUs that a container asks for, if they are whole ones.
+pub(super) fn whole_cpus(container: &Container) -> Option<u32> {
+    let milli = of_container(container, Of::Requests).remove(CPU)?;
+    (milli > 0 && milli % 1000 == 0).then(|| u32::try_from(milli / 1000).unwrap_or(u32::MAX))
+}
+
+/// Those that the pod names; else all that ask for whole CPUs, if the pod is promised them.
+pub(super) fn own_cores(pod: &Pod, spec: &PodSpec) -> Result<OwnCores, Obstacle> {
+    let whole = |container: &Container| Some((container.name.clone(), whole_cpus(container)?));
+    let Some(named) = note(pod, EXCLUSIVE) else {
+        let is_promised = qos_of(pod) == Qos::Guaranteed;
+        return Ok(lasting(spec)
+            .filter(|_| is_promised)
+            .filter_map(whole)
+            .collect());
+    };
+    let one = |name: &str| {
+        let found = lasting(spec).find(|container| container.name == name);
+        let found =
+            found.ok_or_else(|| wrong(EXCLUSIVE, format!("there is no container {name}")))?;
+        whole(found).ok_or_else(|| wrong(EXCLUSIVE, format!("{name} has to request whole CPUs")))
+    };
+    named
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+        .map(one)
+        .collect()
+}
+
+/// How what the pod gets shall lie on its machine.
+pub(super) fn layout(pod: &Pod, has_cores: bool) -> Result<Layout, Obstacle> {
+    let layout = Layout {
+        whole_cores: match note(pod, SMT) {
+            Some("whole") => true,
+            Some("allow-sibling") | None => false,
+            Some(_) => return Err(wrong(SMT, "is whole or allow-sibling")),
+        },
+        align: parsed(pod, ALIGN)?,
+        spread: parsed(pod, SPREAD)?,
+    };
+    if !has_cores && (layout.whole_cores || layout.spread.is_some()) {
+        let key = if layout.whole_cores { SMT } else { SPREAD };
+        return Err(wrong(
+            key,
+            format!("no container has cores of its own; see {EXCLUSIVE}"),
+        ));
+    }
+    Ok(layout)
+}
+
+fn parsed<T: FromStr<Err: Display>>(pod: &Pod, key: &str) -> Result<Option<T>, Obstacle> {
+    let text = note(pod, key).filter(|text| *text != "none");
+    text.map(str::parse)
+        .transpose()
+        .map_err(|why| wrong(key, why))
+}

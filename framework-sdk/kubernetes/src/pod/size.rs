@@ -1,0 +1,149 @@
+//! The size that a pod asks for while it runs, and what its status says of that.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{
+    Container, ContainerStatus, Pod, PodCondition, PodSpec, PodStatus,
+};
+use mete_sdk::model::{GroupSize, MilliCpu, Resources, Shape};
+
+use super::pinning::{OwnCores, layout, whole_cpus};
+use super::resources::{lasting, qos_of, shape_with};
+use super::status::time;
+use super::{NodeFacts, Obstacle, task};
+
+const PENDING: &str = "PodResizePending";
+const IN_PROGRESS: &str = "PodResizeInProgress";
+
+/// The size that a pod's spec asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    pub(crate) shape: Shape,
+    pub(crate) group: GroupSize,
+    /// Containers that begin anew for it.
+    pub(crate) restart: BTreeSet<String>,
+}
+
+/// How far that is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Sizing {
+    InForce,
+    /// It is granted; with what is in the node's way, if anything is.
+    InProgress(String),
+    /// There is no room now.
+    Deferred(String),
+    /// There will never be.
+    Infeasible(String),
+}
+
+/// What a pod asks for whose run has this grant and these limits. Who has cores of its own was
+/// settled when it began.
+pub(crate) fn wanted(
+    pod: &Pod,
+    node: &NodeFacts,
+    grant: &Resources,
+    now: &GroupSize,
+) -> Result<Wanted, Obstacle> {
+    let spec = pod
+        .spec
+        .as_ref()
+        .ok_or_else(|| Obstacle::new("spec", "is missing"))?;
+    let has_cores = |it: &&Container| now.container(&it.name).is_some_and(|now| now.cores > 0);
+    let own = lasting(spec).filter(has_cores).map(|container| {
+        let name = container.name.clone();
+        let why = "has cores of its own, and has to go on asking for whole CPUs";
+        let cores = whole_cpus(container).ok_or_else(|| Obstacle::new(&name, why))?;
+        Ok((name, cores))
+    });
+    let own: OwnCores = own.collect::<Result<_, Obstacle>>()?;
+    let mut shape = shape_with(spec, &own)?;
+    if !grant.has_shared_cpu() {
+        // Begun when the other containers were given whole cores to share.
+        let common = u32::try_from(shape.cpu.0.div_ceil(1000)).unwrap_or(u32::MAX);
+        (shape.cores, shape.cpu) = (shape.cores.saturating_add(common), MilliCpu::ZERO);
+    }
+    // An annotation that was spoilt since the start holds no pod at its size.
+    shape.layout = layout(pod, shape.cores > 0).unwrap_or_default();
+    let mut group = GroupSize::of(&task::group(pod, spec, node, qos_of(pod), &mut Vec::new()));
+    for size in &mut group.containers {
+        size.cores = own.get(&size.name).copied().unwrap_or(0);
+    }
+    let restart = restarts(spec, now, &group);
+    Ok(Wanted {
+        shape,
+        group,
+        restart,
+    })
+}
+
+/// Those whose policy says that they cannot go on with what changes.
+fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String> {
+    let begins_anew = |container: &&Container| {
+        let Some((old, new)) = old
+            .container(&container.name)
+            .zip(new.container(&container.name))
+        else {
+            return false;
+        };
+        let policies = container.resize_policy.iter().flatten();
+        let mut strict = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+        strict.any(|policy| match policy.resource_name.as_str() {
+            "cpu" => (old.cpu, old.cpu_limit) != (new.cpu, new.cpu_limit),
+            _ => old.memory != new.memory,
+        })
+    };
+    lasting(spec)
+        .filter(begins_anew)
+        .map(|container| container.name.clone())
+        .collect()
+}
+
+impl Sizing {
+    /// Writes it into a status: what containers are granted, what they have, and the conditions.
+    pub(crate) fn tell(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
+        let Some(spec) = &pod.spec else { return };
+        let steps = status
+            .init_container_statuses
+            .iter_mut()
+            .flatten()
+            .zip(spec.init_containers.iter().flatten());
+        let others = status
+            .container_statuses
+            .iter_mut()
+            .flatten()
+            .zip(&spec.containers);
+        for (status, container) in steps.chain(others) {
+            self.tell_of(container, status);
+        }
+        let (kind, reason, message) = match self {
+            Self::InForce => ("", None, None),
+            Self::InProgress(why) if why.is_empty() => (IN_PROGRESS, None, None),
+            Self::InProgress(why) => (IN_PROGRESS, Some("Error"), Some(why)),
+            Self::Deferred(why) => (PENDING, Some("Deferred"), Some(why)),
+            Self::Infeasible(why) => (PENDING, Some("Infeasible"), Some(why)),
+        };
+        let all = status.conditions.get_or_insert_default();
+        let known = all.iter().find(|it| it.type_ == kind);
+        let since = known.and_then(|known| known.last_transition_time.clone());
+        all.retain(|it| it.type_ != PENDING && it.type_ != IN_PROGRESS);
+        all.extend((!kind.is_empty()).then(|| PodCondition {
+            type_: kind.to_owned(),
+            status: "True".to_owned(),
+            reason: reason.map(str::to_owned),
+            message: message.cloned(),
+            last_transition_time: since.or_else(|| time(now_ms)),
+            observed_generation: pod.metadata.generation,
+            ..PodCondition::default()
+        }));
+    }
+
+    fn tell_of(&self, container: &Container, status: &mut ContainerStatus) {
+        let asked = container.resources.clone().unwrap_or_default();
+        if matches!(self, Self::InForce | Self::InProgress(_)) {
+            status.allocated_resources.clone_from(&asked.requests);
+        }
+        if *self == Self::InForce {
+            status.resources = Some(asked);
+        }
+    }
+}

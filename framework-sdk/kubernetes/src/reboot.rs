@@ -1,0 +1,97 @@
+//! Pods whose machine was booted begin anew on it, as their restart policy says.
+//!
+//! That one is to begin anew is written on the pod before the end of its run is acknowledged, and
+//! taken off when the next run stands: whichever process comes next knows both.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use mete_sdk::{Code, TaskUpdate};
+use serde_json::{Value, json};
+
+use crate::book::is_over;
+use crate::pod::RESTARTS;
+use crate::shared::Shared;
+use crate::tell::write_with;
+
+/// A condition, which a pod's owner cannot write: a reboot has ended the attempt that its message
+/// names, and there is no later one.
+pub(crate) const REBOOTED: &str = "mete/Rebooted";
+
+/// The attempt after which a pod is to have another.
+pub(crate) fn ended_attempt(pod: &Pod) -> Option<u32> {
+    let mut all = pod.status.as_ref()?.conditions.iter().flatten();
+    all.find(|it| it.type_ == REBOOTED)?
+        .message
+        .as_ref()?
+        .parse()
+        .ok()
+}
+
+/// A pod with the size that it had, which need not be the one that it asks for.
+pub(crate) fn as_it_ran(pod: &Pod) -> Pod {
+    let mut pod = pod.clone();
+    if let (Some(spec), Some(status)) = (&mut pod.spec, &pod.status) {
+        let steps = spec
+            .init_containers
+            .iter_mut()
+            .flatten()
+            .zip(status.init_container_statuses.iter().flatten());
+        let others = spec
+            .containers
+            .iter_mut()
+            .zip(status.container_statuses.iter().flatten());
+        for (container, status) in steps.chain(others) {
+            container.resources = status.resources.clone().or(container.resources.take());
+        }
+    }
+    pod
+}
+
+/// Says whether this status is the end of a run and not that of its pod.
+pub(crate) fn outlives(pod: &Pod, update: &TaskUpdate) -> bool {
+    let policy = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.restart_policy.as_deref());
+    let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
+    update.reason == Some(Code::NodeRebooted) && policy != Some("Never") && !is_leaving
+}
+
+/// Writes down that the pod's containers have ended with their machine, and wait to begin anew.
+///
+/// # Errors
+/// The API server did not take it.
+pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
+    let status = pod.status.clone().unwrap_or_default();
+    let steps = status.init_container_statuses.unwrap_or_default();
+    let containers = status.container_statuses.unwrap_or_default();
+    let begun = steps
+        .iter()
+        .chain(&containers)
+        .filter(|it| it.container_id.is_some());
+    let restarts: BTreeMap<_, _> = begun
+        .map(|it| (&it.name, it.restart_count.saturating_add(1)))
+        .collect();
+    let notes = json!({ RESTARTS: json!(restarts).to_string() });
+    let attempt = update.attempt.to_string();
+    let marked = json!({ "type": REBOOTED, "status": "True", "message": attempt });
+    let unready = |kind| json!({ "type": kind, "status": "False", "reason": "NodeRebooted" });
+    let status = json!({
+        "containerStatuses": containers.iter().map(waiting).collect::<Vec<_>>(),
+        "conditions": [unready("Ready"), unready("ContainersReady"), marked],
+    });
+    write_with(shared, pod, notes, status).await?;
+    shared.say(pod, ("NodeRebooted", "Its containers begin anew"), true);
+    Ok(())
+}
+
+fn waiting(status: &ContainerStatus) -> Value {
+    let mut new = json!(status);
+    (new["ready"], new["started"]) = (false.into(), false.into());
+    new["state"] = json!({ "waiting": { "reason": "NodeRebooted" } });
+    if status.container_id.is_some() {
+        new["lastState"] = json!({ "terminated": { "exitCode": 255, "reason": "Unknown" } });
+    }
+    new
+}

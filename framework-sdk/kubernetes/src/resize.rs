@@ -1,0 +1,198 @@
+//! Gives the run of a pod the size that the pod asks for now: somebody has resized it, or the steps
+//! before its containers are over and had needed more cores.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use mete_sdk::model::{Bytes, CpuSet, Local, Miss, Size, fit_on};
+use mete_sdk::node::groups::size_of;
+use mete_sdk::{Code, Resources, RunInfo, Shape, TaskPhase};
+
+use crate::book::node_of;
+use crate::places::{Obstacle, Place};
+use crate::pod::{Sizing, Wanted, wanted};
+use crate::shared::{Shared, locked};
+
+/// For a master's answer; the pod's status waits meanwhile.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Until a size for which there was no room is asked for again.
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// Asks for what is due, and says how far it is; `None` = nothing can be said yet.
+pub(crate) async fn resize(shared: &Arc<Shared>, pod: &Pod, info: &RunInfo) -> Option<Sizing> {
+    let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
+    let group = shared.group(&info.run)?;
+    let now = size_of(&group)?;
+    let wanted = match wanted(pod, &shared.facts(node)?, &info.resources, &now) {
+        Ok(wanted) => wanted,
+        Err(why) => return Some(Sizing::Infeasible(why.to_string())),
+    };
+    let (shape, grant) = (&wanted.shape, &info.resources);
+    let is_granted = (shape.cores, shape.cpu, shape.memory)
+        == (grant.cores.len(), grant.shared_cpu(), grant.memory);
+    let asked = locked(&shared.sizes)
+        .get(&info.run)
+        .map(|last| *last == wanted.group);
+    let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
+    let runs = info.phase == TaskPhase::Running;
+    if has_it && (is_granted || !runs) {
+        return Some(Sizing::InForce);
+    }
+    if is_granted && asked == Some(true) {
+        return Some(Sizing::InProgress(group.resize_fault));
+    }
+    if !runs {
+        return Some(Sizing::Deferred(
+            "its containers are not running".to_owned(),
+        ));
+    }
+    let sizing = match ask(shared, node, info, wanted).await {
+        Ok(()) if has_it => Sizing::InForce,
+        Ok(()) => Sizing::InProgress(String::new()),
+        Err(refused) => refused,
+    };
+    if matches!(sizing, Sizing::Deferred(_)) {
+        shared.again_in(uid, AGAIN);
+    }
+    Some(sizing)
+}
+
+/// Commits a size.
+async fn ask(shared: &Shared, node: &str, info: &RunInfo, wanted: Wanted) -> Result<(), Sizing> {
+    let place = shared.places().nodes().get(node).cloned();
+    let place = place.ok_or_else(|| Sizing::Deferred(Obstacle::Away.to_string()))?;
+    let short = |miss| Obstacle::Short(miss).to_string();
+    let shape = Shape {
+        devices: Vec::new(),
+        ..wanted.shape
+    };
+    fit_on(&shape, &place.agent.total, place.agent.topology.as_deref())
+        .map_err(|miss| Sizing::Infeasible(short(miss)))?;
+    let size = Size {
+        resources: refit(&shape, &info.resources, &place)
+            .map_err(|miss| Sizing::Deferred(short(miss)))?,
+        group: wanted.group,
+        restart: wanted.restart,
+    };
+    // Without an answer it may be committed all the same.
+    locked(&shared.sizes).remove(&info.run);
+    let answer = tokio::time::timeout(PATIENCE, shared.session.resize(&info.run, &size)).await;
+    shared.look.notify_one();
+    match answer {
+        Ok(Ok(())) => {
+            locked(&shared.sizes).insert(info.run.clone(), size.group);
+            Ok(())
+        }
+        Ok(Err(error)) if error.code() == Some(Code::Invalid) => {
+            Err(Sizing::Infeasible(error.to_string()))
+        }
+        Ok(Err(error)) => Err(Sizing::Deferred(error.to_string())),
+        Err(_late) => Err(Sizing::Deferred(format!(
+            "{}: no master has answered yet",
+            Code::NoLeader
+        ))),
+    }
+}
+
+/// The grant of this shape for a run that has `grant`: it keeps its cores where it can, and its
+/// NUMA nodes. Whether there is enough of what has no names is left to the master, who knows what
+/// the run still holds of an earlier size.
+fn refit(shape: &Shape, grant: &Resources, place: &Place) -> Result<Resources, Miss> {
+    let total = &place.agent.total;
+    let topology = place.agent.topology.as_deref();
+    if topology.is_some_and(|topology| !topology.isolated().is_empty()) {
+        // The master counts isolated CPUs with all others.
+        let cpu = shape.cpu.saturating_sub(grant.shared_cpu());
+        fit_on(
+            &Shape {
+                cpu,
+                ..Shape::default()
+            },
+            &place.room,
+            topology,
+        )?;
+    }
+    let room = Resources {
+        cpu: total.cpu,
+        memory: total.memory,
+        local: in_proportion(grant, shape.memory),
+        ..grant.clone()
+    };
+    let on = |shape: &Shape, cores: CpuSet| {
+        fit_on(
+            shape,
+            &Resources {
+                cores,
+                ..room.clone()
+            },
+            topology,
+        )
+    };
+    let free = place.room.cores.difference(&grant.cores);
+    let more = match shape.cores.saturating_sub(grant.cores.len()) {
+        0 => CpuSet::new(),
+        cores => {
+            on(
+                &Shape {
+                    cores,
+                    ..shape.clone()
+                },
+                free.clone(),
+            )?
+            .cores
+        }
+    };
+    let found =
+        on(shape, grant.cores.union(&more)).or_else(|_| on(shape, grant.cores.union(&free)))?;
+    Ok(Resources {
+        cpu: found.cpu,
+        memory: found.memory,
+        cores: found.cores,
+        ..room
+    })
+}
+
+/// So much memory on the NUMA nodes of a grant, divided as it is there; huge pages as they are.
+fn in_proportion(grant: &Resources, memory: Bytes) -> Local {
+    let (mut old, mut new) = (grant.memory.0, memory.0);
+    let parts = grant.local.iter().map(|(of, amount)| {
+        if of.page.is_some() {
+            return (*of, amount);
+        }
+        let part = u128::from(amount) * u128::from(new) / u128::from(old.max(1));
+        let part = u64::try_from(part).unwrap_or(new);
+        // So the last one gets what rounding has left.
+        (old, new) = (old.saturating_sub(amount), new.saturating_sub(part));
+        (*of, part)
+    });
+    parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mete_sdk::model::NodeMemory;
+
+    use super::*;
+
+    #[test]
+    fn memory_stays_on_its_numa_nodes_and_adds_up() {
+        let on = |first, second| -> Local {
+            [
+                (NodeMemory::ordinary(0), first),
+                (NodeMemory::pages(0, Bytes(4096)), 7),
+                (NodeMemory::ordinary(1), second),
+            ]
+            .into_iter()
+            .collect()
+        };
+        let grant = Resources {
+            memory: Bytes(800),
+            local: on(300, 500),
+            ..Resources::default()
+        };
+        assert_eq!(in_proportion(&grant, Bytes(800)), grant.local);
+        assert_eq!(in_proportion(&grant, Bytes(401)), on(150, 251));
+    }
+}

@@ -1,0 +1,107 @@
+//! One process works, others stand by: the one at work renews a Lease in the API server, and who
+//! sees it unchanged for a while takes over.
+//!
+//! The Lease only says when. That no two work at once is the broker's doing, which fences the older
+//! incarnation; so clocks need not agree, and a process that is started to work just begins.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client};
+use serde_json::json;
+
+use crate::demand::hash;
+use crate::error::Error;
+use crate::manifests::NAMESPACE;
+use crate::nodes::MANAGER;
+use crate::run::Config;
+use crate::shared::Shared;
+
+/// Between two renewals, and two looks.
+const RENEW: Duration = Duration::from_secs(2);
+
+/// Well within the 40 s that the leases of nodes last.
+const LASTS: Duration = Duration::from_secs(12);
+
+/// The Lease of one framework.
+struct Seat {
+    leases: Api<Lease>,
+    name: String,
+}
+
+impl Seat {
+    fn of(client: Client, config: &Config) -> Self {
+        Self {
+            leases: Api::namespaced(client, NAMESPACE),
+            // Names of frameworks have signs that Kubernetes does not take.
+            name: format!("mete-{:016x}", hash(&config.session.name)),
+        }
+    }
+
+    /// With a `version` it is refused if somebody else has written the Lease since.
+    async fn take(&self, holder: &str, version: Option<&str>) -> kube::Result<()> {
+        let mut lease = json!({
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": { "name": self.name },
+            "spec": {
+                "holderIdentity": holder,
+                "leaseDurationSeconds": LASTS.as_secs(),
+                "renewTime": format!("{:.6}", Timestamp::now()),
+            },
+        });
+        if let Some(version) = version {
+            lease["metadata"]["resourceVersion"] = version.into();
+        }
+        let params = PatchParams::apply(MANAGER).force();
+        self.leases
+            .patch(&self.name, &params, &Patch::Apply(&lease))
+            .await
+            .map(drop)
+    }
+}
+
+/// Says that this process is at work. One that has lost all masters leaves its place to a standby,
+/// which may have a way to them.
+pub(crate) async fn hold(shared: &Shared) {
+    let seat = Seat::of(shared.client.clone(), &shared.config);
+    let begun = Instant::now();
+    loop {
+        if (shared.is_fresh() || begun.elapsed() < LASTS)
+            && let Err(error) = seat
+                .take(&shared.config.session.service_address, None)
+                .await
+        {
+            tracing::warn!(%error, "the framework's lease is not renewed: a standby may take over");
+        }
+        tokio::time::sleep(RENEW).await;
+    }
+}
+
+/// Returns when no process of this framework has been at work for 12 s, and this one is to.
+///
+/// # Errors
+/// [`Error::Credentials`], with what is wrong.
+pub async fn stand_by(config: &Config) -> Result<(), Error> {
+    let seat = Seat::of(config.client().await?, config);
+    let (mut seen, mut since) = (None, Instant::now());
+    loop {
+        let found = seat.leases.get_opt(&seat.name).await;
+        match found.map(|lease| lease?.metadata.resource_version) {
+            Ok(version) if version != seen => (seen, since) = (version, Instant::now()),
+            Ok(_) if since.elapsed() < LASTS => {}
+            Ok(version) => match seat.take("a standby", version.as_deref()).await {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::warn!(%error, "the framework's lease is not taken"),
+            },
+            Err(error) => {
+                // Who is at work could not renew it either.
+                tracing::warn!(%error, "nobody says whether another process is at work");
+                since = Instant::now();
+            }
+        }
+        tokio::time::sleep(RENEW).await;
+    }
+}
