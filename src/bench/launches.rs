@@ -179,7 +179,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     figures.put("refused", subject.refused);
     figures.put("masters", size.masters);
     if size.readers > 0 {
-        readers::measure(&mut subject, &site.client(), size.readers, figures).await?;
+        readers::measure(&mut subject, &site.masters, size.readers, figures).await?;
     }
     let agent = RealAgent::start(&site, home, size.agents).await?;
     measure_real(&mut subject, figures).await?;

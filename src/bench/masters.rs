@@ -124,22 +124,24 @@ impl Masters {
         Ok(())
     }
 
+    /// The processes of those that run, in their order.
+    pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.children.iter().flatten().filter_map(Child::id)
+    }
+
     /// Resident memory of all masters in MiB.
     pub(super) fn resident_mib(&self) -> u64 {
-        let pids = self.children.iter().flatten().filter_map(Child::id);
-        pids.map(super::resident_mib_of).max().unwrap_or(0)
+        self.pids().map(super::resident_mib_of).max().unwrap_or(0)
     }
 
     /// The most memory that any master has had at once, in MiB.
     pub(super) fn peak_mib(&self) -> u64 {
-        let pids = self.children.iter().flatten().filter_map(Child::id);
-        pids.map(super::peak_mib_of).max().unwrap_or(0)
+        self.pids().map(super::peak_mib_of).max().unwrap_or(0)
     }
 
     /// Processor time of all masters so far, in seconds.
     pub(super) fn cpu_seconds(&self) -> f64 {
-        let pids = self.children.iter().flatten().filter_map(Child::id);
-        pids.map(super::cpu_seconds_of).sum()
+        self.pids().map(super::cpu_seconds_of).sum()
     }
 
     /// What one says of the masters.

@@ -255,6 +255,7 @@ impl Filled {
             exit: None,
             usage: None,
             coalesced: false,
+            resized: 0,
         };
         let statuses = runs(agent)?.into_iter().map(|run| (framework, status(run)));
         self.apply(Command::RecordStatuses {

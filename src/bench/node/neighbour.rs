@@ -160,6 +160,7 @@ async fn burn(side: &mut Side, name: &str, threads: usize) -> Outcome<Launch> {
             RuntimeEvent::Ended { ended, .. } => ended_well(&ended)?,
             RuntimeEvent::Prepared { .. }
             | RuntimeEvent::Stopping { .. }
+            | RuntimeEvent::Resized { .. }
             | RuntimeEvent::Stuck { .. } => {}
         }
     }

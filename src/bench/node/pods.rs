@@ -130,6 +130,7 @@ impl Ours {
                 }
                 RuntimeEvent::Prepared { .. }
                 | RuntimeEvent::Stopping { .. }
+                | RuntimeEvent::Resized { .. }
                 | RuntimeEvent::Stuck { .. } => {}
             }
         }

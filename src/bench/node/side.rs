@@ -173,6 +173,7 @@ impl Side {
                 }
                 RuntimeEvent::Prepared { .. }
                 | RuntimeEvent::Stopping { .. }
+                | RuntimeEvent::Resized { .. }
                 | RuntimeEvent::Stuck { .. } => {}
             }
         }
