@@ -306,3 +306,38 @@ fn a_framework_is_told_of_a_device_that_fails_under_a_task_which_goes_on() {
     assert_eq!(alive_since(pid), since, "it has gone on");
     end(&site, "one");
 }
+
+/// Case C19: a device is known by its serial, and its number is looked up for each start.
+#[test]
+fn a_device_that_has_moved_to_another_number_is_the_same_one() {
+    let mut site = Site::new();
+    let link = site.arg("by-serial");
+    let settings = format!("[devices]\nparts = [\"SN-7={link}\"]\n");
+    std::fs::write(site.path("agent.toml"), settings).expect("a file");
+    site.start_master();
+    let file = site.arg("agent.toml");
+    site.start_agent("n1", &["--config", &file, "--device=card=SN-7"]);
+    site.start_batch();
+    // Neither opens for a task that was not granted it.
+    for node in ["/dev/fuse", "/dev/loop-control"] {
+        if File::open(node).is_err() {
+            return mete_test_host::lacks(format!("a device that moves: {node} does not open"));
+        }
+        drop(std::fs::remove_file(&link));
+        std::os::unix::fs::symlink(node, &link).expect("writable");
+        let script = format!("head -c 0 {node} && echo $METE_DEVICES");
+        assert_eq!(
+            site.mete(&[
+                "run",
+                "--cpus=0.1",
+                "--device=card=1",
+                "--",
+                "sh",
+                "-c",
+                &script
+            ])
+            .done(),
+            "SN-7"
+        );
+    }
+}

@@ -500,3 +500,66 @@ fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
         holds(events.contains("NODE_REBOOTED"), || events)
     });
 }
+
+/// `METE_EARLIER` may name the program of an earlier release; else it is this one in another file.
+#[test]
+fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost() {
+    let mut site = Site::new();
+    site.start_master();
+    let program = site.arg("program");
+    let install = |from: &str| {
+        // By a process of its own: a file that any thread here has open cannot be run.
+        let installed = std::process::Command::new("install")
+            .args([from, &program])
+            .status();
+        assert!(installed.expect("install").success());
+    };
+    let new = env!("CARGO_BIN_EXE_mete");
+    install(&std::env::var("METE_EARLIER").unwrap_or_else(|_| new.to_owned()));
+    site.place(
+        "n1",
+        ["sh", "-c", "shift; exec \"$0\" \"$@\"", &program]
+            .map(str::to_owned)
+            .to_vec(),
+    );
+    site.start_agent("n1", &[]);
+    site.start_batch();
+    let script = "echo $$ > pid.0; until [ -e end ]; do sleep 0.1; done; echo last; exit 7";
+    let pinned = site
+        .mete(&["submit", "--cores=1", "--", "sh", "-c", script])
+        .done();
+    let before = processes(&site, 1);
+    let says = |site: &Site, script| {
+        site.mete(&["run", "--cpus=0.1", "--", "sh", "-c", script])
+            .done()
+    };
+
+    install(new);
+    assert_eq!(
+        says(&site, "ulimit -n"),
+        "1024",
+        "it works on without its file"
+    );
+    site.kill("n1");
+    // With a share of the machine it has no cores by name: case A3.
+    site.start_agent("n1", &["--share=1.5,1GiB", "--ulimit=nofile=200:300"]);
+    assert_eq!(says(&site, "echo $(ulimit -Sn; ulimit -Hn)"), "200 300");
+    assert_eq!(processes(&site, 1), before);
+    std::fs::write(site.path("work/end"), "").expect("a file");
+    assert_eq!(
+        site.mete(&["batch", "wait", &pinned, "--timeout=60s"]).code,
+        7
+    );
+    assert_eq!(site.mete(&["logs", &pinned]).done(), "last");
+
+    site.kill("n1");
+    site.start_agent("n1", &[]);
+    let node = site.json(&["node", "topo", &site.node("n1")]);
+    let all: mete_sdk::model::CpuSet = node.one()["shared"]
+        .as_str()
+        .and_then(|all| all.parse().ok())
+        .expect("CPUs");
+    assert!(all.len() >= 2, "{}", node.0);
+    site.mete(&["run", &format!("--cores={}", all.len()), "--", "true"])
+        .done();
+}
