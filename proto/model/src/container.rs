@@ -20,7 +20,7 @@ pub const RUNTIME: &str = "container-runtime";
 pub const MOST_CONTAINERS: usize = 64;
 
 /// Mounts of one container, and volumes of a group.
-pub const MOST_MOUNTS: usize = 64;
+pub const MOST_MOUNTS: usize = 1024;
 
 /// Containers that share a network, the limits of their grant, and an end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -235,7 +235,7 @@ impl ContainerGroup {
         let mut faults = Vec::new();
         let mut names = BTreeSet::new();
         if self.volumes.len() > MOST_MOUNTS {
-            faults.push(("volumes".to_owned(), "are more than 64"));
+            faults.push(("volumes".to_owned(), "are more than 1024"));
         }
         for (index, volume) in self.volumes.iter().enumerate() {
             if !is_name(&volume.name) || !names.insert(volume.name.as_str()) {
@@ -293,7 +293,7 @@ impl Container {
             faults.push(("image", "must be 1 to 1024 bytes without white space"));
         }
         if self.mounts.len() > MOST_MOUNTS {
-            faults.push(("mounts", "are more than 64"));
+            faults.push(("mounts", "are more than 1024"));
         }
         if self.oom_score > 1000 {
             faults.push(("oom_score", "is at most 1000"));
