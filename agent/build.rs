@@ -12,7 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (folder, names) in [
         (
             "kubelet",
-            ["deviceplugin", "pluginregistration", "podresources"].as_slice(),
+            ["deviceplugin", "dra", "pluginregistration", "podresources"].as_slice(),
         ),
         ("cri", &["runtime"]),
         ("containerd", &["content"]),

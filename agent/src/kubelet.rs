@@ -16,6 +16,7 @@ mod generated {
     include!(concat!(env!("OUT_DIR"), "/kubelet.rs"));
 }
 
+pub(crate) use generated::dra;
 pub use generated::pluginregistration;
 pub use generated::v1 as podresources;
 pub use generated::v1beta1 as deviceplugin;

@@ -25,7 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::{AgentId, ClaimId, Code, Resources, RolePath, RunId, Shape, Topology};
+use mete_model::{AgentId, ClaimId, Code, Device, Resources, RolePath, RunId, Shape, Topology};
 use mete_proto::framework::v1 as fw;
 
 use crate::accept::{Accepting, LaunchVerdict, Mode, Place, Placed};
@@ -52,6 +52,8 @@ pub struct FreeAgent {
     pub total: Resources,
     /// How its parts lie to each other; `None` = in one place.
     pub topology: Option<Arc<Topology>>,
+    /// All its devices with their attributes and health, whoever has them now.
+    pub devices: Vec<Device>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
 }
@@ -137,6 +139,7 @@ impl FreeView {
                     None => Resources::default(),
                 },
                 topology: wire::topology_from(agent.topology),
+                devices: wire::devices_from(agent.devices),
                 labels: agent.labels,
             };
             self.agents.insert(id, free);

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::{
-    AgentId, ClaimId, Enforcement, Exit, OfferId, Resources, RolePath, RunId, Span, TaskPhase,
-    Timestamp, Topology,
+    AgentId, ClaimId, Device, Enforcement, Exit, OfferId, Resources, RolePath, RunId, Span,
+    TaskPhase, Timestamp, Topology,
 };
 use mete_proto::convert::{
-    At, Faults, read_agent, read_claim, read_enforcement, read_exit, read_offer_id, read_phase,
-    read_resources, read_run, read_source, read_topology, read_usage, whole,
+    At, Faults, read_agent, read_claim, read_device, read_enforcement, read_exit, read_offer_id,
+    read_phase, read_resources, read_run, read_source, read_topology, read_usage, whole,
 };
 use mete_proto::framework::v1 as fw;
 use mete_proto::types::v1 as pb;
@@ -55,6 +55,11 @@ pub(crate) fn offer_id_from(id: Option<pb::OfferId>) -> Result<OfferId> {
 /// How an agent's parts lie; what cannot be read is as if nothing were known.
 pub(crate) fn topology_from(topology: Option<pb::Topology>) -> Option<Arc<Topology>> {
     told(|at, faults| read_topology(topology, at, faults)).flatten()
+}
+
+pub(crate) fn devices_from(devices: Vec<pb::Device>) -> Vec<Device> {
+    let read = |device| told(|at, faults| read_device(device, at, faults));
+    devices.into_iter().filter_map(read).collect()
 }
 
 pub(crate) fn resources_from(resources: Option<pb::Resources>) -> Result<Resources> {

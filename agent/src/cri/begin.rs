@@ -349,6 +349,8 @@ impl Run {
         }
         self.see_files(&step.name, supplied.paths, &mut wanted)
             .await?;
+        self.see_claims(&step.name, supplies.claims, &mut wanted)
+            .await?;
         self.see_processes(step, &mut wanted);
         if let Some(directory) = Path::new(&wanted.log_path).parent() {
             let directory = Path::new(&self.asked.log_directory).join(directory);

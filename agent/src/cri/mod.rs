@@ -12,6 +12,7 @@
 //! run       one run from beginning to end; ready, images, begin, watch, finish: its parts
 //! life      one container from beginning to end; probes, actions (tls): what is tried at it
 //! files     volumes, and what a container sees of them; supplies: those that the framework sends
+//! claims    devices that DRA drivers prepare for a run
 //! states    how containers are, as it is told; board: to whoever watches
 //! listing   what the runtime has, asked again and again for all runs together
 //! runtime   the verbs
@@ -29,6 +30,7 @@ mod actions;
 mod api;
 mod begin;
 mod board;
+mod claims;
 mod client;
 pub(crate) mod clock;
 mod files;

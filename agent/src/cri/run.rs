@@ -141,6 +141,7 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, run: RunName) 
 }
 
 async fn over(shared: &Arc<Shared>, desk: &Desk, run: RunName, ended: Ended) {
+    shared.drivers.release(run.as_str()).await;
     shared.desks.leave(&run);
     let told = RuntimeEvent::Ended {
         run: run.clone(),
@@ -229,6 +230,7 @@ impl Run {
         self.shared.tell(RuntimeEvent::Prepared { run, pid }).await;
         self.pass_gate().await?;
         self.await_supplies().await?;
+        self.prepare_claims().await?;
         self.make_files().await?;
         self.take_steps(&sandbox).await?;
         self.begin_all(&sandbox).await?;

@@ -17,6 +17,7 @@ use super::listing::{self, Answering, Listing};
 use super::record::{Record, nest};
 use super::run;
 use super::turns::Turns;
+use crate::device::Drivers;
 use crate::discover::part::private_directory;
 use crate::isolate::Isolation;
 use crate::runtime::contact::ContactFile;
@@ -45,6 +46,8 @@ pub struct CriConfig {
     /// The program that is a shim, and what it is told first: it ends runs in time while no agent
     /// is there.
     pub shim: (PathBuf, Vec<OsString>),
+    /// Who prepares the ResourceClaims of runs.
+    pub drivers: Drivers,
 }
 
 /// What all runs share.
@@ -54,6 +57,7 @@ pub(super) struct Shared {
     pub(super) boot_id: String,
     pub(super) client: Option<Client>,
     pub(super) contact: ContactFile,
+    pub(super) drivers: Drivers,
     pub(super) isolation: Arc<Isolation>,
     pub(super) listings: watch::Receiver<Listing>,
     /// Something is about to change: the next list is wanted soon.
@@ -205,6 +209,7 @@ impl CriRuntime {
             boot_id: config.boot_id,
             client: client.clone(),
             contact: config.contact,
+            drivers: config.drivers,
             isolation,
             listings: listed,
             hurry: Arc::default(),
@@ -319,6 +324,9 @@ impl Runtime for CriRuntime {
                 // Before the first launch: what it holds is not given out again.
                 let (nest, held) = nest(&asked);
                 self.shared.isolation.know(&nest.leaf, &held);
+                if let Ok(Some(supplies)) = record.supplies() {
+                    self.shared.drivers.hold(run.run.as_str(), &supplies.claims);
+                }
             }
             found.push(run);
         }

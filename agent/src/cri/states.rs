@@ -200,6 +200,7 @@ impl Run {
         };
         GroupState {
             run: None,
+            health: self.shared.drivers.health(self.name.as_str()),
             addresses: self.progress.addresses.clone(),
             containers: all.map(|step| state(&step.name)).collect(),
             ready_ms: self.progress.sandbox_ms,

@@ -23,6 +23,8 @@ const NEXT: &str = "..next";
 const VERSION: &str = "..v";
 /// As of chmod, where a file does not say it.
 const USUAL: u32 = 0o644;
+/// Claims of one run at the most.
+const MOST_CLAIMS: usize = 256;
 
 /// Checks what was sent, as far as that can be done without the run.
 ///
@@ -39,6 +41,14 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
             if file.path.starts_with("..") {
                 return Err((field, "must not begin with '..'"));
             }
+        }
+    }
+    if supplies.claims.len() > MOST_CLAIMS {
+        return Err(("claims".to_owned(), "must be at most 256"));
+    }
+    for (index, claim) in supplies.claims.iter().enumerate() {
+        if claim.driver.is_empty() || claim.uid.is_empty() {
+            return Err((format!("claims[{index}]"), "must have a driver and a uid"));
         }
     }
     for (name, container) in &supplies.containers {

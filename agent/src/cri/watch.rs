@@ -125,6 +125,7 @@ impl Run {
     async fn next_turn(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
             self.put_logs_aside().await;
+            self.tell_health();
             self.logs_at = Instant::now() + LOGS;
         }
         let pauses = self.lives.values().filter_map(|life| life.until);

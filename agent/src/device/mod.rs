@@ -11,6 +11,7 @@
 
 mod allocate;
 mod cdi;
+pub(crate) mod dra;
 mod edits;
 mod fixed;
 mod listen;
@@ -32,6 +33,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 pub use self::allocate::NotReady;
+pub use self::dra::Drivers;
 pub use self::edits::{Edits, MountEdit, NodeEdit};
 pub use self::fixed::{BadPart, Part, placed};
 pub use self::names::{Classes, check_resource, of_plugin};
@@ -114,6 +116,7 @@ pub struct Devices(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     settings: Settings,
+    drivers: Drivers,
     /// Those of the configuration.
     fixed: Vec<Listed>,
     registry: Mutex<Registry<Line>>,
@@ -133,6 +136,7 @@ impl Devices {
         let mut registry = Registry::new(settings.classes.clone(), settings.grace);
         registry.remember(known, Instant::now());
         Self(Arc::new(Shared {
+            drivers: Drivers::new(settings.cdi.clone()),
             settings,
             fixed,
             registry: Mutex::new(registry),
@@ -150,6 +154,12 @@ impl Devices {
             watcher::watch(self, registry),
             self.expire(),
         );
+    }
+
+    /// The DRA drivers, which are found where plugins are. Their devices are in no list here.
+    #[must_use]
+    pub fn drivers(&self) -> &Drivers {
+        &self.0.drivers
     }
 
     /// The present list, in order of their ids.

@@ -1,10 +1,10 @@
 //! Plugins that do not register but wait to be found: each has a socket in a directory that is
-//! watched. Only those of devices are served.
+//! watched. Only device plugins and DRA drivers are served.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::task::JoinSet;
 
@@ -14,6 +14,7 @@ use crate::kubelet::pluginregistration::registration_client::RegistrationClient;
 use crate::kubelet::pluginregistration::{InfoRequest, PluginInfo, RegistrationStatus};
 
 const KIND: &str = "DevicePlugin";
+const DRIVER: &str = "DRAPlugin";
 const VERSION: &str = "v1beta1";
 /// How often the directory is looked at.
 const LOOK: Duration = Duration::from_secs(1);
@@ -24,28 +25,34 @@ const MOST: usize = 256;
 /// One that did not answer is asked so often.
 const TRIES: u32 = 10;
 
+/// What tells a socket from the one before it at its path: its inode, which may be given out again
+/// at once, and when it was made.
+type Identity = (u64, Option<SystemTime>);
+
 /// Looks for plugins in `directory` for ever, whether it is there yet or not.
 pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     let Some(directory) = directory else { return };
     let mut served = devices.0.is_served.subscribe();
-    let mut seen: BTreeMap<PathBuf, u64> = BTreeMap::new();
+    let mut seen: BTreeMap<PathBuf, Identity> = BTreeMap::new();
     let mut meetings = JoinSet::new();
     loop {
         if !*served.borrow_and_update() {
             // A kubelet asks them; what it is told by others would end them.
             seen.clear();
             meetings.abort_all();
+            devices.drivers().keep_only(|_| false);
             if served.changed().await.is_err() {
                 return;
             }
             continue;
         }
         let found = sockets(&directory);
-        for (path, inode) in &found {
-            if seen.get(path) != Some(inode) {
+        for (path, identity) in &found {
+            if seen.get(path) != Some(identity) {
                 meetings.spawn(meet_in_time(devices.clone(), path.clone()));
             }
         }
+        devices.drivers().keep_only(|path| found.contains_key(path));
         seen = found;
         while meetings.try_join_next().is_some() {}
         tokio::time::sleep(LOOK).await;
@@ -65,13 +72,13 @@ async fn meet_in_time(devices: Devices, socket: PathBuf) {
     }
 }
 
-fn sockets(directory: &Path) -> BTreeMap<PathBuf, u64> {
+fn sockets(directory: &Path) -> BTreeMap<PathBuf, Identity> {
     // Absent on most machines.
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sockets = entries.filter_map(|entry| {
         let found = entry.metadata().ok()?;
         let is_socket = found.file_type().is_socket();
-        is_socket.then(|| (entry.path(), found.ino()))
+        is_socket.then(|| (entry.path(), (found.ino(), found.modified().ok())))
     });
     sockets.take(MOST).collect()
 }
@@ -84,7 +91,7 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
     let info = info
         .map_err(|status| status.message().to_owned())?
         .into_inner();
-    if info.r#type != KIND {
+    if info.r#type != KIND && info.r#type != DRIVER {
         // Drivers of other types end when they are refused, and are no matter of this agent's.
         tracing::debug!(
             plugin = info.name,
@@ -106,6 +113,9 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
 }
 
 fn take_in(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), String> {
+    if info.r#type == DRIVER {
+        return devices.drivers().take_in(socket, info);
+    }
     if !info
         .supported_versions
         .iter()

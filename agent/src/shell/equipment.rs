@@ -91,12 +91,15 @@ impl Equipment {
         let (devices, memory) = (self.devices.clone(), self.memory.clone());
         let telling = tell(devices.clone(), memory, self.to_loop.clone());
         Box::pin(async move {
+            // Also where none can register: who waits for one is told so.
+            let drivers = devices.drivers().serve();
             let Some(directory) = directory else {
-                return telling.await;
+                tokio::join!(telling, drivers);
+                return;
             };
             let socket = directory.with_file_name("pod-resources");
             let resources = podresources::serve_or_say(socket.join("kubelet.sock"), asker);
-            tokio::join!(telling, devices.serve(directory), resources);
+            tokio::join!(telling, drivers, devices.serve(directory), resources);
         })
     }
 

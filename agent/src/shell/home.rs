@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+use crate::device::dra;
 use crate::driver::AgentState;
 
 /// What an agent makes there, and what file systems put at their roots.
@@ -30,7 +31,7 @@ pub(crate) fn check(directory: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
-        if name.starts_with(CHECKPOINT) {
+        if name.starts_with(CHECKPOINT) || name == dra::FILE {
             return Ok(());
         }
         if !OURS.contains(&name.as_ref()) {

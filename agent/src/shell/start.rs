@@ -30,7 +30,7 @@ use super::{NodeHost, equipment, groups, home, launch, sweep};
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RunKey};
 use crate::cri::{CriConfig, CriRuntime};
-use crate::device::{self, Slice, slice};
+use crate::device::{self, Drivers, Slice, slice};
 use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
@@ -222,7 +222,7 @@ pub async fn run(
     let hardware = Hardware::new(&config, &place.machine, held, pages, listed, epoch);
     isolation.share_only(hardware.shared_cpus());
     let who = (recovered.agent_id, own_view);
-    let (runtimes, events) = runtimes(&config, &place, &isolation, who)?;
+    let (runtimes, events) = runtimes(&config, &place, &isolation, devices.drivers(), who)?;
     let found = found_here(Arc::new(runtimes.clone()), &isolation, &place.home).await?;
 
     let mut core = AgentCore::new(hardware.told().clone());
@@ -366,6 +366,7 @@ fn runtimes(
     config: &Config,
     place: &Place,
     isolation: &Arc<Isolation>,
+    drivers: &Drivers,
     (agent, own_view): (Uuid, bool),
 ) -> Result<(Runtimes, runtime::Events), RuntimeError> {
     let mut settings = ProcessConfig::new(place.runs.clone(), place.machine.boot_id.clone());
@@ -388,7 +389,9 @@ fn runtimes(
         tracing::warn!(socket = %socket.display(), %why, "no containers can run here");
     }
     let boot_id = place.machine.boot_id.clone();
+    drivers.remember(&place.home);
     let settings = CriConfig {
+        drivers: drivers.clone(),
         run_directory: place.runs.join(CONTAINER_RUNS),
         contact: ContactFile::below(&place.runs, boot_id.clone()),
         boot_id,

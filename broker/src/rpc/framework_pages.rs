@@ -2,7 +2,7 @@
 //! the fence was compared and the leader was found to lead; the state is held for one page only.
 
 use mete_model::{Code, FrameworkId, RunId};
-use mete_proto::convert::{At, Faults, write_resources, write_topology};
+use mete_proto::convert::{At, Faults, write_device, write_resources, write_topology};
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1::Verdict as WireVerdict;
 use mete_state::{State, StoreRecord};
@@ -65,6 +65,7 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
                 labels: agent.inventory.labels.clone(),
                 node_address: agent.inventory.node_address.clone(),
                 topology: agent.inventory.topology.as_deref().map(write_topology),
+                devices: agent.inventory.devices.iter().map(write_device).collect(),
             }),
             None => view.gone.push(id.to_string()),
         }

@@ -11,8 +11,8 @@ use mete_model::{Code, Container, RunId, Span};
 use mete_proto::node::v1 as pb;
 use mete_proto::node::v1::group_service_client::GroupServiceClient;
 pub use mete_proto::node::v1::{
-    ContainerSupplies, GroupState, GroupUse, RegistryLogin, ResourceUse, SuppliedFile,
-    TunnelAttach, TunnelExec, UsageResponse, VolumeFiles,
+    ClaimUse, ContainerSupplies, DeviceHealth, DriverClaim, GroupState, GroupUse, RegistryLogin,
+    ResourceUse, SuppliedFile, TunnelAttach, TunnelExec, UsageResponse, VolumeFiles,
 };
 pub use mete_proto::types::v1::{ContainerPhase, ContainerState, RunRef};
 use tokio::io::{DuplexStream, duplex, split};
@@ -35,6 +35,8 @@ pub struct Supplies {
     pub containers: BTreeMap<String, ContainerSupplies>,
     /// For its images.
     pub logins: Vec<RegistryLogin>,
+    /// What DRA drivers on the node prepare before it begins; the same each time.
+    pub claims: Vec<DriverClaim>,
     /// Who joins the group while it runs.
     pub guests: Vec<Guest>,
     /// How long the run may take from its beginning; zero = as long as it wants, `None` = what was
@@ -145,6 +147,7 @@ impl NodeClient {
             volumes: supplies.volumes,
             containers: supplies.containers,
             logins: supplies.logins,
+            claims: supplies.claims,
             guests: supplies.guests.iter().map(write_guest).collect(),
             time_limit_ms: supplies.time_limit.map(|limit| limit.0),
         };

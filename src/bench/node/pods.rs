@@ -85,6 +85,7 @@ impl Ours {
         let records = side.home.join("containers");
         let boot_id = Uuid::nil().to_string();
         let config = CriConfig {
+            drivers: mete_agent::device::Drivers::default(),
             contact: ContactFile::below(&records, boot_id.clone()),
             run_directory: records,
             boot_id,

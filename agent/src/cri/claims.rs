@@ -1,0 +1,81 @@
+//! ResourceClaims of a run: their drivers have prepared them before its first container begins, and
+//! each container gets the devices of the requests that it names.
+
+use mete_proto::node::v1::DriverClaim;
+
+use super::api::{ContainerConfig, Device, KeyValue, Mount};
+use super::run::{Halt, Run};
+use crate::runtime::Ending;
+
+/// Why containers wait, in the word that people know from elsewhere.
+const NOT_PREPARED: &str = "FailedPrepareDynamicResources";
+
+impl Run {
+    /// Waits for the drivers, and says meanwhile what is in the way.
+    pub(super) async fn prepare_claims(&mut self) -> Result<(), Halt> {
+        // What has begun is seen to, whatever its drivers do.
+        if !self.group.awaits_supplies || !self.progress.begun.is_empty() {
+            return Ok(());
+        }
+        let claims = self.supplies().await?.unwrap_or_default().claims;
+        let (drivers, run) = (self.shared.drivers.clone(), self.name.clone());
+        drivers.hold(run.as_str(), &claims);
+        let mut all = self.asked.init.iter().chain(&self.asked.containers);
+        let first = all.next().map(|step| step.name.clone()).unwrap_or_default();
+        let mut known = String::new();
+        while let Err(why) = self.attend(drivers.prepared(run.as_str(), &known)).await? {
+            self.tell_waiting(&first, NOT_PREPARED, &why).await;
+            known = why;
+        }
+        if self.state(&first).reason == NOT_PREPARED {
+            self.tell_waiting(&first, "ContainerCreating", "").await;
+        }
+        Ok(())
+    }
+
+    /// Adds what a container gets with its claims. Its own variables go before theirs.
+    pub(super) async fn see_claims(
+        &self,
+        name: &str,
+        claims: Vec<DriverClaim>,
+        wanted: &mut ContainerConfig,
+    ) -> Result<(), Halt> {
+        if claims.is_empty() {
+            return Ok(());
+        }
+        let (drivers, name) = (self.shared.drivers.clone(), name.to_owned());
+        let edits = self.shared.blocking(move || drivers.edits(&claims, &name));
+        let edits = edits.await.ok_or(None)?.map_err(|text| {
+            let stage = "find the devices of its claims".to_owned();
+            Some(Ending::PrepareFailed { stage, text })
+        })?;
+        let variables = edits.environment.into_iter().map(|(key, value)| KeyValue {
+            key,
+            value: value.into_bytes(),
+        });
+        wanted.envs.splice(..0, variables);
+        wanted
+            .devices
+            .extend(edits.nodes.into_iter().map(|node| Device {
+                container_path: node.task.display().to_string(),
+                host_path: node.host.display().to_string(),
+                permissions: node.access,
+            }));
+        wanted
+            .mounts
+            .extend(edits.mounts.into_iter().map(|mount| Mount {
+                container_path: mount.task.display().to_string(),
+                host_path: mount.host.display().to_string(),
+                readonly: mount.read_only,
+                ..Mount::default()
+            }));
+        Ok(())
+    }
+
+    /// Tells how the devices of its claims are by now.
+    pub(super) fn tell_health(&self) {
+        if self.shared.drivers.serves(self.name.as_str()) {
+            self.publish();
+        }
+    }
+}

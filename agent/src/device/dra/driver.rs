@@ -1,0 +1,266 @@
+//! One DRA driver on the wire: the versions that it speaks, its two calls, its stream of health.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mete_proto::node::v1::DeviceHealth;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
+
+use super::ledger::Key;
+use super::locked;
+use crate::device::{MOST_DEVICES, plugin};
+use crate::kubelet::dra::{
+    Claim, ClaimsRequest, Health, PrepareResponse, Prepared, UnprepareResponse, WatchRequest,
+    WatchResponse,
+};
+use crate::kubelet::pluginregistration::PluginInfo;
+
+/// Services as drivers name them when they register, the best first.
+const CLAIMS: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
+const HEALTH: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
+
+/// For one call: drivers are written for a kubelet, which waits as long.
+const ANSWER: Duration = Duration::from_secs(45);
+/// Before a stream that has ended is asked for again.
+const PAUSE: Duration = Duration::from_secs(5);
+/// Seconds for which a report holds if it does not say, and at the most.
+const HOLDS: (u64, u64) = (30, 366 * 86_400);
+/// Bytes of a driver's words that are passed on: the status of a pod takes no more.
+const LONGEST_TEXT: usize = 1024;
+
+/// By `POOL/DEVICE`, each with the moment at which it is too old.
+type Reports = BTreeMap<String, (DeviceHealth, Instant)>;
+
+/// A driver that is registered.
+#[derive(Debug)]
+pub(super) struct Driver {
+    pub(super) name: String,
+    pub(super) found_at: PathBuf,
+    endpoint: PathBuf,
+    service: &'static str,
+    reports: Arc<Mutex<Reports>>,
+    watching: Option<AbortHandle>,
+}
+
+impl Driver {
+    /// Begins to listen to it, unless it speaks nothing that is spoken here.
+    pub(super) fn follow(socket: &Path, info: &PluginInfo) -> Result<Self, String> {
+        let spoken = &info.supported_versions;
+        let speaks = |service: &&str| spoken.iter().any(|it| it == service);
+        let service = CLAIMS.into_iter().find(speaks).ok_or_else(|| {
+            let (theirs, ours) = (spoken.join(", "), CLAIMS.join(" and "));
+            format!("none of its versions is spoken here: {theirs}; only {ours} are")
+        })?;
+        let endpoint = match info.endpoint.as_str() {
+            "" => socket.to_owned(),
+            endpoint => endpoint.into(),
+        };
+        let reports = Arc::default();
+        let watching = HEALTH.into_iter().find(speaks).map(|service| {
+            tokio::spawn(watch(endpoint.clone(), service, Arc::clone(&reports))).abort_handle()
+        });
+        Ok(Self {
+            name: info.name.clone(),
+            found_at: socket.to_owned(),
+            endpoint,
+            service,
+            reports,
+            watching,
+        })
+    }
+
+    pub(super) async fn dial(&self) -> Result<Line, String> {
+        let client = connect(&self.endpoint).await;
+        Ok(Line {
+            client: client.map_err(|status| status.message().to_owned())?,
+            service: self.service,
+        })
+    }
+
+    /// What it has said of a device, while that holds.
+    pub(super) fn health(&self, device: &str) -> Option<DeviceHealth> {
+        let reports = locked(&self.reports);
+        let (health, until) = reports.get(device)?;
+        (Instant::now() < *until).then(|| health.clone())
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.watching.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// A connection for one call.
+#[derive(Debug)]
+pub(super) struct Line {
+    client: Grpc<Channel>,
+    service: &'static str,
+}
+
+/// Why an answer is none.
+const SILENT: &str = "its answer says nothing of this claim";
+
+impl Line {
+    pub(super) async fn prepare(self, key: &Key) -> Result<Prepared, String> {
+        let mut answer: PrepareResponse = self.call("NodePrepareResources", key).await?;
+        let prepared = answer.claims.remove(&key.uid).ok_or(SILENT)?;
+        without(&prepared.error).map(|()| prepared)
+    }
+
+    pub(super) async fn unprepare(self, key: &Key) -> Result<(), String> {
+        let answer: UnprepareResponse = self.call("NodeUnprepareResources", key).await?;
+        without(&answer.claims.get(&key.uid).ok_or(SILENT)?.error)
+    }
+
+    async fn call<T>(mut self, method: &str, key: &Key) -> Result<T, String>
+    where
+        T: prost::Message + Default + 'static,
+    {
+        let claims = vec![Claim {
+            namespace: key.namespace.clone(),
+            uid: key.uid.clone(),
+            name: key.name.clone(),
+        }];
+        let service = format!("k8s.io.kubelet.pkg.apis.dra.{}", self.service);
+        let asked = async {
+            let (request, path) = (
+                Request::new(ClaimsRequest { claims }),
+                path(&service, method)?,
+            );
+            self.client
+                .unary(request, path, ProstCodec::default())
+                .await
+        };
+        match timeout(ANSWER, asked).await {
+            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Err(status)) => Err(format!("it says: {}", short(status.message()))),
+            Err(_) => Err(format!("it has not answered within {ANSWER:?}")),
+        }
+    }
+}
+
+fn without(error: &str) -> Result<(), String> {
+    match error {
+        "" => Ok(()),
+        error => Err(format!("it says: {}", short(error))),
+    }
+}
+
+fn short(text: &str) -> &str {
+    let end = text.floor_char_boundary(LONGEST_TEXT);
+    text.get(..end).unwrap_or_default()
+}
+
+fn path(service: &str, method: &str) -> Result<PathAndQuery, Status> {
+    let path = PathAndQuery::try_from(format!("/{service}/{method}"));
+    path.map_err(|error| Status::internal(error.to_string()))
+}
+
+async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
+    let away = |_| Status::unavailable(format!("it does not listen at {}", endpoint.display()));
+    let mut client = Grpc::new(plugin::dial(endpoint).await.map_err(away)?);
+    client.ready().await.map_err(away)?;
+    Ok(client)
+}
+
+/// Listens for as long as the driver is registered. Without a stream nothing is known.
+async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
+    loop {
+        let end = listen(&endpoint, service, &reports).await;
+        locked(&reports).clear();
+        tracing::debug!(endpoint = %endpoint.display(), ?end, "no word of the health of devices");
+        if end.is_err_and(|status| status.code() == Code::Unimplemented) {
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn listen(endpoint: &Path, service: &str, reports: &Mutex<Reports>) -> Result<(), Status> {
+    let mut client = connect(endpoint).await?;
+    let (request, path) = (
+        Request::new(WatchRequest {}),
+        path(service, "NodeWatchResources")?,
+    );
+    let stream = client.server_streaming(request, path, ProstCodec::default());
+    let mut stream = stream.await?.into_inner();
+    while let Some(message) = stream.message().await? {
+        hear(&mut locked(reports), message, Instant::now());
+    }
+    Ok(())
+}
+
+/// A device that a message does not name stays as it is until its report is too old.
+fn hear(reports: &mut Reports, message: WatchResponse, now: Instant) {
+    reports.retain(|_, (_, until)| now < *until);
+    for report in message.devices {
+        let Some(of) = &report.device else { continue };
+        let name = format!("{}/{}", short(&of.pool_name), short(&of.device_name));
+        reports.remove(&name);
+        if report.health() == Health::Unknown || reports.len() >= MOST_DEVICES {
+            continue;
+        }
+        let holds = match u64::try_from(report.health_check_timeout_seconds) {
+            Ok(0) | Err(_) => HOLDS.0,
+            Ok(seconds) => seconds.min(HOLDS.1),
+        };
+        let health = DeviceHealth {
+            healthy: report.health() == Health::Healthy,
+            message: short(&report.message).to_owned(),
+        };
+        reports.insert(name, (health, now + Duration::from_secs(holds)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kubelet::dra::{self, DeviceName};
+
+    fn driver(speaks: &str) -> Result<Driver, String> {
+        let info = PluginInfo {
+            supported_versions: vec![speaks.to_owned()],
+            ..PluginInfo::default()
+        };
+        Driver::follow(Path::new("nowhere"), &info)
+    }
+
+    #[test]
+    fn a_driver_of_another_version_is_told_which_are_spoken() {
+        let why = driver("v9.DRAPlugin").expect_err("it is refused");
+        assert!(why.contains("v9.DRAPlugin; only v1.DRAPlugin"), "{why}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_holds_for_its_time_whatever_is_in_it() {
+        let driver = driver("v1beta1.DRAPlugin").expect("it is taken in");
+        let report = |(name, seconds): (&str, i64)| dra::DeviceHealth {
+            device: Some(DeviceName {
+                pool_name: "p".to_owned(),
+                device_name: name.to_owned(),
+            }),
+            health: Health::Unhealthy.into(),
+            health_check_timeout_seconds: seconds,
+            message: "€".repeat(1000),
+        };
+        let devices = [("a", -1), ("b", i64::MAX)].map(report).to_vec();
+        hear(
+            &mut locked(&driver.reports),
+            WatchResponse { devices },
+            Instant::now(),
+        );
+        let known = driver.health("p/a").expect("it is new");
+        assert_eq!((known.healthy, known.message.len()), (false, 1023));
+        tokio::time::advance(Duration::from_secs(31)).await;
+        assert!(driver.health("p/a").is_none() && driver.health("p/b").is_some());
+    }
+}

@@ -1,0 +1,394 @@
+//! Which runs hold which ResourceClaims, what their drivers have heard, and which call is due.
+//! Plain data.
+//!
+//! A claim that its last run has left is unprepared before anything else happens to it or to its
+//! devices: the scheduler may have given both away already.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use mete_proto::internal::v1::{IssuedClaim, IssuedClaims};
+use mete_proto::node::v1::DriverClaim;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::kubelet::dra::{Device, Prepared};
+
+/// After a call that failed: doubled with each one up to the most.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// A driver that has not unprepared so many claims is given no more.
+const MOST_LEFT: usize = 1_024;
+
+/// One driver's part of one claim.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) driver: String,
+    pub(super) uid: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+}
+
+impl Key {
+    fn of(claim: &DriverClaim) -> Self {
+        Self {
+            driver: claim.driver.clone(),
+            uid: claim.uid.clone(),
+            namespace: claim.namespace.clone(),
+            name: claim.name.clone(),
+        }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (namespace, name) = (&self.namespace, &self.name);
+        write!(
+            f,
+            "ResourceClaim {namespace}/{name}, driver {}",
+            self.driver
+        )
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    Prepare,
+    Unprepare,
+}
+
+#[derive(Debug, Default, PartialEq)]
+enum Stage {
+    /// The driver knows nothing of it.
+    #[default]
+    New,
+    /// It was asked to prepare it, and may have done some of that.
+    Issued,
+    Prepared(Prepared),
+    /// It has to unprepare it.
+    Left,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    stage: Stage,
+    /// Those that the driver was asked for.
+    devices: Vec<String>,
+    /// Who holds it, and with which devices.
+    runs: BTreeMap<String, Vec<String>>,
+    is_busy: bool,
+    failed: Option<Failed>,
+}
+
+#[derive(Debug)]
+struct Failed {
+    why: String,
+    at: Instant,
+    pause: Duration,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Ledger(BTreeMap<Key, Entry>);
+
+impl Ledger {
+    /// As it was written down; nobody holds anything yet.
+    pub(super) fn of(kept: IssuedClaims) -> Self {
+        let entries = kept.claims.into_iter().map(|claim| {
+            let stage = match claim.reply.map(Prepared::decode) {
+                _ if claim.left => Stage::Left,
+                Some(Ok(prepared)) => Stage::Prepared(prepared),
+                Some(Err(_)) | None => Stage::Issued,
+            };
+            let key = Key {
+                driver: claim.driver,
+                uid: claim.uid,
+                namespace: claim.namespace,
+                name: claim.name,
+            };
+            let entry = Entry {
+                stage,
+                devices: claim.devices,
+                ..Entry::default()
+            };
+            (key, entry)
+        });
+        Self(entries.collect())
+    }
+
+    pub(super) fn to_wire(&self) -> IssuedClaims {
+        let issued = self.0.iter().filter(|(_, it)| it.stage != Stage::New);
+        let claims = issued.map(|(key, entry)| IssuedClaim {
+            driver: key.driver.clone(),
+            uid: key.uid.clone(),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            devices: entry.devices.clone(),
+            reply: match &entry.stage {
+                Stage::Prepared(prepared) => Some(prepared.encode_to_vec().into()),
+                Stage::New | Stage::Issued | Stage::Left => None,
+            },
+            left: entry.stage == Stage::Left,
+        });
+        IssuedClaims {
+            claims: claims.collect(),
+        }
+    }
+
+    pub(super) fn hold(&mut self, run: &str, claims: &[DriverClaim]) {
+        for claim in claims {
+            let entry = self.0.entry(Key::of(claim)).or_default();
+            entry.runs.insert(run.to_owned(), claim.devices.clone());
+        }
+    }
+
+    /// Gives what the run has held.
+    pub(super) fn release(&mut self, run: &str) -> Vec<Key> {
+        let all = self.0.iter_mut();
+        let held = all.filter_map(|(key, entry)| entry.runs.remove(run).map(|_| key.clone()));
+        let held = held.collect();
+        self.sweep();
+        held
+    }
+
+    /// What nobody holds is to be unprepared, or forgotten if its driver knows nothing of it.
+    pub(super) fn sweep(&mut self) {
+        self.0.retain(|_, entry| match entry.stage {
+            _ if !entry.runs.is_empty() => true,
+            Stage::New => entry.is_busy,
+            Stage::Left => true,
+            Stage::Issued | Stage::Prepared(_) => {
+                (entry.stage, entry.failed) = (Stage::Left, None);
+                true
+            }
+        });
+    }
+
+    /// The calls to make now, each until [`Ledger::tried`], and when the next is due.
+    pub(super) fn take_due(&mut self, now: Instant) -> (Vec<(Key, Call)>, Option<Instant>) {
+        let (mut due, mut later) = (Vec::new(), Vec::new());
+        for (key, entry) in self.0.iter_mut().filter(|(_, entry)| !entry.is_busy) {
+            let call = match entry.stage {
+                Stage::New | Stage::Issued => Call::Prepare,
+                Stage::Left => Call::Unprepare,
+                Stage::Prepared(_) => continue,
+            };
+            match entry.failed.as_ref().map(|it| it.at + it.pause) {
+                Some(again) if now < again => later.push(again),
+                Some(_) | None => {
+                    entry.is_busy = true;
+                    due.push((key.clone(), call));
+                }
+            }
+        }
+        (due, later.into_iter().min())
+    }
+
+    /// The driver is about to be asked to prepare it; `false` = nobody wants that any more. The
+    /// error says what has to be unprepared first.
+    pub(super) fn issue(&mut self, key: &Key) -> Result<bool, String> {
+        let entry = self.0.get(key).filter(|entry| entry.stage != Stage::Left);
+        let Some(devices) = entry.and_then(|entry| entry.runs.values().next().cloned()) else {
+            return Ok(false);
+        };
+        let all = self.0.iter();
+        let left = all.filter(|(other, it)| other.driver == key.driver && it.stage == Stage::Left);
+        for (count, (other, entry)) in left.enumerate() {
+            if let Some(device) = entry.devices.iter().find(|it| devices.contains(it)) {
+                let uid = &other.uid;
+                return Err(format!(
+                    "it has not unprepared {device} of the claim {uid} yet"
+                ));
+            }
+            if count >= MOST_LEFT {
+                return Err(format!("it has not unprepared {count} earlier claims yet"));
+            }
+        }
+        if let Some(entry) = self.0.get_mut(key) {
+            (entry.stage, entry.devices) = (Stage::Issued, devices);
+        }
+        Ok(true)
+    }
+
+    pub(super) fn prepared(&mut self, key: &Key, prepared: Prepared) {
+        if let Some(entry) = self.0.get_mut(key).filter(|it| it.stage == Stage::Issued) {
+            entry.stage = Stage::Prepared(prepared);
+        }
+    }
+
+    pub(super) fn unprepared(&mut self, key: &Key) {
+        if let Some(entry) = self.0.get_mut(key) {
+            entry.stage = Stage::New;
+        }
+        self.hurry(&key.driver);
+    }
+
+    /// A call is over.
+    pub(super) fn tried(&mut self, key: &Key, fault: Option<String>, at: Instant) {
+        if let Some(entry) = self.0.get_mut(key) {
+            let last = entry.failed.as_ref().map_or(Duration::ZERO, |it| it.pause);
+            let pause = last.saturating_mul(2).clamp(PAUSE.0, PAUSE.1);
+            entry.failed = fault.map(|why| Failed { why, at, pause });
+            entry.is_busy = false;
+        }
+        self.sweep();
+    }
+
+    /// What has failed with a driver may work now.
+    pub(super) fn hurry(&mut self, driver: &str) {
+        let of_driver = self.0.iter_mut().filter(|(key, _)| key.driver == driver);
+        for failed in of_driver.filter_map(|(_, entry)| entry.failed.as_mut()) {
+            failed.pause = Duration::ZERO;
+        }
+    }
+
+    /// It is being unprepared, and that has not failed so far.
+    pub(super) fn is_leaving(&self, key: &Key) -> bool {
+        let entry = self.0.get(key);
+        entry.is_some_and(|entry| entry.stage == Stage::Left && entry.failed.is_none())
+    }
+
+    /// Whether all that a run holds is prepared, or why not; `None` = it is under way.
+    pub(super) fn outcome(&self, run: &str) -> Option<Result<(), String>> {
+        let mut outcome = Some(Ok(()));
+        for (key, entry) in self.0.iter().filter(|(_, it)| it.runs.contains_key(run)) {
+            match (&entry.stage, &entry.failed) {
+                (Stage::Prepared(_), _) if !entry.is_busy => {}
+                (_, Some(failed)) => return Some(Err(format!("{key}: {}", failed.why))),
+                (_, None) => outcome = None,
+            }
+        }
+        outcome
+    }
+
+    /// The devices of a run, each with its driver.
+    pub(super) fn devices(&self, run: &str) -> impl Iterator<Item = (&String, &String)> {
+        self.0.iter().flat_map(move |(key, entry)| {
+            let devices = entry.runs.get(run).into_iter().flatten();
+            devices.map(move |device| (&key.driver, device))
+        })
+    }
+
+    /// What a container gets of a claim, as CDI names it.
+    pub(super) fn cdi_names(
+        &self,
+        claim: &DriverClaim,
+        container: &str,
+    ) -> Result<Vec<String>, String> {
+        let key = Key::of(claim);
+        let mut names = BTreeSet::new();
+        for used in claim.uses.iter().filter(|it| it.container == container) {
+            let Some(Stage::Prepared(prepared)) = self.0.get(&key).map(|it| &it.stage) else {
+                return Err(format!("{key}: it is not prepared"));
+            };
+            let devices = prepared.devices.iter();
+            let devices = devices.filter(|device| is_for(device, &used.request));
+            names.extend(devices.flat_map(|device| device.cdi_device_ids.clone()));
+        }
+        Ok(names.into_iter().collect())
+    }
+}
+
+/// A request with alternatives may be named with the one that was chosen: `REQUEST/ALTERNATIVE`.
+fn is_for(device: &Device, request: &str) -> bool {
+    let names = &device.request_names;
+    let is_it = |name: &String| name.split('/').next() == Some(request);
+    request.is_empty() || names.is_empty() || names.iter().any(is_it)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(driver: &str, uid: &str, device: &str) -> DriverClaim {
+        DriverClaim {
+            driver: driver.to_owned(),
+            uid: uid.to_owned(),
+            devices: vec![device.to_owned()],
+            ..DriverClaim::default()
+        }
+    }
+
+    /// Makes the calls that are due, after any pause; gives those that reach a driver.
+    fn turn(ledger: &mut Ledger) -> Vec<String> {
+        let (now, mut heard) = (Instant::now(), Vec::new());
+        for (key, call) in ledger.take_due(now + PAUSE.1).0 {
+            let reached = match call {
+                _ if key.driver == "away" => Err("away".to_owned()),
+                Call::Prepare => ledger.issue(&key),
+                Call::Unprepare => Ok(true),
+            };
+            let mut fault = reached.clone().err();
+            if reached == Ok(true) {
+                heard.push(format!("{call:?} {} {}", key.driver, key.uid));
+                match call {
+                    Call::Prepare if key.driver == "broken" => fault = Some("no".to_owned()),
+                    Call::Prepare => ledger.prepared(&key, Prepared::default()),
+                    Call::Unprepare => ledger.unprepared(&key),
+                }
+            }
+            ledger.tried(&key, fault, now);
+        }
+        heard
+    }
+
+    #[test]
+    fn only_drivers_that_were_asked_to_prepare_are_asked_to_unprepare() {
+        let mut ledger = Ledger::default();
+        ledger.hold(
+            "r",
+            &["away", "broken", "good"].map(|it| claim(it, "c", "0")),
+        );
+        assert_eq!(turn(&mut ledger), ["Prepare broken c", "Prepare good c"]);
+        assert!(matches!(ledger.outcome("r"), Some(Err(_))));
+        ledger.release("r");
+        assert_eq!(
+            turn(&mut ledger),
+            ["Unprepare broken c", "Unprepare good c"]
+        );
+        assert!(ledger.0.is_empty(), "{ledger:?}");
+    }
+
+    #[test]
+    fn a_later_agent_unprepares_what_no_run_holds_and_repeats_nothing() {
+        let mut ledger = Ledger::default();
+        let shared = [claim("d", "shared", "0")];
+        ledger.hold("stays", &shared);
+        ledger.hold("goes", &shared);
+        ledger.hold("goes", &[claim("d", "own", "1")]);
+        assert_eq!(turn(&mut ledger), ["Prepare d own", "Prepare d shared"]);
+        let mut later = Ledger::of(ledger.to_wire());
+        later.hold("stays", &shared);
+        later.sweep();
+        assert_eq!(later.outcome("stays"), Some(Ok(())));
+        assert_eq!(turn(&mut later), ["Unprepare d own"]);
+    }
+
+    #[test]
+    fn a_device_is_unprepared_before_the_next_claim_has_it() {
+        for next in ["another", "first"] {
+            let mut ledger = Ledger::default();
+            ledger.hold("r1", &[claim("d", "first", "0")]);
+            turn(&mut ledger);
+            ledger.release("r1");
+            let mut ledger = Ledger::of(ledger.to_wire());
+            ledger.hold("r2", &[claim("d", next, "0")]);
+            assert_eq!(ledger.outcome("r2"), None);
+            assert_eq!(turn(&mut ledger), ["Unprepare d first"]);
+            assert_eq!(turn(&mut ledger), [format!("Prepare d {next}")]);
+        }
+    }
+
+    #[test]
+    fn a_run_that_ends_during_the_call_is_unprepared_after_it() {
+        let (mut ledger, claims) = (Ledger::default(), [claim("d", "c", "0")]);
+        ledger.hold("r", &claims);
+        let (key, _) = ledger.take_due(Instant::now()).0.remove(0);
+        assert_eq!(ledger.issue(&key), Ok(true));
+        ledger.release("r");
+        assert!(turn(&mut ledger).is_empty(), "one call at a time");
+        ledger.prepared(&key, Prepared::default());
+        ledger.tried(&key, None, Instant::now());
+        assert_eq!(turn(&mut ledger), ["Unprepare d c"]);
+    }
+}

@@ -1,0 +1,255 @@
+//! Drivers of Dynamic Resource Allocation (DRA): they prepare the devices of a ResourceClaim before
+//! the first run that uses it begins, unprepare them after the last, and say how they are.
+//!
+//! Runs only say what they hold. `ledger` knows which call is due, [`Drivers::serve`] makes it, and
+//! `driver` is the wire. So no call is given up half way with a run, and no end waits for a driver
+//! that is away. That a driver may have heard of a claim is on the disk before it is called.
+
+mod driver;
+mod ledger;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mete_proto::internal::v1::IssuedClaims;
+use mete_proto::node::v1::{DeviceHealth, DriverClaim};
+use prost::Message as _;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use self::driver::{Driver, Line};
+use self::ledger::{Call, Key, Ledger};
+use super::allocate::merge;
+use super::{Edits, cdi};
+use crate::kubelet::pluginregistration::PluginInfo;
+
+/// The ledger in the agent's state directory.
+pub(crate) const FILE: &str = "resource-claims";
+/// The longest that the end of a run waits for drivers that are at work.
+const UNPREPARE: Duration = Duration::from_secs(5);
+
+/// The DRA drivers of this node. Clones are the same.
+#[derive(Clone, Debug, Default)]
+pub struct Drivers(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// Where CDI specs are.
+    cdi: Vec<PathBuf>,
+    ledger: watch::Sender<Ledger>,
+    /// Where the ledger is kept; locked while it is written.
+    file: Mutex<Option<PathBuf>>,
+    /// The newest last. During an update a driver is there twice.
+    registered: Mutex<Vec<Arc<Driver>>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Plain values that are written whole.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Drivers {
+    pub(super) fn new(cdi: Vec<PathBuf>) -> Self {
+        Self(Arc::new(Shared {
+            cdi,
+            ..Shared::default()
+        }))
+    }
+
+    /// Keeps the ledger in a state directory, and takes over what an earlier agent has left there.
+    pub(crate) fn remember(&self, home: &Path) {
+        let path = home.join(FILE);
+        let read = std::fs::read(&path).and_then(|bytes| Ok(IssuedClaims::decode(&*bytes)?));
+        match read {
+            Ok(kept) => drop(self.0.ledger.send_replace(Ledger::of(kept))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(
+                path = %path.display(), %error,
+                "ResourceClaims in use are prepared again; others may stay prepared"
+            ),
+        }
+        *locked(&self.0.file) = Some(path);
+    }
+
+    /// A run needs these claims until it is released. Runs of an earlier agent say so before
+    /// drivers are served.
+    pub(crate) fn hold(&self, run: &str, claims: &[DriverClaim]) {
+        if !claims.is_empty() {
+            self.0.ledger.send_modify(|all| all.hold(run, claims));
+        }
+    }
+
+    /// Waits until the claims of a run are prepared, or something else than `known` is in the way.
+    pub(crate) async fn prepared(&self, run: &str, known: &str) -> Result<(), String> {
+        let mut ledger = self.0.ledger.subscribe();
+        loop {
+            let outcome = ledger.borrow_and_update().outcome(run);
+            match outcome {
+                Some(Err(why)) if why == known => {}
+                Some(outcome) => return outcome,
+                None => {}
+            }
+            // The sender is this value's own.
+            let _never = ledger.changed().await;
+        }
+    }
+
+    /// What a container gets with the claims of its run. It reads files.
+    pub(crate) fn edits(&self, claims: &[DriverClaim], container: &str) -> Result<Edits, String> {
+        let mut edits = Edits::default();
+        for claim in claims {
+            let names = self.0.ledger.borrow().cdi_names(claim, container)?;
+            if !names.is_empty() {
+                let found = cdi::resolve(&self.0.cdi, &names);
+                merge(&mut edits, found.map_err(|why| why.to_string())?);
+            }
+        }
+        Ok(edits)
+    }
+
+    /// Nothing of a run is left. What its drivers do not unprepare now they are asked for later.
+    pub(crate) async fn release(&self, run: &str) {
+        let mut left = Vec::new();
+        self.0.ledger.send_if_modified(|ledger| {
+            left = ledger.release(run);
+            !left.is_empty()
+        });
+        let mut ledger = self.0.ledger.subscribe();
+        let tried = ledger.wait_for(|ledger| !left.iter().any(|key| ledger.is_leaving(key)));
+        let _later = timeout(UNPREPARE, tried).await.is_err();
+    }
+
+    /// Says whether a run holds any claim.
+    pub(crate) fn serves(&self, run: &str) -> bool {
+        self.0.ledger.borrow().devices(run).next().is_some()
+    }
+
+    /// How the devices of a run are, by `DRIVER/POOL/DEVICE`, as far as that is known now.
+    pub(crate) fn health(&self, run: &str) -> BTreeMap<String, DeviceHealth> {
+        let ledger = self.0.ledger.borrow();
+        let known = ledger.devices(run).filter_map(|(driver, device)| {
+            let health = self.named(driver).iter().find_map(|it| it.health(device))?;
+            Some((format!("{driver}/{device}"), health))
+        });
+        known.collect()
+    }
+
+    /// Takes in the driver that was found at a socket; else says why not, for its author.
+    pub(super) fn take_in(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
+        let driver = Driver::follow(socket, info)?;
+        tracing::info!(driver = info.name, "a DRA driver came");
+        self.keep_only(|other| other != socket);
+        locked(&self.0.registered).push(Arc::new(driver));
+        self.0.ledger.send_modify(|all| all.hurry(&info.name));
+        Ok(())
+    }
+
+    /// Forgets drivers whose sockets are gone.
+    pub(super) fn keep_only(&self, is_there: impl Fn(&Path) -> bool) {
+        locked(&self.0.registered).retain(|driver| is_there(&driver.found_at));
+    }
+
+    /// The newest first.
+    fn named(&self, name: &str) -> Vec<Arc<Driver>> {
+        let all = locked(&self.0.registered);
+        let all = all.iter().rev();
+        all.filter(|driver| driver.name == name).cloned().collect()
+    }
+
+    /// Makes the calls that are due, one at a time for each claim. For ever.
+    pub(crate) async fn serve(&self) {
+        self.0.ledger.send_modify(Ledger::sweep);
+        let mut changes = self.0.ledger.subscribe();
+        let mut calls = JoinSet::new();
+        loop {
+            let (mut due, mut next) = (Vec::new(), None);
+            self.0.ledger.send_if_modified(|ledger| {
+                (due, next) = ledger.take_due(Instant::now());
+                false
+            });
+            for (key, call) in due {
+                calls.spawn(self.clone().carry_out(key, call));
+            }
+            while calls.try_join_next().is_some() {}
+            match next {
+                Some(next) => drop(timeout_at(next, changes.changed()).await),
+                None => drop(changes.changed().await),
+            }
+        }
+    }
+
+    async fn carry_out(self, key: Key, call: Call) {
+        let fault = self.call(&key, call).await.err();
+        if let Some(why) = &fault {
+            tracing::warn!(claim = %key, ?call, why, "a DRA driver is asked again later");
+        }
+        let ledger = &self.0.ledger;
+        ledger.send_modify(|ledger| ledger.tried(&key, fault, Instant::now()));
+    }
+
+    async fn call(&self, key: &Key, call: Call) -> Result<(), String> {
+        let ledger = &self.0.ledger;
+        match call {
+            Call::Prepare => {
+                let line = self.reach(&key.driver).await?;
+                let mut is_wanted = Ok(false);
+                ledger.send_modify(|ledger| is_wanted = ledger.issue(key));
+                if !is_wanted? {
+                    return Ok(());
+                }
+                self.save().await?;
+                let prepared = line.prepare(key).await?;
+                ledger.send_modify(|ledger| ledger.prepared(key, prepared));
+            }
+            Call::Unprepare => {
+                // No later agent may take it for prepared.
+                self.save().await?;
+                self.reach(&key.driver).await?.unprepare(key).await?;
+                ledger.send_modify(|ledger| ledger.unprepared(key));
+            }
+        }
+        if let Err(why) = self.save().await {
+            tracing::warn!(claim = %key, why, "a later agent will repeat a call");
+        }
+        Ok(())
+    }
+
+    async fn reach(&self, name: &str) -> Result<Line, String> {
+        let mut why = "it is not registered on this node; see that it runs, and that the agent \
+                       serves plugins (devices.plugins)"
+            .to_owned();
+        for driver in self.named(name) {
+            match driver.dial().await {
+                Ok(line) => return Ok(line),
+                Err(silent) => why = silent,
+            }
+        }
+        Err(why)
+    }
+
+    /// Has the ledger as it is now outlive a power cut.
+    async fn save(&self) -> Result<(), String> {
+        let shared = Arc::clone(&self.0);
+        let written = spawn_blocking(move || {
+            let path = locked(&shared.file);
+            let bytes = shared.ledger.borrow().to_wire().encode_to_vec();
+            path.as_deref().map_or(Ok(()), |path| replace(path, &bytes))
+        });
+        let written = written.await.unwrap_or_else(|gone| Err(gone.into()));
+        written.map_err(|error| format!("write {FILE} in the agent's state directory: {error}"))
+    }
+}
+
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(new, path)?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
