@@ -9,12 +9,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
-use kube::api::PostParams;
-use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, Shape, TaskPhase};
+use kube::api::{Patch, PatchParams, PostParams};
+use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, TaskPhase};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::book::{is_waiting, node_of};
+use crate::book::{is_waiting, node_of, place_of};
+use crate::dra::{self, Chosen};
 use crate::places::Obstacle;
 use crate::shared::{Shared, locked};
 use crate::{demand, pod};
@@ -93,7 +94,8 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
     let run = shared.run_of(&asked.uid);
     let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
     let known = shared.pod(&asked.uid).filter(|pod| is_waiting(pod));
-    if let Some(pod) = known.filter(|_| is_first) {
+    // Which ResourceClaims it has may have been written a moment ago.
+    if let Some(pod) = known.filter(|pod| is_first && !dra::has_claims(shared, pod)) {
         return Ok(pod);
     }
     let found = shared.pods_in(&asked.namespace).get_opt(&asked.name).await;
@@ -118,6 +120,26 @@ impl Unbound {
     }
 }
 
+/// Shows in a pod that somebody else has bound what it was granted by name.
+pub(crate) async fn show_grant(shared: &Shared, pod: &Pod) {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let Ok((_, Some(info))) = shared.run_of(uid) else {
+        return;
+    };
+    let Some(names) = names_of(&info.resources) else {
+        return;
+    };
+    shared.say(pod, ("Granted", &names), false);
+    let text = serde_json::to_string(&info.resources).unwrap_or_default();
+    let patch =
+        Patch::Merge(json!({ "metadata": { "uid": uid, "annotations": { GRANTED: text } } }));
+    let (namespace, name) = place_of(pod);
+    let (pods, params) = (shared.pods_in(namespace), PatchParams::default());
+    if let Err(error) = pods.patch_status(name, &params, &patch).await {
+        tracing::warn!(%error, uid, "a pod does not show its grant");
+    }
+}
+
 /// What was granted by name, for people; `None` = nothing was.
 fn names_of(granted: &Resources) -> Option<String> {
     let cores = &granted.cores;
@@ -134,24 +156,26 @@ fn names_of(granted: &Resources) -> Option<String> {
 /// As [`bind`].
 pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let shape = pod::shape_of(pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
+    let chosen = dra::chosen(shared, pod, node).await?;
     let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
     for _ in 0..TRIES {
         let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
             let is_ending = info.phase == TaskPhase::Finishing || shared.is_left(&run);
             if !is_ending {
-                if Shared::node_of(&info).as_deref() == Some(node) {
+                let has = |device| info.resources.devices.contains(device);
+                let is_there = Shared::node_of(&info).as_deref() == Some(node);
+                if is_there && chosen.devices.iter().all(has) {
                     match verdict(shared, &run).await? {
                         Ok(()) => return Ok(run),
                         Err(_refused) => continue,
                     }
                 }
-                leave(shared, &run, "the scheduler has chosen another node").await;
+                leave(shared, &run, "the scheduler has chosen anew").await;
             }
             run.attempt = run.attempt.saturating_add(1);
         }
-        begin(shared, pod, (&run, node, &shape)).await?;
+        begin(shared, pod, (&run, node, &chosen)).await?;
         let Err(reason) = verdict(shared, &run).await? else {
             return Ok(run);
         };
@@ -176,7 +200,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
 async fn begin(
     shared: &Arc<Shared>,
     pod: &Pod,
-    (run, node, shape): (&RunId, &str, &Shape),
+    (run, node, chosen): (&RunId, &str, &Chosen),
 ) -> Result<(), String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let facts = shared.facts(node);
@@ -188,8 +212,10 @@ async fn begin(
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }
-    let claim = demand::claim_of(shared, pod, shape).await;
-    let spot = shared.places().take(run, node, shape);
+    let claim = demand::claim_of(shared, pod, &chosen.demand).await;
+    let spot = shared
+        .places()
+        .take(run, node, &chosen.shape, &chosen.devices);
     let spot = spot.map_err(|obstacle: Obstacle| obstacle.to_string())?;
     let launch = Launch::new(run.clone(), Arc::new(task.run));
     let grant = Grant::new(shared.role_of(namespace)).map_err(|error| error.to_string())?;

@@ -38,7 +38,7 @@ pub async fn all(client: &Client) -> Result<Vec<Finding>, Error> {
         fault: (!is_known).then(|| format!("1.{OLDEST} or later is needed")),
     }];
     let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
-    for (group, resource, verbs) in RIGHTS {
+    for &(group, resource, verbs) in RIGHTS {
         let (name, part) = resource.split_once('/').unwrap_or((resource, ""));
         let mut refused = Vec::new();
         for verb in verbs {

@@ -13,9 +13,9 @@ use mete_sdk::model::text::is_word;
 use mete_sdk::{Claim, Result, Shape};
 
 use crate::book::is_waiting;
+use crate::dra::demand_of;
 use crate::lives::is_to_admit;
 use crate::node::PREFIX;
-use crate::pod::shape_of;
 use crate::shared::Shared;
 
 /// The scheduler that asks us, if a pod names none.
@@ -86,7 +86,7 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
     for (uid, pod) in pods {
         let is_placed = shared.run_of(&uid).is_ok_and(|(_, run)| run.is_some());
         // What is no shape has its obstacle told by the extender.
-        let Some(shape) = shape_of(&pod).ok().filter(|_| !is_placed) else {
+        let Some(shape) = demand_of(shared, &pod).ok().filter(|_| !is_placed) else {
             continue;
         };
         let (id, claim) = claim(shared, &pod, &shape);

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
 use crate::bind::{Asked, bind};
+use crate::dra::own_shape;
 use crate::error::Error;
-use crate::pod::shape_of;
 use crate::shared::Shared;
 use crate::why;
 
@@ -86,7 +86,7 @@ async fn filter(State(shared): State<Arc<Shared>>, Json(asked): Json<Question>) 
             .clone_into(&mut answer.error);
         return Json(answer);
     };
-    let shape = shape_of(&asked.pod);
+    let shape = own_shape(&shared, &asked.pod);
     let is_fresh = shared.is_fresh();
     let places = shared.places();
     for name in names {
@@ -120,7 +120,7 @@ async fn prioritize(
     State(shared): State<Arc<Shared>>,
     Json(asked): Json<Question>,
 ) -> Json<Vec<Scored>> {
-    let shape = shape_of(&asked.pod).unwrap_or_default();
+    let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let places = shared.places();
     let names = asked.node_names.unwrap_or_default().into_iter();
     let scored = names.map(|host| Scored {

@@ -11,7 +11,8 @@
 //! | `demand` | pods that wait, as claims |
 //! | `extender`, `bind` | what the kube-scheduler asks, and the commit before each binding |
 //! | `lives`, `looks`, `tell` | from a run to its pod's status, from a pod's end to its run's |
-//! | `supply` | files, variables and logins for pods, sent to their nodes |
+//! | `supply`, `certificates` | files, variables and logins for pods, sent to their nodes |
+//! | `dra` | ResourceClaims of pods, and devices of agents as ResourceSlices |
 //! | `quota` | what the role of a namespace may have, as a ResourceQuota there |
 //! | `evict` | pods that make room for others |
 //! | `front`, `serving`, `facts` | what stands behind a node: its agent's word, its own interface |
@@ -26,8 +27,10 @@
 
 mod bind;
 mod book;
+mod certificates;
 pub mod check;
 mod demand;
+mod dra;
 mod error;
 mod evict;
 mod extender;

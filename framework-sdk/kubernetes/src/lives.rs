@@ -13,7 +13,7 @@ use kube::api::{DeleteParams, Preconditions};
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
 use serde_json::json;
 
-use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave};
+use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave, show_grant};
 use crate::book::{is_over, name_of, node_of, place_of};
 use crate::looks;
 use crate::shared::Shared;
@@ -227,6 +227,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
     let _one_at_a_time = shared.door(uid).await;
     let Err(why) = commit(shared, pod, node).await else {
         shared.not_refused(uid);
+        show_grant(shared, pod).await;
         return Ok(());
     };
     let code = why.split(':').next().unwrap_or_default();

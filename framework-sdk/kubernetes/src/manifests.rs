@@ -8,7 +8,7 @@ const ACCOUNT: &str = "mete";
 const NAMESPACE: &str = "kube-system";
 
 /// What the framework does in the API server: group, resource, verbs.
-pub(crate) const RIGHTS: [(&str, &str, &[&str]); 16] = [
+pub(crate) const RIGHTS: &[(&str, &str, &[&str])] = &[
     (
         "",
         "nodes",
@@ -29,6 +29,30 @@ pub(crate) const RIGHTS: [(&str, &str, &[&str]); 16] = [
     ("events.k8s.io", "events", &["create", "patch"]),
     ("node.k8s.io", "runtimeclasses", &["get"]),
     ("certificates.k8s.io", "clustertrustbundles", &["list"]),
+    ("", "serviceaccounts", &["get"]),
+    (
+        "certificates.k8s.io",
+        "podcertificaterequests",
+        &["get", "create"],
+    ),
+    // Devices; a choice of the scheduler that could not be granted is taken back.
+    (
+        "resource.k8s.io",
+        "resourceslices",
+        &["list", "watch", "create", "patch", "delete"],
+    ),
+    (
+        "resource.k8s.io",
+        "deviceclasses",
+        &["list", "watch", "create", "patch"],
+    ),
+    (
+        "resource.k8s.io",
+        "resourceclaims",
+        &["get", "list", "watch"],
+    ),
+    ("resource.k8s.io", "resourceclaims/status", &["patch"]),
+    ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
     // Who may ask a node for logs and sessions.
     ("authorization.k8s.io", "subjectaccessreviews", &["create"]),
 ];

@@ -10,7 +10,8 @@ use std::fmt;
 use std::time::Duration;
 
 use mete_sdk::model::container::RUNTIME;
-use mete_sdk::model::{AgentId, Miss, OfferId, fit_on};
+use mete_sdk::model::resources::Shortage;
+use mete_sdk::model::{AgentId, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, Shape, Spot};
 
 /// Longest name of a node.
@@ -33,6 +34,8 @@ pub(crate) enum Obstacle {
     Away,
     /// Something is short.
     Short(Miss),
+    /// Devices that the scheduler has chosen are not free.
+    Taken(Shortage),
 }
 
 impl fmt::Display for Obstacle {
@@ -40,6 +43,7 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Away => f.write_str("AGENT_UNAVAILABLE: nothing can be started there"),
             Self::Short(miss) => write!(f, "{}: {miss}", miss.code()),
+            Self::Taken(shortage) => write!(f, "NAMES_TAKEN: {shortage}"),
         }
     }
 }
@@ -172,16 +176,30 @@ impl Places {
         offered + 5_u32.saturating_sub(empty)
     }
 
-    /// Takes room for a pod, by name, until [`Places::granted`] or [`Places::put_back`].
+    /// Takes room for a pod, by name, until [`Places::granted`] or [`Places::put_back`]:
+    /// exactly these devices, and any that will do for the shape.
     pub(crate) fn take(
         &mut self,
         run: &RunId,
         node: &str,
         shape: &Shape,
+        devices: &[DeviceShare],
     ) -> Result<Spot, Obstacle> {
         self.put_back(run);
-        let resources = self.fit(node, shape)?;
         let place = self.nodes.get_mut(node).ok_or(Obstacle::Away)?;
+        let named = Resources {
+            counters: place.room.counters.of(devices),
+            devices: devices.to_vec(),
+            ..Resources::default()
+        };
+        let mut rest = place.room.clone();
+        rest.subtract(&named).map_err(Obstacle::Taken)?;
+        // One that a view and an offer both name is counted twice for a moment.
+        rest.devices
+            .retain(|it| devices.iter().all(|named| named.id != it.id));
+        let topology = place.agent.topology.as_deref();
+        let mut resources = fit_on(shape, &rest, topology).map_err(Obstacle::Short)?;
+        resources.add(&named);
         place.room.saturating_subtract(&resources);
         let agent = &place.agent;
         self.taken.insert(

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use crate::error::Error;
 use crate::serving::Interface;
 use crate::shared::Shared;
-use crate::{demand, evict, extender, leases, lives, nodes, quota, why};
+use crate::{demand, dra, evict, extender, leases, lives, nodes, quota, why};
 
 /// How often it is asked what is free, at least and at most; only what has changed is sent.
 const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -148,6 +148,7 @@ pub async fn run(
         ended = listen(&shared, events) => ended,
         ended = extender::serve(Arc::clone(&shared), listener) => ended,
         () = look(&shared) => Ok(()),
+        () = Box::pin(dra::run(&shared, watching.clone())) => Ok(()),
         () = watch(&shared, watching) => Ok(()),
         () = leases::run(&shared) => Ok(()),
         () = demand::run(&shared) => Ok(()),

@@ -2,7 +2,7 @@
 //! are, and which run is whose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
@@ -14,12 +14,13 @@ use tokio::sync::{Notify, watch};
 
 use crate::bind::{ATTEMPT, Granting};
 use crate::book::{Book, node_of};
-use crate::demand;
+use crate::certificates::Certificate;
 use crate::leases::Lease;
 use crate::places::{Places, node_name};
 use crate::pod::{Missing, NodeFacts};
 use crate::run::Config;
 use crate::supply::Sent;
+use crate::{demand, dra};
 
 /// A picture that is older says nothing of whether agents are alive.
 const FRESH: Duration = Duration::from_secs(30);
@@ -34,6 +35,8 @@ pub(crate) struct Shared {
     pub(crate) session: Session,
     /// Its `host:port`.
     pub(crate) api_server: String,
+    /// ResourceClaims and what goes with them, once they are watched.
+    pub(crate) dra: OnceLock<dra::Known>,
     recorder: Recorder,
     places: Mutex<Places>,
     book: Mutex<Book>,
@@ -49,6 +52,8 @@ pub(crate) struct Shared {
     facts: Mutex<BTreeMap<String, NodeFacts>>,
     /// How groups of containers are, by their agents.
     groups: Mutex<BTreeMap<RunId, GroupState>>,
+    /// Of pods, by their UID and the place in their volumes.
+    pub(crate) certificates: Mutex<BTreeMap<(String, usize), Certificate>>,
     /// What pods were sent.
     pub(crate) sent: Mutex<BTreeMap<String, Sent>>,
     /// What pods wait for that could not be sent anything yet.
@@ -100,8 +105,10 @@ impl Shared {
             client,
             session,
             api_server,
+            dra: OnceLock::new(),
             facts: Mutex::default(),
             groups: Mutex::default(),
+            certificates: Mutex::default(),
             sent: Mutex::default(),
             lacking: Mutex::default(),
             ends: Mutex::default(),
@@ -346,6 +353,7 @@ impl Shared {
     /// The pod is gone, and so is all that ran for it.
     pub(crate) fn forget(&self, uid: &str) {
         locked(&self.attempts).remove(uid);
+        locked(&self.certificates).retain(|(pod, _), _| pod != uid);
         locked(&self.sent).remove(uid);
         locked(&self.lacking).remove(uid);
         self.not_refused(uid);

@@ -12,8 +12,11 @@ use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
 use crate::book::node_of;
-use crate::pod::{AUTHORITY, Gatherer, TokenWanted, renew_after, supplies_of, wants_of};
+use crate::pod::{
+    AUTHORITY, Gatherer, NodeFacts, Objects, TokenWanted, renew_after, supplies_of, wants_of,
+};
 use crate::shared::{Shared, locked};
+use crate::{certificates, dra};
 
 /// How old files out of ConfigMaps and Secrets become.
 const OLDEST: Duration = Duration::from_secs(60);
@@ -95,20 +98,7 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
             (tokens, renew) = (sent.tokens.clone(), sent.renew);
         }
     }
-    let gatherer = Gatherer::new(shared.client.clone());
-    let objects = gatherer.gather(pod, &tokens).await;
-    let objects = objects.map_err(|error| error.to_string())?;
-    let supplies = supplies_of(pod, &facts, &objects, &addresses).map_err(|missing| {
-        let reason = match missing.container {
-            Some(_) => "Failed",
-            None => "FailedMount",
-        };
-        shared.say(pod, (reason, &missing.why), true);
-        let why = missing.why.clone();
-        locked(&shared.lacking).insert(uid.to_owned(), missing);
-        why
-    })?;
-    locked(&shared.lacking).remove(uid);
+    let (supplies, objects) = Box::pin(make(shared, pod, (&facts, &addresses), &tokens)).await?;
     let is_known = locked(&shared.sent)
         .get(uid)
         .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
@@ -120,6 +110,7 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     }
     let renew = renew.or_else(|| renew_after(pod).map(|after| now + after));
     let follows = wants.trust
+        || !objects.certificates.is_empty()
         || !wants.secrets.is_empty()
         || wants.config_maps.iter().any(|it| it != AUTHORITY);
     let again = [renew, follows.then(|| now + OLDEST)];
@@ -135,6 +126,33 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     };
     locked(&shared.sent).insert(uid.to_owned(), sent);
     Ok(())
+}
+
+/// What a pod is to be sent now, and what that is made of. `tokens` are good still.
+async fn make(
+    shared: &Shared,
+    pod: &Pod,
+    (facts, addresses): (&NodeFacts, &[String]),
+    tokens: &BTreeMap<TokenWanted, String>,
+) -> Result<(Supplies, Objects), String> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let gatherer = Gatherer::new(shared.client.clone());
+    let objects = gatherer.gather(pod, tokens).await;
+    let mut objects = objects.map_err(|error| error.to_string())?;
+    objects.certificates = certificates::issued(shared, pod).await;
+    let mut supplies = supplies_of(pod, facts, &objects, addresses).map_err(|missing| {
+        let reason = match missing.container {
+            Some(_) => "Failed",
+            None => "FailedMount",
+        };
+        shared.say(pod, (reason, &missing.why), true);
+        let why = missing.why.clone();
+        locked(&shared.lacking).insert(uid.to_owned(), missing);
+        why
+    })?;
+    locked(&shared.lacking).remove(uid);
+    supplies.claims = dra::for_drivers(shared, pod).await?;
+    Ok((supplies, objects))
 }
 
 /// Pods whose supplies are to be looked at again.

@@ -11,6 +11,7 @@ use mete_sdk::{AgentCondition, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::book::{is_over, node_of, place_of};
+use crate::dra;
 use crate::pod::{NodeFacts, Told, news_of, status_of};
 use crate::shared::{Shared, locked};
 
@@ -56,7 +57,7 @@ pub(crate) async fn tell(
         });
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let lacks = locked(&shared.lacking).get(uid).cloned();
-        let status = status_of(
+        let mut status = status_of(
             pod,
             &Told {
                 group: group.as_ref(),
@@ -66,6 +67,7 @@ pub(crate) async fn tell(
                 now_ms: u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0),
             },
         );
+        dra::show(shared, pod, group.as_ref(), &mut status);
         if let Some(changes) = changes(pod.status.as_ref(), &status) {
             let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
             if can_wait && shared.is_early(uid, TOGETHER) {

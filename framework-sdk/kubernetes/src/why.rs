@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 
 use crate::book::{is_over, is_waiting, node_of, place_of};
 use crate::demand::{claim, is_ours};
+use crate::dra::demand_of;
 use crate::pod::{NodeFacts, shape_of, task_of};
 use crate::shared::Shared;
 
@@ -79,7 +80,7 @@ pub(crate) async fn pod(
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
-    let claim = match shape_of(&pod) {
+    let claim = match demand_of(&shared, &pod) {
         Ok(shape) if is_ours(&pod) => Some(claim(&shared, &pod, &shape).0),
         Ok(_) | Err(_) => None,
     };

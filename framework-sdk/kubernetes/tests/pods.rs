@@ -158,6 +158,7 @@ spec: {clusterIP: 10.96.1.1, ports: [{port: 5432}]}",
     .expect("a service");
     let tokens = wants_of(pod).tokens.into_iter();
     Objects {
+        certificates: Vec::new(),
         config_maps: BTreeMap::from([
             ("settings".to_owned(), map("data: {color: red}")),
             ("kube-root-ca.crt".to_owned(), map("data: {ca.crt: PEM}")),

@@ -10,6 +10,7 @@
 //!
 //! All of it is a function of what it is given, but for `gather`.
 
+mod credential;
 mod device;
 mod environment;
 mod gather;
@@ -27,6 +28,8 @@ mod task;
 mod trust;
 mod volumes;
 
+pub use self::credential::Credential;
+pub(crate) use self::credential::{algorithm_of, certificates_of};
 pub(crate) use self::device::resource_of;
 pub(crate) use self::gather::AUTHORITY;
 pub use self::gather::{GatherError, Gatherer, renew_after};

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, Pod, PodSpec, Secret, Service, VolumeProjection,
+    ConfigMap, Container, Pod, PodCertificateProjection, PodSpec, Secret, Service, VolumeProjection,
 };
 
+use super::Credential;
 use super::guests::guests;
 
 /// How long a token is good for, where the pod does not say, in seconds.
@@ -52,6 +53,8 @@ pub struct Objects {
     pub services: Vec<Service>,
     /// All of the cluster.
     pub trust: Vec<ClusterTrustBundle>,
+    /// The pod's own, each with what it was issued for.
+    pub certificates: Vec<(PodCertificateProjection, Credential)>,
 }
 
 pub(super) fn token_wanted(

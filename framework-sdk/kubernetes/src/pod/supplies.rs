@@ -18,8 +18,8 @@ use super::environment::{Ground, Variables, amount, expand, field, variables};
 use super::guests::{Guest, guests};
 use super::objects::{Objects, all, token_wanted};
 use super::resources::{own_user, qos_of};
-use super::task;
 use super::trust::anchors;
+use super::{credential, task};
 
 /// The rights of a file where nobody says them; those of a token are stricter.
 const USUAL: u32 = 0o644;
@@ -338,6 +338,13 @@ fn projected(
     if let Some(from) = &source.cluster_trust_bundle {
         let text = anchors(from, &objects.trust)?.into_bytes();
         files.push(usual.file(&from.path, text, None, from.user));
+    }
+    if let Some(from) = &source.pod_certificate {
+        let user = from.user.or(usual.user).or_else(|| own_user(ground.pod));
+        let mode = user.and_then(|_| i32::try_from(OF_TOKEN).ok());
+        for (path, text) in credential::files(from, objects)? {
+            files.push(usual.file(path, text.into_bytes(), mode, user));
+        }
     }
     if let Some(from) = &source.service_account_token {
         let token = objects.tokens.get(&token_wanted(from));

@@ -61,14 +61,8 @@ fn obstacles_of(spec: &PodSpec) -> Obstacles {
         .iter()
         .chain(spec.init_containers.iter().flatten());
     let all = all.collect::<Vec<_>>();
-    let claims = spec.resource_claims.as_ref();
     let windows = spec.os.as_ref().is_some_and(|os| os.name != "linux");
     [
-        set(
-            claims.is_some_and(|claims| !claims.is_empty()),
-            "resourceClaims",
-            "claims of devices are not carried out yet; ask for a device plugin's resource",
-        ),
         set(
             spec.host_users == Some(false),
             "hostUsers",

@@ -7,10 +7,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use mete_sdk::model::Bytes;
 use mete_sdk::model::container::{HostKind, Mount, Propagation, Source, Volume, is_inside};
 
-use super::Obstacle;
 use super::quantity::whole;
 use super::resources::{Of, of_pod};
 use super::task::Obstacles;
+use super::{Obstacle, algorithm_of};
 
 /// What a resource of huge pages and their medium begin with.
 const PAGES: [&str; 2] = ["hugepages-", "HugePages-"];
@@ -103,9 +103,9 @@ fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
 
 fn check_projected(projected: &ProjectedVolumeSource) -> Result<(), Refused> {
     for source in projected.sources.iter().flatten() {
-        if source.pod_certificate.is_some() {
-            let why = "certificates of pods are not supplied yet; use a Secret";
-            return Err(("projected.sources.podCertificate", why.to_owned()));
+        if let Some(wanted) = &source.pod_certificate {
+            let field = "projected.sources.podCertificate.keyType";
+            algorithm_of(&wanted.key_type).map_err(|why| (field, why))?;
         }
     }
     Ok(())

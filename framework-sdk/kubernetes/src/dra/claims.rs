@@ -1,0 +1,299 @@
+//! The ResourceClaims of one pod: as demand while it waits, as names for its grant, and as what its
+//! agent has other drivers prepare.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{DeviceRequest, DeviceRequestAllocationResult, ResourceClaim};
+use kube::runtime::reflector::ObjectRef;
+use kube::{Api, ResourceExt as _};
+use mete_sdk::model::device::WHOLE;
+use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
+use mete_sdk::node::groups::{ClaimUse, DriverClaim};
+use mete_sdk::{Code, Shape};
+
+use super::slices::device_name;
+use super::{CLASS, DRIVER, results, users};
+use crate::book::place_of;
+use crate::pod::{Obstacle, resource_of, shape_of};
+use crate::shared::Shared;
+
+/// Each DeviceClass is an extended resource of this prefix and its name.
+const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
+
+/// A ResourceClaim as a pod names it.
+#[derive(Debug)]
+pub(super) struct Named {
+    /// What containers call it.
+    pub(super) alias: String,
+    /// The object; `None` = it is not made yet.
+    pub(super) name: Option<String>,
+    pub(super) uses: Vec<ClaimUse>,
+}
+
+/// Those of its spec, and the one that the scheduler has made for its extended resources.
+pub(super) fn named(pod: &Pod) -> Vec<Named> {
+    let (mut all, status) = (Vec::new(), pod.status.as_ref());
+    let Some(spec) = &pod.spec else { return all };
+    for claim in spec.resource_claims.iter().flatten() {
+        let made = status
+            .into_iter()
+            .flat_map(|it| &it.resource_claim_statuses);
+        let made = made.flatten().find(|made| made.name == claim.name);
+        let name = match made.map(|made| &made.resource_claim_name) {
+            // Its controller has found that none is needed.
+            Some(None) => continue,
+            Some(name) => name,
+            None => &claim.resource_claim_name,
+        };
+        let containers = spec
+            .init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers);
+        let uses = containers.flat_map(|container| {
+            let all = container.resources.iter().flat_map(|it| &it.claims);
+            let all = all.flatten().filter(|used| used.name == claim.name);
+            all.map(|used| ClaimUse {
+                container: container.name.clone(),
+                request: used.request.clone().unwrap_or_default(),
+            })
+        });
+        all.push(Named {
+            alias: claim.name.clone(),
+            name: name.clone(),
+            uses: uses.collect(),
+        });
+    }
+    if let Some(made) = status.and_then(|it| it.extended_resource_claim_status.as_ref()) {
+        let uses = made.request_mappings.iter().map(|used| ClaimUse {
+            container: used.container_name.clone(),
+            request: used.request_name.clone(),
+        });
+        all.push(Named {
+            alias: made.resource_claim_name.clone(),
+            name: Some(made.resource_claim_name.clone()),
+            uses: uses.collect(),
+        });
+    }
+    all
+}
+
+/// A claim of a pod as the watch knows it.
+pub(super) fn watched(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
+    let name = ObjectRef::new(name).within(place_of(pod).0);
+    shared.dra.get()?.claims.get(&name)
+}
+
+/// The device of an agent that the scheduler has chosen.
+pub(super) fn device_of(shared: &Shared, result: &DeviceRequestAllocationResult) -> Option<Device> {
+    let places = shared.places();
+    let mut devices = places.nodes().get(&result.pool)?.agent.devices.iter();
+    devices
+        .find(|it| device_name(&it.id) == result.device)
+        .cloned()
+}
+
+/// Says whether the scheduler makes a claim of this extended resource: a DeviceClass stands for it,
+/// and no agent has it.
+fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
+    let resource = resource_of(&want.class);
+    let classes = shared.dra.get().map(|known| known.classes.state());
+    let mut specs = classes.iter().flatten().flat_map(|class| &class.spec);
+    let is_an_agents = || {
+        let places = shared.places();
+        let mut all = places.nodes().values().flat_map(|it| &it.agent.devices);
+        all.any(|device| device.class == want.class)
+    };
+    resource.starts_with(IMPLICIT)
+        || (specs.any(|it| it.extended_resource_name.as_ref() == Some(&resource))
+            && !is_an_agents())
+}
+
+/// Says whether a pod has claims, or gets one when it is scheduled.
+pub(crate) fn has_claims(shared: &Shared, pod: &Pod) -> bool {
+    let bridges = |shape: Shape| shape.devices.iter().any(|want| is_bridged(shared, want));
+    !named(pod).is_empty() || shape_of(pod).is_ok_and(bridges)
+}
+
+/// What a pod needs beside the devices that the scheduler chooses.
+pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
+    let mut shape = shape_of(pod)?;
+    shape.devices.retain(|want| !is_bridged(shared, want));
+    if shape.is_zero() {
+        shape.cpu = MilliCpu(1);
+    }
+    Ok(shape)
+}
+
+/// What a pod that waits asks the broker for: with the devices of agents that its claims want.
+pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
+    let names: BTreeSet<String> = named(pod).into_iter().filter_map(|it| it.name).collect();
+    let mut shape = own_shape(shared, pod)?;
+    for claim in names.iter().filter_map(|name| watched(shared, pod, name)) {
+        // What another pod has by the same claim, nobody else can give back.
+        if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
+            add_wants(shared, &claim, &mut shape);
+        }
+    }
+    Ok(shape)
+}
+
+/// The DeviceClass of a request and its count: of the alternative that was chosen, else of the
+/// last, which is the least that it will do with.
+fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
+    if let Some(exact) = &request.exactly {
+        return Some((&exact.device_class_name, exact.count.unwrap_or(1)));
+    }
+    let mut all = request.first_available.iter().flatten();
+    let one = all.rfind(|one| chosen.is_none_or(|name| name == one.name))?;
+    Some((&one.device_class_name, one.count.unwrap_or(1)))
+}
+
+/// A request counts the same before and after the scheduler's choice, where that can be: so the
+/// launch is for the claim that has waited.
+fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
+    let class_of = |name: &str| {
+        let class = shared.dra.get()?.classes.get(&ObjectRef::new(name))?;
+        ClassPath::new(class.annotations().get(CLASS)?).ok()
+    };
+    let devices = claim.spec.iter().flat_map(|spec| &spec.devices);
+    let requests = devices.flat_map(|it| &it.requests).flatten();
+    let mut wants = Vec::new();
+    if results(claim).next().is_none() {
+        let all = requests.clone().filter_map(|request| asked(request, None));
+        wants.extend(all.filter_map(|(name, count)| Some((class_of(name)?, count))));
+    }
+    for result in results(claim).filter(|result| result.driver == DRIVER) {
+        let Some(device) = device_of(shared, result) else {
+            continue;
+        };
+        let mut names = result.request.split('/');
+        let (name, alternative) = (names.next(), names.next());
+        let request = requests.clone().find(|it| Some(&*it.name) == name);
+        let class = request.and_then(|request| class_of(asked(request, alternative)?.0));
+        let class = class.filter(|class| device.class.is_within(class));
+        wants.push((class.unwrap_or(device.class), 1));
+    }
+    for (class, count) in wants {
+        let (count, milli) = (u32::try_from(count).unwrap_or(u32::MAX), WHOLE);
+        match shape.devices.iter_mut().find(|want| want.class == class) {
+            Some(want) => want.count = want.count.saturating_add(count),
+            None => shape.devices.push(DeviceWant {
+                class,
+                count,
+                milli,
+            }),
+        }
+    }
+    shape.devices.sort();
+}
+
+/// The claims of a pod from the API server itself, each once: the scheduler has written them a
+/// moment ago. One that is not reserved for the pod is not its to use.
+async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
+    let waits = |name: &str, why: &str| format!("{}: ResourceClaim {name} {why}", Code::Busy);
+    let mut uses: BTreeMap<String, Vec<ClaimUse>> = BTreeMap::new();
+    for one in named(pod) {
+        let name = one
+            .name
+            .ok_or_else(|| waits(&one.alias, "is not made yet"))?;
+        uses.entry(name).or_default().extend(one.uses);
+    }
+    let mut all = Vec::new();
+    for (name, uses) in uses {
+        let claims: Api<ResourceClaim> = Api::namespaced(shared.client.clone(), place_of(pod).0);
+        let claim = claims.get(&name).await;
+        let claim = claim.map_err(|error| waits(&name, &format!("cannot be read: {error}")))?;
+        if !users(&claim).any(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
+            return Err(waits(&name, "is not reserved for this pod"));
+        }
+        all.push((claim, uses));
+    }
+    Ok(all)
+}
+
+/// What a pod is to be granted on a node.
+#[derive(Debug)]
+pub(crate) struct Chosen {
+    /// What any names will do for.
+    pub(crate) shape: Shape,
+    /// Exactly these beside it.
+    pub(crate) devices: Vec<DeviceShare>,
+    /// Both, as its claim with the broker has them.
+    pub(crate) demand: Shape,
+}
+
+/// Reads what the scheduler has chosen.
+///
+/// # Errors
+/// Why the pod cannot have that, beginning with a code.
+pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, String> {
+    let shape = own_shape(shared, pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
+    let (mut devices, mut demand) = (Vec::new(), shape.clone());
+    let claims = read(shared, pod).await;
+    let say = |why: &String| shared.say(pod, ("FailedPrepareDynamicResources", why), true);
+    let claims = claims.inspect_err(say)?;
+    let status = pod.status.as_ref();
+    let is_made = status.is_some_and(|it| it.extended_resource_claim_status.is_some());
+    if !is_made && shape_of(pod).is_ok_and(|asked| asked.devices != shape.devices) {
+        let why = "only the scheduler gives out extended resources of a DeviceClass";
+        return Err(format!("{}: {why}", Code::Unsupported));
+    }
+    for (claim, _) in claims {
+        let no =
+            |code: Code, why: &str| format!("{code}: ResourceClaim {}: {why}", claim.name_any());
+        for result in results(&claim).filter(|result| result.driver == DRIVER) {
+            if result.admin_access == Some(true) {
+                let why = format!("devices of {DRIVER} are not had with adminAccess");
+                return Err(no(Code::Unsupported, &why));
+            }
+            if !shared.places().nodes().contains_key(node) {
+                return Err(crate::places::Obstacle::Away.to_string());
+            }
+            let device = device_of(shared, result).filter(|_| result.pool == node);
+            let gone = || {
+                no(
+                    Code::DeviceGone,
+                    &format!("{node} has no {}", result.device),
+                )
+            };
+            let Device { id, class, .. } = device.ok_or_else(gone)?;
+            let milli = WHOLE;
+            devices.push(DeviceShare { id, class, milli });
+        }
+        add_wants(shared, &claim, &mut demand);
+    }
+    devices.sort();
+    devices.dedup();
+    Ok(Chosen {
+        shape,
+        devices,
+        demand,
+    })
+}
+
+/// What other drivers have to prepare for a pod.
+///
+/// # Errors
+/// A claim cannot be read, or is not the pod's.
+pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<DriverClaim>, String> {
+    let mut all = Vec::new();
+    for (claim, uses) in read(shared, pod).await? {
+        let mut devices: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for result in results(&claim).filter(|result| result.driver != DRIVER) {
+            let name = format!("{}/{}", result.pool, result.device);
+            devices.entry(&result.driver).or_default().push(name);
+        }
+        all.extend(devices.into_iter().map(|(driver, devices)| DriverClaim {
+            driver: driver.to_owned(),
+            namespace: place_of(pod).0.to_owned(),
+            name: claim.name_any(),
+            uid: claim.uid().unwrap_or_default(),
+            devices,
+            uses: uses.clone(),
+        }));
+    }
+    Ok(all)
+}

@@ -1,0 +1,164 @@
+//! Dynamic Resource Allocation: ResourceClaims of pods, for devices of agents and of other drivers.
+//!
+//! ```text
+//! slices    devices of agents that pods may have now, as ResourceSlices and DeviceClasses
+//! claims    what the ResourceClaims of a pod ask for, and what the scheduler has chosen
+//! health    their devices in the status of the pod
+//! ```
+//!
+//! A slice is a hint, like an offer: the scheduler chooses from it, and the bind commits exactly
+//! these names. Where that fails the scheduler would keep its choice for ever, so it is taken back.
+
+mod claims;
+mod health;
+mod slices;
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use k8s_openapi::api::resource::v1::{
+    DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice,
+};
+use kube::api::{Patch, PatchParams};
+use kube::runtime::reflector::{Store, store};
+use kube::runtime::{WatchStreamExt as _, watcher};
+use kube::{Api, Client, Resource, ResourceExt as _};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+pub(crate) use self::claims::{Chosen, chosen, demand_of, for_drivers, has_claims, own_shape};
+pub(crate) use self::health::show;
+use crate::shared::Shared;
+
+/// The driver of the devices of agents.
+const DRIVER: &str = "devices.mete";
+
+/// On a DeviceClass: the class of mete that a request for it counts as while its pod waits.
+const CLASS: &str = "mete/class";
+
+/// Between two looks at what is to be written, and after a write that failed.
+const LOOK: Duration = Duration::from_millis(500);
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// What the API server has, as far as its watches have told.
+#[derive(Debug)]
+pub(crate) struct Known {
+    claims: Store<ResourceClaim>,
+    classes: Store<DeviceClass>,
+    slices: Store<ResourceSlice>,
+}
+
+/// Watches with `client`, and keeps what is ours to write.
+pub(crate) async fn run(shared: &Shared, client: Client) {
+    let all = watcher::Config::default;
+    let (claims, of_claims) = follow(&client, all(), |claim| {
+        look_at_pods(shared, claim);
+        shared.demand_changed.notify_one();
+    });
+    let (classes, of_classes) = follow(&client, all(), |_| shared.demand_changed.notify_one());
+    let ours = all().fields(&format!("spec.driver={DRIVER}"));
+    let (slices, of_slices) = follow(&client, ours, |_| ());
+    let known = shared.dra.get_or_init(|| Known {
+        claims,
+        classes,
+        slices,
+    });
+    tokio::join!(of_claims, of_classes, of_slices, keep(shared, known));
+}
+
+/// All objects of a kind, and the work that keeps them; `changed` hears of each once it is there.
+fn follow<K>(
+    client: &Client,
+    config: watcher::Config,
+    changed: impl Fn(&K),
+) -> (Store<K>, impl Future<Output = ()>)
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+{
+    let (all, writer) = store();
+    let events = watcher(Api::<K>::all(client.clone()), config).default_backoff();
+    let events = events.modify(|object| object.managed_fields_mut().clear());
+    let (mut events, listed) = (events.reflect(writer).boxed(), all.clone());
+    let work = async move {
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(watcher::Event::Apply(one) | watcher::Event::Delete(one)) => changed(&one),
+                Ok(watcher::Event::InitDone) => listed.state().iter().for_each(|it| changed(it)),
+                Ok(watcher::Event::Init | watcher::Event::InitApply(_)) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "{} are not heard of for the moment", K::plural(&()));
+                }
+            }
+        }
+    };
+    (all, work)
+}
+
+async fn keep(shared: &Shared, known: &Known) {
+    shared.until_begun().await;
+    // Their writers are there for as long as this runs.
+    let _never = tokio::join!(
+        known.claims.wait_until_ready(),
+        known.classes.wait_until_ready(),
+        known.slices.wait_until_ready(),
+    );
+    loop {
+        // Slices first: the next choice is to be made from what is there now.
+        let published = slices::publish(shared, known).await;
+        if let Err(error) = published.and(take_back(shared, known).await) {
+            tracing::warn!(%error, "what the scheduler knows of devices is old for the moment");
+            tokio::time::sleep(AGAIN).await;
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Takes devices of agents out of claims that are reserved for nobody: their bind has failed.
+async fn take_back(shared: &Shared, known: &Known) -> kube::Result<()> {
+    let mut outcome = Ok(());
+    for claim in known.claims.state() {
+        if users(&claim).next().is_some() || !results(&claim).any(|it| it.driver == DRIVER) {
+            continue;
+        }
+        let patch = Patch::Merge(json!({
+            "metadata": { "resourceVersion": claim.resource_version() },
+            "status": { "allocation": null, "devices": null },
+        }));
+        let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+        let claims: Api<ResourceClaim> = Api::namespaced(shared.client.clone(), &namespace);
+        let written = claims
+            .patch_status(&name, &PatchParams::default(), &patch)
+            .await;
+        outcome = outcome.and(unless_overtaken(written));
+    }
+    outcome
+}
+
+/// A write that comes too late is no failure: the watch tells what is there instead.
+fn unless_overtaken<T>(written: kube::Result<T>) -> kube::Result<()> {
+    match written {
+        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
+        written => written.map(drop),
+    }
+}
+
+/// The devices that the scheduler has chosen for a claim.
+fn results(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
+    let status = claim.status.as_ref();
+    let devices = status.and_then(|status| status.allocation.as_ref()?.devices.as_ref());
+    devices.into_iter().flat_map(|it| &it.results).flatten()
+}
+
+/// The UIDs of those for whom a claim is reserved.
+fn users(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
+    let all = claim.status.iter().flat_map(|it| &it.reserved_for);
+    all.flatten().map(|user| user.uid.as_str())
+}
+
+fn look_at_pods(shared: &Shared, claim: &ResourceClaim) {
+    for uid in users(claim).filter(|uid| shared.pod(uid).is_some()) {
+        shared.book().again(uid.to_owned());
+        shared.pods_changed.notify_one();
+    }
+}

@@ -1,0 +1,62 @@
+//! A pod's own key and certificate, as files of a projected volume.
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
+use rcgen::SignatureAlgorithm;
+
+use super::{Missing, Objects};
+
+/// What a signer has issued, in PEM.
+#[derive(Clone)]
+pub struct Credential {
+    /// The private key, PKCS #8.
+    pub key: String,
+    /// Its certificate, and those above it.
+    pub chain: String,
+}
+
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credential").finish_non_exhaustive()
+    }
+}
+
+/// All that a pod asks for.
+pub(crate) fn certificates_of(pod: &Pod) -> Vec<&PodCertificateProjection> {
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
+    let all = sources.flatten().flat_map(|source| &source.pod_certificate);
+    all.collect()
+}
+
+/// What makes keys of a type; else which types there are.
+pub(crate) fn algorithm_of(key_type: &str) -> Result<&'static SignatureAlgorithm, String> {
+    match key_type {
+        "ECDSAP256" => Ok(&rcgen::PKCS_ECDSA_P256_SHA256),
+        "ECDSAP384" => Ok(&rcgen::PKCS_ECDSA_P384_SHA384),
+        "ED25519" => Ok(&rcgen::PKCS_ED25519),
+        other => Err(format!(
+            "no keys of {other} are made; use ECDSAP256, ECDSAP384 or ED25519"
+        )),
+    }
+}
+
+/// Paths and what is in them.
+pub(super) fn files<'a>(
+    from: &'a PodCertificateProjection,
+    objects: &Objects,
+) -> Result<Vec<(&'a String, String)>, Missing> {
+    let issued = objects.certificates.iter().find(|(of, _)| of == from);
+    let absent = || Missing::new(format!("{} has issued no certificate", from.signer_name));
+    let (_, Credential { key, chain }) = issued.ok_or_else(absent)?;
+    let all = [
+        (&from.credential_bundle_path, format!("{key}{chain}")),
+        (&from.key_path, key.clone()),
+        (&from.certificate_chain_path, chain.clone()),
+    ];
+    let all = all.into_iter();
+    Ok(all
+        .filter_map(|(path, text)| Some((path.as_ref()?, text)))
+        .collect())
+}
