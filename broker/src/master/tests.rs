@@ -4,6 +4,7 @@
 mod arrivals;
 mod assurance;
 mod deposed;
+mod devices;
 mod doubts;
 mod expiries;
 mod flapping;
@@ -24,6 +25,7 @@ mod odd_input;
 mod offers;
 mod pair;
 mod plans;
+mod queues;
 mod quota;
 mod readmitted;
 mod reclaim;

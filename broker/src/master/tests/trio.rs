@@ -122,6 +122,11 @@ impl Trio {
         self.cut_off.insert(node);
     }
 
+    /// All reach each other again.
+    pub(super) fn join_all(&mut self) {
+        self.cut_off.clear();
+    }
+
     /// From now on no hand-over comes off.
     pub(super) fn refuse_transfers(&mut self) {
         self.refuses_transfers = true;
@@ -191,8 +196,10 @@ impl Trio {
                 events: std::mem::take(&mut one.arrived),
             };
             for output in one.master.step(turn).unwrap() {
-                if let Output::Reply { to, answer } = output {
-                    drop(to.send(answer));
+                match output {
+                    Output::Reply { to, answer } => drop(to.send(answer)),
+                    Output::Subscribed { to, answer } => drop(to.send(answer)),
+                    Output::SnapshotTaken { .. } | Output::Removed { .. } | Output::Stopped => {}
                 }
             }
             let from = *node;

@@ -1,0 +1,82 @@
+//! Claims that cannot be served, or not everywhere, and those behind them.
+
+use mete_model::quota::RolePatch;
+use mete_model::{ClaimTerms, Code, Span, TaskPhase};
+use mete_state::State;
+
+use super::quota::cores;
+use super::world::*;
+
+/// Case G1.
+#[test]
+fn a_claim_that_no_eviction_can_serve_stops_nobody_and_writes_nothing() {
+    let mut world = World::new();
+    let [mut one, mut two] = ["n1", "n2"].map(|name| world.agent(name, 4000));
+    for name in ["a", "b"] {
+        let patch = RolePatch {
+            guarantee: cores(4000),
+            grace: Some(Span::seconds(5)),
+            ..RolePatch::default()
+        };
+        world.change_role(name, patch);
+    }
+    let (mut owner, mut other) = (world.framework("f", &["a"]), world.framework("g", &["b"]));
+    let mut place = |world: &mut World, name: &str, node: &str| {
+        let mut terms = ClaimTerms::default();
+        terms.constraints.add(&format!("node={node}")).unwrap();
+        let mut wanted = claim(name, "b", 1000, 1);
+        wanted.terms = terms.into();
+        world.demand(&mut other, vec![wanted]);
+        world.pass(100);
+        assert_eq!(world.take(&mut other, name), 1, "{name}");
+    };
+    // The owner needs a whole node, and each has a task that is within its role's guarantee.
+    place(&mut world, "first", "n1");
+    place(&mut world, "second", "n2");
+    world.demand(&mut owner, vec![claim("whole", "a", 4000, 1)]);
+    for (name, node) in [("third", "n1"), ("fourth", "n2")] {
+        let before = world.master.read_state(State::revision);
+        world.pass_alive(15_000, &mut [&mut one, &mut two]);
+        assert_eq!(world.master.read_state(State::revision), before);
+        place(&mut world, name, node);
+    }
+    assert!(owner.offers().is_empty());
+    assert_eq!(world.used("b"), 4);
+}
+
+/// Case G5.
+#[test]
+fn claims_that_pass_over_most_kinds_of_nodes_are_all_served_in_turn() {
+    let mut world = World::new();
+    let mut agents = ["spot", "wanted", "old"].map(|kind| {
+        world.labels.insert("kind".to_owned(), kind.to_owned());
+        world.agent(kind, 1000)
+    });
+    let mut framework = world.framework("f", &["a"]);
+    let names = ["c1", "c2", "c3", "c4", "c5"];
+    let claims = names.map(|name| {
+        let mut terms = ClaimTerms::default();
+        terms.constraints.add("kind=wanted").unwrap();
+        let mut wanted = claim(name, "a", 1000, 1);
+        wanted.terms = terms.into();
+        wanted
+    });
+    world.demand(&mut framework, claims.to_vec());
+    for name in names {
+        world.pass_alive(1000, &mut agents.each_mut());
+        let offers = framework.offers();
+        assert_eq!(offers.len(), 1, "{name}: {offers:?}");
+        let verdicts = world.accept(
+            &mut framework,
+            &[offers[0].0],
+            vec![launch(name, name, 1000)],
+        );
+        assert_eq!(verdicts[0].code, Code::Ok, "{verdicts:?}");
+        assert_eq!(agents[1].starts(), [name]);
+        world.status(
+            &agents[1],
+            framework.id,
+            status(name, 1, TaskPhase::Finished),
+        );
+    }
+}
