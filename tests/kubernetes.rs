@@ -5,6 +5,8 @@
     reason = "a missing field must fail the story"
 )]
 
+#[path = "pods/claims.rs"]
+mod claims;
 mod support;
 
 use std::io::{BufRead as _, BufReader, Read as _};

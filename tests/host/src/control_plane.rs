@@ -103,6 +103,12 @@ impl ControlPlane {
         self.begin("kubelet", &flags);
     }
 
+    /// One of the programs of `tests/kubernetes`.
+    #[must_use]
+    pub fn program(&self, name: &str) -> PathBuf {
+        self.programs.join(name)
+    }
+
     /// The credentials of an administrator.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
@@ -238,6 +244,13 @@ impl ControlPlane {
             ("kubelet-client-certificate", "admin.crt"),
             ("kubelet-client-key", "admin.key"),
             ("kubelet-preferred-address-types", "InternalIP"),
+            // For servers that it passes calls on to, such as metrics-server.
+            ("proxy-client-cert-file", "proxy.crt"),
+            ("proxy-client-key-file", "proxy.key"),
+            ("requestheader-client-ca-file", "ca.crt"),
+            ("requestheader-allowed-names", "proxy"),
+            ("requestheader-username-headers", "X-Remote-User"),
+            ("requestheader-group-headers", "X-Remote-Group"),
             ("allow-privileged", "true"),
             ("profiling", "false"),
         ];
@@ -294,6 +307,7 @@ impl ControlPlane {
         let server = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         issue("server", server, ExtendedKeyUsagePurpose::ServerAuth);
         issue("admin", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth);
+        issue("proxy", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth);
         let accounts = key();
         self.write("accounts.key", &accounts.serialize_pem());
         self.write("accounts.pub", &accounts.public_key_pem());

@@ -78,7 +78,11 @@ pub(crate) fn whole(
 /// # Errors
 /// A file of the module cannot be read.
 pub(crate) fn folder_of(module: &Path) -> Result<PathBuf, String> {
-    let sources = text(&module.join("go.sum"))? + &text(&module.join("build"))?;
+    let build = text(&module.join("build"))?;
+    let mut sources = text(&module.join("go.sum"))? + &build;
+    for own in build.lines().filter(|line| line.starts_with("./")) {
+        sources += &text(&module.join(own).join("main.go"))?;
+    }
     let key = sources
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
