@@ -14,9 +14,9 @@ use mete_sdk::model::text::is_word;
 use mete_sdk::{Claim, Result, Shape};
 
 use crate::book::is_waiting;
+use crate::dra::{demand_of, has_claims};
 use crate::lives::is_to_admit;
 use crate::node::PREFIX;
-use crate::pod::shape_of;
 use crate::shared::{Shared, locked, rest};
 
 /// The scheduler that asks us, if a pod names none.
@@ -96,13 +96,17 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
         if shared.run_of(&uid).is_ok_and(|(_, run)| run.is_some()) {
             continue;
         }
-        let claim = match before
+        let kept = before
             .remove(&uid)
-            .filter(|(old, _)| Arc::ptr_eq(old, &pod))
-        {
+            .filter(|(old, _)| Arc::ptr_eq(old, &pod));
+        // ResourceClaims change while their pods do not.
+        let lasts = kept.is_some() || !has_claims(shared, &pod);
+        let claim = match kept {
             Some((_, claim)) => claim,
             // What is no shape has its obstacle told by the extender.
-            None => shape_of(&pod).ok().map(|shape| claim(shared, &pod, &shape)),
+            None => demand_of(shared, &pod)
+                .ok()
+                .map(|shape| claim(shared, &pod, &shape)),
         };
         if let Some((id, claim)) = &claim {
             let (_, count) = wanted
@@ -110,7 +114,9 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
                 .or_insert_with(|| (claim.clone(), 0));
             *count = count.saturating_add(1);
         }
-        known.insert(uid, (pod, claim));
+        if lasts {
+            known.insert(uid, (pod, claim));
+        }
     }
     wanted
 }

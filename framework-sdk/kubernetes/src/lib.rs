@@ -13,7 +13,8 @@
 //! | `lives`, `looks`, `tell` | from a run to its pod's status, from a pod's end to its run's |
 //! | `resize`, `reboot` | pods that get another size, or another run on the same node |
 //! | `standby` | which of several processes is at work |
-//! | `supply` | files, variables and logins for pods, sent to their nodes |
+//! | `supply`, `certificates` | files, variables and logins for pods, sent to their nodes |
+//! | `dra` | ResourceClaims of pods, and devices of agents as ResourceSlices |
 //! | `quota` | what the role of a namespace may have, as a ResourceQuota there |
 //! | `evict` | pods that make room for others |
 //! | `front`, `serving`, `facts` | what stands behind a node: its agent's word, its own interface |
@@ -28,8 +29,10 @@
 
 mod bind;
 mod book;
+mod certificates;
 pub mod check;
 mod demand;
+mod dra;
 mod error;
 mod evict;
 mod extender;

@@ -282,6 +282,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
     let _one_at_a_time = shared.door(uid).await;
     let Err(why) = commit(shared, pod, node).await else {
         shared.not_refused(uid);
+
         return Ok(());
     };
     let code = why.split(':').next().unwrap_or_default();

@@ -11,6 +11,7 @@ use mete_sdk::{AgentCondition, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::book::{is_over, node_of, place_of};
+use crate::dra;
 use crate::pod::{NodeFacts, Sizing, Told, news_of, status_of};
 use crate::shared::{Shared, locked};
 
@@ -71,6 +72,7 @@ pub(crate) async fn tell(
         if let Some(sizing) = sizing {
             sizing.tell(pod, &mut status, now_ms);
         }
+        dra::show(shared, pod, group.as_ref(), &mut status);
         if let Some(changes) = changes(pod.status.as_ref(), &status) {
             let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
             if can_wait && shared.is_early(uid, TOGETHER) {

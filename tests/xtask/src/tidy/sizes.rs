@@ -124,11 +124,9 @@ fn measure(file: &SourceFile, long: &mut Vec<Long>) {
         };
         let indent = &line[..line.len() - line.trim_start().len()];
         let end = lines[at..].iter().position(|line| {
-            line.strip_prefix(indent)
-                .is_some_and(|rest| rest.starts_with('}'))
-                || (line.starts_with(indent)
-                    && line.ends_with(';')
-                    && function_name(line).is_some())
+            line.strip_prefix(indent).is_some_and(|rest| {
+                rest.starts_with('}') || (rest.starts_with(')') && rest.ends_with(';'))
+            }) || (line.starts_with(indent) && line.ends_with(';') && function_name(line).is_some())
         });
         let count = end.map_or(0, |end| end + 1);
         if count > FUNCTION_LINES {
