@@ -326,11 +326,12 @@ impl Site {
         output
     }
 
-    /// Starts a daemon of this name.
+    /// Starts a daemon of this name, also in the place of one that has ended.
     pub(crate) fn spawn(&mut self, name: &str, args: &[&str]) {
         let started = Daemon::start(self, name, args);
         let before = self.daemons.insert(name.to_owned(), started);
-        assert!(before.is_none(), "{name} was started twice: use restart");
+        let is_alone = before.is_none_or(|mut old| old.status().is_some());
+        assert!(is_alone, "{name} was started twice: use restart");
     }
 
     /// A daemon that was started.

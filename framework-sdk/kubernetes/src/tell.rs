@@ -297,7 +297,7 @@ mod tests {
         }));
         let wanted = json!({
             "phase": "Running", "podIPs": [{ "$patch": "replace" }, { "ip": "10.0.0.2" }],
-            "conditions": [condition("Ready", "True")],
+            "conditions": [{ "type": "Ready", "status": "True", "reason": null, "message": null }],
         });
         assert_eq!(changes(Some(&before), &after), Some(wanted));
     }
