@@ -56,7 +56,8 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         PathBuf::from(directory)
     };
     match run(directory) {
-        Ok(()) => 0,
+        // All is written; to tidy up a copy's memory would only copy more of it.
+        Ok(()) => super::spawn::leave(0),
         Err(error) => {
             complain(&error.to_string());
             1

@@ -154,6 +154,10 @@ pub struct Detached<'a> {
 /// connection.
 pub const EXEC_FAILED: u32 = u32::MAX;
 
+/// Keeps the allocator from beginning with huge pages: the 4 MiB that they come to would be mapped
+/// and unmapped page by page with each of the three copies that a run takes.
+const SMALL_HEAP: &CStr = c"MIMALLOC_ARENA_EAGER_COMMIT=0";
+
 /// Everything the child of [`detached`] needs, made before it is born.
 struct Becoming<'a> {
     program: &'a CStr,
@@ -164,8 +168,8 @@ struct Becoming<'a> {
     parent: u32,
 }
 
-/// Starts a program in a session of its own, with an empty environment and all signals blocked: it
-/// says itself which it takes.
+/// Starts a program in a session of its own, with none of our variables and all signals blocked:
+/// it says itself which it takes.
 ///
 /// # Errors
 /// The process cannot be made. A failure of execve itself comes through the connection.
@@ -183,7 +187,7 @@ pub fn detached(start: &Detached<'_>) -> io::Result<(u32, OwnedFd)> {
         .map(|argument| argument.as_ptr())
         .collect();
     argv.push(std::ptr::null());
-    let environment: [*const libc::c_char; 1] = [std::ptr::null()];
+    let environment = [SMALL_HEAP.as_ptr(), std::ptr::null()];
     // Above the targets, so that no dup2 below overwrites a later source.
     let null = File::options().read(true).write(true).open("/dev/null")?;
     let null = rustix::io::fcntl_dupfd_cloexec(&null, 10)?;

@@ -373,15 +373,14 @@ fn execute<'a>(spec: &'a ShimSpec, added: &'a BTreeMap<String, String>) -> Resul
     let path = environment.get("PATH").copied().unwrap_or_default();
     let mut told: Option<io::Error> = None;
     for candidate in candidates(name, path) {
-        let is_there = Path::new(&candidate).exists();
-        let program = CString::new(candidate).map_err(invalid)?;
+        let program = CString::new(candidate.as_str()).map_err(invalid)?;
         // SAFETY: NUL-terminated strings in NULL-terminated arrays that outlive the call.
         unsafe { libc::execve(program.as_ptr(), argv.as_ptr(), envp.as_ptr()) };
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
             Some(libc::ENOENT | libc::ENOTDIR) if told.is_some() => {}
             // A directory of the path that may not be read says nothing of the command.
-            Some(libc::EACCES) if !is_there => {}
+            Some(libc::EACCES) if !Path::new(&candidate).exists() => {}
             // A file that is there and may not be executed says more than one that is not.
             Some(libc::ENOENT | libc::ENOTDIR | libc::EACCES) => told = Some(error),
             _ => return Err(("execve".to_owned(), error)),

@@ -44,7 +44,7 @@ impl Processes {
     pub(super) fn any_left(&self) -> bool {
         // What is orphaned in a view is its keeper's child, which is this process's own.
         let has_children = match self.keeper {
-            Some(_) => !self.descendants().is_empty(),
+            Some(keeper) => !is_alone(keeper) && !self.descendants().is_empty(),
             None => has_children(),
         };
         has_children || self.populated()
@@ -114,6 +114,12 @@ impl Processes {
             }
         }
     }
+}
+
+/// Whether a keeper is the only process of its view, by that view's own `/proc`. Where the kernel
+/// does not list children, the other way to know reads about every process of the machine.
+fn is_alone(keeper: u32) -> bool {
+    identity::all_pids(Path::new(&format!("/proc/{keeper}/root/proc"))) == [1]
 }
 
 /// Whether this process has children, ended or not. Takes none: that is done where SIGCHLD is read.
