@@ -128,6 +128,12 @@ pub(crate) struct Contender<'a> {
     /// Shapes that fit nowhere for it, where refusals or what is kept for others make that its own
     /// matter: for claims that stay as long.
     pub(crate) failed: BTreeMap<usize, Stay>,
+    /// Its first claim for which room is kept, and how long it is until that starts.
+    pub(crate) hole: Option<(Place, Span)>,
+    /// Claims behind that one which are taken and put in order, the next one last.
+    pub(crate) window: Vec<Next<'a>>,
+    /// The last claim that got all it wants, once one has for which room was kept.
+    pub(crate) front: Option<&'a Place>,
     taken: Taken<'a>,
 }
 
@@ -150,6 +156,9 @@ impl<'a> Contender<'a> {
             share: Share::ZERO,
             known: BTreeMap::new(),
             failed: BTreeMap::new(),
+            hole: None,
+            window: Vec::new(),
+            front: None,
             taken: Taken::None,
         }
     }
@@ -158,6 +167,7 @@ impl<'a> Contender<'a> {
     pub(crate) fn restart(&mut self) {
         self.head = None;
         self.taken = Taken::None;
+        self.window.clear();
         // Who was in somebody's way in one pass may be the first in the next.
         self.failed.clear();
     }

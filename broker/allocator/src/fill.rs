@@ -5,6 +5,7 @@
 //! too, where others have claims in the same role. So where a turn ends depends on nobody's
 //! success, and claims that cannot be served leave no trace in the order of other roles.
 
+mod backfill;
 mod booking;
 mod passes;
 
@@ -21,7 +22,7 @@ use crate::quota::{Room, Standing};
 use crate::round::{Limits, Pass};
 use crate::scratch::{Found, Hidden, Scratch, ShapeState};
 use crate::search::Search;
-use crate::share::Weight;
+use crate::share::{Share, Weight};
 use crate::spent::Spent;
 use crate::view::free::Free;
 use crate::view::{ClaimView, Place, Queue, ShapeEntry, View, Want};
@@ -297,7 +298,8 @@ impl<'a> Fill<'a> {
         let (Some(role), Some(out)) = (self.role(queue), self.out_of(framework)) else {
             return;
         };
-        let contender = Contender::new((framework, queue), (role, out), touched, domain);
+        let mut contender = Contender::new((framework, queue), (role, out), touched, domain);
+        contender.hole = backfill::hole(self.view, &contender);
         self.contenders.push(contender);
     }
 
@@ -386,7 +388,7 @@ impl<'a> Fill<'a> {
         loop {
             let contender = self.contenders.get_mut(number)?;
             contender.head = None;
-            let next = contender.take(&self.open)?;
+            let next = contender.take_filling(self.view, &self.open)?;
             let is_touched = |places: &BTreeSet<Place>| places.contains(next.place);
             if next.domain == Domain::Dirty && contender.touched.is_some_and(is_touched) {
                 continue;
@@ -448,7 +450,8 @@ impl<'a> Fill<'a> {
     fn rank(&mut self, number: usize) -> Option<Rank<'a>> {
         let role = self.roles.get_mut(number)?;
         let (_, _, first) = role.line.first()?;
-        let head = self.contenders.get(*first)?.head?;
+        let contender = self.contenders.get(*first)?;
+        let head = contender.head?;
         let shape = self.shapes.get(head.shape)?;
         let task = &shape.entry.charge;
         let submitted = head.place.submitted;
@@ -458,6 +461,9 @@ impl<'a> Fill<'a> {
             let share = self.scale.share(&role.held, task, role.weight);
             role.turn(share)
         });
+        if self.pass != Pass::Owned && Self::is_repair(self.view, contender, head.place) {
+            return Some(role.rank((false, Share::ZERO, submitted), number));
+        }
         Some(role.rank(turn, number))
     }
 
@@ -480,11 +486,21 @@ impl<'a> Fill<'a> {
             self.advance(number);
             return;
         };
+        let jumps = self
+            .contenders
+            .get(number)
+            .is_some_and(|it| self.would_jump(it));
+        if let Some(looked) = self.looked.get_mut(looked).filter(|_| jumps && !dead) {
+            (looked.capped, looked.done) = (true, true);
+            self.advance(number);
+            return;
+        }
         let minds_others = |looked: &Looked<'_>| looked.claim.terms.mind_others();
         if !dead && self.looked.get(looked).is_some_and(minds_others) {
             let is_fresh = |looked: &Looked<'_>| looked.placed == 0 && looked.apart.is_none();
             if self.looked.get(looked).is_some_and(is_fresh) {
                 self.place_together(number, looked);
+                self.move_front(number, looked);
                 self.mark_dead();
             }
             if self.pass == Pass::Spill {
@@ -502,6 +518,7 @@ impl<'a> Fill<'a> {
         let (mut placed, mut over) = (0, most == 0);
         if most > 0 {
             (placed, over) = self.place_some(number, looked, most);
+            self.move_front(number, looked);
         }
         let full = |looked: &Looked<'_>| looked.placed >= looked.claim.remaining || looked.capped;
         if head.domain == Domain::Dirty && (placed > 0 || self.standing.is_none()) {

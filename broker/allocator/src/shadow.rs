@@ -22,8 +22,8 @@ use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{Change, ClaimView, InRole, RoleEntry, Shade, Shadow, View, place_in_role};
 
-/// Claims of one queue and shape that are looked at.
-const OF_A_QUEUE: usize = 4;
+/// Claims of one queue and shape that are looked at, beyond those that may have room kept.
+const OF_A_QUEUE: usize = 3;
 /// Agents that are looked at roughly for one claim, and closely.
 const ROUGHLY: usize = 4096;
 const CLOSELY: usize = 64;
@@ -130,8 +130,13 @@ fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<
         }
         let is_meant = |path: &RolePath| roles.is_none_or(|roles| roles.contains(path));
         for queue in queues.iter().filter(|it| it.served && is_meant(&it.path)) {
+            let depth = view
+                .roles
+                .get(&queue.path)
+                .map_or(1, |role| role.quota.reserve_depth);
+            let most = OF_A_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
             let firsts = queue.sources.iter();
-            let firsts = firsts.flat_map(|source| source.places.iter().take(OF_A_QUEUE));
+            let firsts = firsts.flat_map(|source| source.places.iter().take(most));
             let due = firsts.filter_map(|place| {
                 let claim = view.claim(*framework, &place.claim)?;
                 let head = (*framework, &place.claim, claim);
@@ -274,9 +279,11 @@ impl<'a> Caster<'a> {
         if !self.is_permitted(view, &head, (&places, at)) {
             return None;
         }
-        let due = known.filter(|_| !self.anew);
+        // What ends early brings it nearer: who passes must not go by the time of before.
+        let due = known.filter(|_| !self.anew && claim.terms.reserve_after.is_none());
         let due = due.unwrap_or_else(|| self.due_at(view, &head));
         let in_role = self.in_role(view, &head, (&places, at.max(due)), soon);
+        let start = Some(at.max(due)).filter(|start| *start < NEVER);
         // Where nobody says when he ends, only those may stay who are gone in the grace.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
@@ -291,6 +298,7 @@ impl<'a> Caster<'a> {
             role: claim.role.clone(),
             places: places.into_iter().map(shade).collect(),
             until,
+            start,
             due,
             in_role,
             back_within: self
@@ -367,6 +375,10 @@ impl<'a> Caster<'a> {
                 ends
             });
             times.extend(ends.iter().map(|end| end.at.max(view.now)));
+            let before = view
+                .shadows_on(*agent)
+                .filter(|it| view.goes_before(it, head.key));
+            times.extend(before.filter_map(|it| view.planned_end(it, &head.claim.role)));
         }
         times.sort_unstable();
         times.dedup();
@@ -464,10 +476,12 @@ impl<'a> Caster<'a> {
         for end in self.ends_by(agent, at) {
             free.add(end.resources);
         }
-        let line = view.place_in_line(head.key);
         let before = view.shadows_on(agent);
-        for other in before.filter(|other| view.place_in_line(other) < line) {
-            view.takes_its_part(other, agent, &mut free);
+        for other in before.filter(|other| view.goes_before(other, head.key)) {
+            let end = view.planned_end(other, &head.claim.role);
+            if end.is_none_or(|end| at < end) {
+                view.takes_its_part(other, agent, &mut free);
+            }
         }
         let free = std::borrow::Cow::Owned(free);
         let free = view.suitable(&head.claim.terms, agent, free);

@@ -1,10 +1,11 @@
 //! Room for claims that have waited long enough: the allocator keeps it, the leader tells it the
 //! time and when those who run will have ended.
 
-use std::cell::Cell;
+use std::cell::{Cell, LazyCell};
+use std::collections::BTreeMap;
 
 use mete_allocator::shadow::{End, Facts, NEVER};
-use mete_model::{AgentId, FrameworkId, RolePath, Timestamp};
+use mete_model::{AgentId, FrameworkId, Offer, RolePath, Timestamp};
 use mete_state::{Run, State};
 
 use super::{LeaderTerm, Now};
@@ -16,10 +17,23 @@ const RUNS_OF_ROLES: usize = 16_384;
 impl LeaderTerm {
     /// Brings what is kept up to date, before a round gives it away.
     pub(super) fn cast_shadows(&mut self, state: &State, now: Now) {
+        // What is on offer is as good as running: the next claim is planned behind it.
+        let book = &self.book;
+        let offered = LazyCell::new(|| {
+            let mut by_agent: BTreeMap<AgentId, Vec<End<'_>>> = BTreeMap::new();
+            let mut by_role: BTreeMap<&RolePath, Vec<End<'_>>> = BTreeMap::new();
+            for offer in book.iter().map(|booked| &booked.offer) {
+                let end = end_of_offer(offer, state, now.at);
+                by_agent.entry(offer.agent).or_default().push(end);
+                by_role.entry(&offer.role).or_default().push(end);
+            }
+            (by_agent, by_role)
+        });
         let ends = |agent: AgentId| -> Vec<End<'_>> {
             let runs = state.runs_on(agent);
             let end = |run| end_of(run, state, now.at);
-            runs.map(end).collect()
+            let offered = offered.0.get(&agent).into_iter().flatten().copied();
+            runs.map(end).chain(offered).collect()
         };
         let left = Cell::new(RUNS_OF_ROLES);
         let of_role = |role: &RolePath| -> Option<Vec<End<'_>>> {
@@ -32,7 +46,13 @@ impl LeaderTerm {
             left.set(left.get().checked_sub(counts.sum::<usize>())?);
             let runs = holders.into_iter().flat_map(|id| state.runs(id));
             let runs = runs.filter(|run| run.role.is_within(role));
-            Some(runs.map(|run| end_of(run, state, now.at)).collect())
+            let offered = offered.1.iter().filter(|(path, _)| path.is_within(role));
+            let offered = offered.flat_map(|(_, ends)| ends).copied();
+            Some(
+                runs.map(|run| end_of(run, state, now.at))
+                    .chain(offered)
+                    .collect(),
+            )
         };
         self.kept.cast_shadows(Facts {
             targets: &self.published.targets,
@@ -58,6 +78,18 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
         at: stopped.chain(expected).min().unwrap_or(NEVER),
         role: &run.role,
         resources: &run.resources,
+    }
+}
+
+/// When the tasks of an offer would have ended if they began now.
+fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> {
+    let claim = offer.claim.as_ref();
+    let claim = claim.and_then(|claim| state.claim(offer.framework, claim));
+    let lasts = claim.and_then(|record| record.claim.expected_runtime);
+    End {
+        at: lasts.map_or(NEVER, |lasts| now.after(lasts)),
+        role: &offer.role,
+        resources: &offer.resources,
     }
 }
 

@@ -24,6 +24,8 @@ pub struct Shadow {
     /// When there is room for all of them, there and in what the role is due, by what those who run
     /// have declared.
     pub until: Timestamp,
+    /// The same, unless that waits for somebody who has declared nothing.
+    pub start: Option<Timestamp>,
     /// When there is room for them in what the role is due.
     pub(crate) due: Timestamp,
     /// What is kept of what the role is due, beside the place on the agents.
@@ -203,6 +205,42 @@ impl View {
         Some((Reverse(claim.terms.band), since, *framework, id))
     }
 
+    /// Says whether one claim is planned before another: in a role by that role's order.
+    pub(crate) fn goes_before(&self, one: &Key, other: &Key) -> bool {
+        match (self.claim(one.0, &one.1), self.claim(other.0, &other.1)) {
+            (Some(first), Some(second)) if first.role == second.role => {
+                place_in_role(one.0, &one.1, first) < place_in_role(other.0, &other.1, second)
+            }
+            _ => self.place_in_line(one) < self.place_in_line(other),
+        }
+    }
+
+    /// When the tasks will be over for which room is kept, if they are of this role: its later
+    /// claims are planned behind them.
+    pub(crate) fn planned_end(&self, key: &Key, role: &RolePath) -> Option<Timestamp> {
+        let shadow = self
+            .shadows
+            .by_claim
+            .get(key)
+            .filter(|it| it.role == *role)?;
+        let lasts = self.claim(key.0, &key.1)?.lasts?;
+        Some(shadow.start?.after(lasts.max(Span(1))))
+    }
+
+    /// A claim's place among those that wait in its role, from 1, and how many they are.
+    #[must_use]
+    pub fn position(&self, framework: FrameworkId, id: &ClaimId) -> Option<(usize, usize)> {
+        let claim = self.claim(framework, id).filter(|it| it.remaining > 0)?;
+        let own = super::Place::of(id, claim);
+        let queues = self
+            .queues
+            .keys()
+            .filter_map(|it| self.queue_of(*it, &claim.role));
+        let sources = queues.flat_map(|queue| &queue.sources);
+        let upto = sources.clone().map(|it| it.places.range(..=&own).count());
+        Some((upto.sum(), sources.map(|it| it.places.len()).sum()))
+    }
+
     /// Takes the roles whose shadows may have to change.
     pub(crate) fn take_unsettled(&mut self) -> BTreeSet<RolePath> {
         std::mem::take(&mut self.shadows.unsettled)
@@ -308,7 +346,11 @@ impl View {
             }
             // All that are to start there by then, this one last.
             let others = shadows.iter().map(|(_, key)| key).take(so_far);
-            let mut others = others.filter(|other| !asker.is(other));
+            let is_over = |other| {
+                self.planned_end(other, &shadow.role)
+                    .is_some_and(|end| end <= shadow.until)
+            };
+            let mut others = others.filter(|other| !asker.is(other) && !is_over(*other));
             if others.any(|other| !self.takes_its_part(other, agent, &mut rest)) {
                 return Some(key);
             }

@@ -375,3 +375,109 @@ proptest! {
         prop_assert!(waited <= told, "{waited} s, and it was told {told}");
     }
 }
+
+/// Jobs of one task, each with its size and its length, that ask for room in this order.
+fn queue(world: &mut World, jobs: &[(&str, u64, u64)]) {
+    for (at, (name, size, lasts)) in (0..).zip(jobs) {
+        let mut job = lasting(patient(claim("a", *size, 1), 0), *lasts);
+        job.submitted -= 100 - at;
+        world.wants(0, name, job);
+    }
+}
+
+fn started(world: &mut World) -> Vec<String> {
+    world.settle().into_keys().collect()
+}
+
+#[test]
+fn nobody_passes_a_claim_in_the_round_in_which_it_becomes_the_first() {
+    let mut world = World::new(&[100], &[("a", usual())]);
+    let jobs = [
+        ("first", 5, 60),
+        ("wide", 100, 60),
+        ("long", 5, 900),
+        ("short", 5, 30),
+    ];
+    queue(&mut world, &jobs);
+    assert_eq!(started(&mut world), ["first", "short"]);
+    assert_eq!(world.room_in(0, "wide"), Some(60));
+}
+
+#[test]
+fn a_hole_goes_to_who_is_over_in_time_unless_another_has_a_higher_priority() {
+    for (priority, starts) in [(0, "short"), (-1, "long")] {
+        let mut world = busy(&[("a", usual())]);
+        queue(&mut world, &[("wide", 6, 60), ("long", 4, 900)]);
+        let mut short = lasting(claim("a", 4, 1), 30);
+        short.priority = priority;
+        world.wants(0, "short", short);
+        assert_eq!(started(&mut world), [starts]);
+    }
+}
+
+/// Case 139.
+#[test]
+fn conservative_backfill_plans_one_claim_behind_the_other_and_puts_none_off() {
+    for (reserve_depth, passes) in [(1, true), (8, false)] {
+        let mut world = busy(&[(
+            "a",
+            RoleQuota {
+                reserve_depth,
+                ..usual()
+            },
+        )]);
+        let mut jobs = vec![("first", 8, 30)];
+        let wide = ["b", "c", "d", "e", "f"];
+        jobs.extend(wide.map(|name| (name, 10, 30)));
+        jobs.extend([("long", 2, 900), ("short", 2, 90)]);
+        queue(&mut world, &jobs[..7]);
+        assert_eq!(world.settle().contains_key("long"), passes);
+        if !passes {
+            let starts = wide.map(|name| world.room_in(0, name));
+            assert_eq!(starts, [90, 120, 150, 180, 210].map(Some));
+            queue(&mut world, &jobs);
+            assert_eq!(
+                started(&mut world),
+                ["short"],
+                "beside the first, before the second"
+            );
+        }
+    }
+}
+
+#[test]
+fn what_is_kept_goes_to_a_later_claim_of_a_higher_priority() {
+    let mut world = busy(&[("a", usual())]);
+    queue(&mut world, &[("old", 10, 60)]);
+    world.cast();
+    let mut urgent = patient(claim("a", 10, 1), 0);
+    urgent.priority = 1;
+    world.wants(0, "urgent", urgent);
+    world.cast();
+    assert_eq!(
+        ["urgent", "old"].map(|name| world.room_in(0, name)),
+        [Some(60), None]
+    );
+}
+
+/// Case 97.
+#[test]
+fn a_gang_below_its_minimum_goes_before_a_role_that_has_nothing() {
+    for (min, starts) in [(4, "gang"), (3, "new")] {
+        let mut world = World::new(&[4], &[("a", usual()), ("b", usual())]);
+        world.runs(0, (0, "a"), 3, None);
+        let mut gang = claim("a", 1, 1);
+        gang.terms = ClaimTerms {
+            min,
+            ..ClaimTerms::default()
+        }
+        .into();
+        let (id, members) = (ClaimId::new("gang").unwrap(), [(agent_id(0), 3)].into());
+        world
+            .view
+            .patch(Change::Members(framework_id(0), id, members));
+        world.wants(0, "gang", gang);
+        world.wants(1, "new", claim("b", 1, 1));
+        assert_eq!(started(&mut world), [starts]);
+    }
+}

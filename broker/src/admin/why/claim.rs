@@ -1,5 +1,6 @@
 //! Why a claim waits, and a job: all claims with one label.
 
+use mete_allocator::Shadow;
 use mete_allocator::explain::{Explanation, explain};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
@@ -33,6 +34,10 @@ struct Known {
     doubt: Option<String>,
     /// What all roles have, where that says more.
     numbers: ByRole,
+    /// Its place among those that wait in its role, and their number.
+    position: Option<(usize, usize)>,
+    /// What is kept for it.
+    shadow: Option<Shadow>,
 }
 
 async fn known(
@@ -57,6 +62,8 @@ async fn known(
                 .take(EARLIER)
                 .cloned()
                 .collect(),
+            position: leader.view().position(framework, &claim),
+            shadow: leader.view().shadow(framework, &claim).cloned(),
             offered: leader.book().slots_of(framework, &claim),
             connected: leader.framework_is_here(framework),
             doubt: if leader.are_offers_stopped() {
@@ -141,6 +148,9 @@ fn told(
     reasons.extend(others((state, now), record, &known, &name));
     let mut answer = response(state.revision(), title, "waiting", reasons);
     answer.helps = helps(code, (short.as_ref(), bound), &name, role);
+    answer
+        .helps
+        .splice(0..0, known.shadow.as_ref().map(|it| expected(it, now)));
     let claim_name = format!("{name}/{}", record.claim.id);
     if explanation.is_none() {
         let command = format!("mete why claim {claim_name} --nodes");
@@ -158,6 +168,18 @@ fn told(
     answer
 }
 
+/// When a claim will start for which room is kept.
+fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
+    let text = match shadow.start {
+        Some(start) => format!(
+            "room is kept: expected start in {} (an estimate, by the time limits of others)",
+            start.since(now).rough()
+        ),
+        None => "room is kept: no estimate of its start, what runs has no time limit".to_owned(),
+    };
+    help("wait", &text, String::new())
+}
+
 /// The other layers, in order.
 fn others(
     (state, now): (&State, Timestamp),
@@ -172,6 +194,10 @@ fn others(
         "admission",
         format!("declared {age} ago, priority {}", record.claim.priority),
     ));
+    if let Some((place, all)) = known.position {
+        let text = format!("position {place} of {all} in role {}", record.claim.role);
+        list.push(reason("OK", "admission", text));
+    }
     let framework = state.framework(record.framework);
     let suppressed = framework
         .is_some_and(|framework| framework.settings.suppressed.contains(&record.claim.role));

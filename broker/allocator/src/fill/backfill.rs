@@ -1,0 +1,96 @@
+//! The order of those who pass a claim that has asked for room to be kept (decision 0105).
+
+use std::ops::Bound::Excluded;
+
+use mete_model::Span;
+
+use super::Fill;
+use crate::contend::{Contender, Next};
+use crate::view::{Place, View};
+
+/// Claims that are put in order at one time.
+const WINDOW: usize = 256;
+
+/// The first claim of a contender that waits for room which it asked to be kept, and how long.
+pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(Place, Span)> {
+    let own = view.shadows_of(&contender.queue.path);
+    let own = own.filter(|(framework, _)| *framework == contender.framework);
+    let holes = own.filter_map(|(framework, id)| {
+        let claim = view.claim(*framework, id)?;
+        claim.terms.reserve_after?;
+        let start = view.shadow(*framework, id)?.start?;
+        Some((Place::of(id, claim), start.since(view.now)))
+    });
+    holes.min().filter(|(_, hole)| *hole > Span::ZERO)
+}
+
+impl<'a> Contender<'a> {
+    /// Takes the next claim. Behind one for which room is kept, those that are over before it
+    /// starts go before others of their priority.
+    pub(super) fn take_filling(&mut self, view: &View, open: &[Option<usize>]) -> Option<Next<'a>> {
+        if let Some(next) = self.window.pop() {
+            return Some(next);
+        }
+        let next = self.take(open)?;
+        let hole = self.hole.as_ref().filter(|(first, _)| first < next.place);
+        let Some(hole) = hole.filter(|_| self.front.is_none()).map(|it| it.1) else {
+            return Some(next);
+        };
+        let mut window = vec![next];
+        window.extend(std::iter::from_fn(|| self.take(open)).take(WINDOW));
+        let claim = |next: &Next<'_>| view.claim(self.framework, &next.place.claim);
+        let rank = |next: &Next<'_>| claim(next).map(|it| (it.terms.band, it.priority));
+        for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
+            equals.sort_by_cached_key(|next| {
+                let lasts = claim(next).and_then(|claim| claim.lasts);
+                lasts.is_none_or(|lasts| lasts > hole)
+            });
+        }
+        window.reverse();
+        self.window = window;
+        self.window.pop()
+    }
+}
+
+impl Fill<'_> {
+    /// Notes how far a contender's claims are served in their order, from one on that had room
+    /// kept.
+    pub(super) fn move_front(&mut self, number: usize, looked: usize) {
+        let both = self.contenders.get_mut(number).zip(self.looked.get(looked));
+        let Some((contender, looked)) = both else {
+            return;
+        };
+        let was_first = looked.claim.terms.reserve_after.is_some()
+            && self.view.shadow(looked.framework, looked.id).is_some();
+        if looked.placed >= looked.claim.remaining && (was_first || contender.front.is_some()) {
+            contender.front = contender.front.max(contender.head.map(|head| head.place));
+        }
+    }
+
+    /// Says whether a claim would pass one that has become the first in this very round, and has no
+    /// room kept yet. It comes again when the offers of this round are answered.
+    pub(super) fn would_jump(&self, contender: &Contender<'_>) -> bool {
+        let between = contender.front.zip(contender.head.map(|head| head.place));
+        let Some((front, own)) = between.filter(|(front, own)| front < own) else {
+            return false;
+        };
+        contender.queue.sources.iter().any(|source| {
+            let mut passed = source
+                .places
+                .range::<Place, _>((Excluded(front), Excluded(own)));
+            let passed = passed.next();
+            let passed = passed.and_then(|it| self.view.claim(contender.framework, &it.claim));
+            passed.is_some_and(|claim| self.view.is_due(claim))
+        })
+    }
+
+    /// Says whether a claim brings a gang that runs back to its minimum.
+    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &Place) -> bool {
+        let Some(members) = view.members(contender.framework, &place.claim) else {
+            return false;
+        };
+        let live = members.values().copied().fold(0, u32::saturating_add);
+        let claim = view.claim(contender.framework, &place.claim);
+        claim.is_some_and(|claim| (1..claim.terms.min).contains(&live))
+    }
+}
