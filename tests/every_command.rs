@@ -195,6 +195,7 @@ const CALM: &[&str] = &[
     "admin raft status",
     "agent show",
     "batch list",
+    "batch history",
     "batch show",
     "ps",
     "why",

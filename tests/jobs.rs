@@ -7,7 +7,7 @@
 
 mod support;
 
-use support::{Site, holds, until};
+use support::{Dice, Site, holds, until};
 
 /// As its users write it.
 const SCRIPT: &str = "#!/bin/bash
@@ -140,4 +140,82 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
     });
     let late = site.mete(&["submit", "--session", &session, &path]);
     late.refused(1, "ALREADY_TERMINAL");
+}
+
+// Case 123.
+#[test]
+fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "500m,512MiB"]);
+    site.start_batch();
+    let runs = submit(&site, &["--gang", "3", "--time", "50m"], "exec sleep 1000");
+    until("the first gang to run", || {
+        let state = state(&site, &runs)?;
+        holds(state.starts_with("\"RUNNING\""), || state)
+    });
+    let wide = submit(
+        &site,
+        &["--gang", "5", "--time", "1h"],
+        "echo wide >> order",
+    );
+    let told = |job: &str, texts: [&str; 2]| {
+        until("a job to be told why it waits", || {
+            let why = site.mete(&["why", "job", job]);
+            holds(texts.iter().all(|text| why.stdout.contains(text)), || {
+                why.to_string()
+            })
+        });
+    };
+    told(&wide, ["expected start in 49m", "position 1 of 1"]);
+    let long = submit(&site, &["--time", "2h"], "echo long >> order");
+    let short = submit(&site, &["--time", "10m"], "echo short >> order");
+    site.mete(&["batch", "wait", &short]).done();
+    told(&long, [&wide, "position 2 of 2"]);
+    assert_eq!(site.json(&["batch", "history"]).texts("job"), [&short]);
+
+    site.mete(&["batch", "cancel", &runs, "--yes"]).done();
+    site.mete(&["batch", "wait", &long]).done();
+    assert!(written(&site, "order").starts_with("short\nwide\n"));
+}
+
+// Case 125. With METE_LONG=1 it is killed 200 times in 10 000 elements.
+#[test]
+fn every_element_runs_once_however_often_the_framework_is_killed() {
+    let is_long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
+    let (kills, elements) = if is_long { (200, 10_000) } else { (10, 500) };
+    let (mut site, mut dice) = (Site::cluster(), Dice::new());
+    let array = format!("0-{}", elements - 1);
+    let flags = ["--array", &array, "--throttle", "12"];
+    let job = submit(&site, &flags, "echo $METE_INDEX >> ran");
+    let path = site.path("work/ran");
+    let ran = || -> Vec<u64> {
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        text.lines().filter_map(|line| line.parse().ok()).collect()
+    };
+    // Some lie so close together that it dies while it starts.
+    let mut moments: Vec<u64> = (0..kills).map(|_| dice.below(elements - 150)).collect();
+    moments.sort_unstable();
+    for moment in moments {
+        until("the array to get on", || {
+            site.daemon("batch").alive()?;
+            let so_far = ran().len() as u64;
+            holds(so_far >= moment, || {
+                format!("{so_far} of {moment} have run")
+            })
+        });
+        site.kill("batch");
+        assert!((ran().len() as u64) < elements, "killed too late to tell");
+        site.restart("batch");
+    }
+    site.wait_for_batch();
+    site.mete(&["batch", "wait", &job]).done();
+    let mut ran = ran();
+    ran.sort_unstable();
+    assert_eq!(ran, (0..elements).collect::<Vec<_>>());
+    assert_eq!(site.json(&["batch", "list"]).one()["completed"], elements);
+    assert_eq!(
+        site.json(&["batch", "stats", &job]).one()["attempts"],
+        elements
+    );
 }

@@ -25,6 +25,8 @@ pub enum Batch {
     Run(Run),
     /// Jobs and their states
     List(List),
+    /// List jobs that are over
+    History(List),
     /// One job in full
     Show(Show),
     /// What a job writes

@@ -70,17 +70,19 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     masters.make_role().await?;
     let client = masters.client();
     let begun = Instant::now();
+    // Where an agent keeps the records of its runs unless it is told otherwise.
+    let runs = Home::below(Path::new("/dev/shm")).or_else(|_| Home::make())?;
     let (_fakes, _agent);
     if flags.agents > 0 {
         _fakes = Fakes::start(&masters, flags.agents, FakeTask::default()).await?;
     } else {
-        let (state, run) = (home.join("agent"), home.join("run"));
+        let state = home.join("agent");
         let mut agent = daemon("agent", &masters)?;
         agent
             .args(["--name", "bench"])
             .arg("--state-dir")
             .arg(state);
-        _agent = started(agent.arg("--run-dir").arg(run))?;
+        _agent = started(agent.arg("--run-dir").arg(&runs.0))?;
         until_ready(&client, begun).await?;
     }
     let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;

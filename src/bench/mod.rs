@@ -84,8 +84,12 @@ struct Home(PathBuf);
 
 impl Home {
     fn make() -> Outcome<Self> {
+        Self::below(&std::env::temp_dir())
+    }
+
+    fn below(folder: &std::path::Path) -> Outcome<Self> {
         let name = format!("mete-bench-{}", Uuid::new_v4().simple());
-        let path = std::env::temp_dir().join(name);
+        let path = folder.join(name);
         let failed = |error: std::io::Error| {
             CliError::new(Code::File, format!("make {}: {error}", path.display()))
         };

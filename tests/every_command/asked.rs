@@ -297,6 +297,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             Kind("MasterFounded"),
         ),
         ("batch list", vec!["-A"], 0, Kind("JobList")),
+        ("batch history", vec!["-A"], 0, Kind("JobList")),
         ("ps", vec!["-A"], 0, Kind("JobList")),
         ("batch show", vec![huge], 0, Kind("Job")),
         ("batch submit", quick.to_vec(), 0, Kind("Submitted")),

@@ -103,7 +103,9 @@ pub(crate) enum Stage {
 impl Stage {
     /// `None` for a run that is not that far, or over, or begins by itself.
     pub(crate) fn of(run: &Run) -> Option<Self> {
-        if !run.terms.barrier || run.claim.is_none() || run.phase.is_terminal() {
+        // One that is to end may be out of reach for long: it opens no gate for the next attempt.
+        let has_left = run.phase.is_terminal() || run.kill.is_some();
+        if !run.terms.barrier || run.claim.is_none() || has_left {
             None
         } else if run.started.is_some() {
             Some(Self::Begun)

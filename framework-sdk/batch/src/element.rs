@@ -117,16 +117,63 @@ pub struct Present {
     pub running: bool,
 }
 
+/// An element to which nothing has happened.
+static UNTOUCHED: Element = Element {
+    state: State::Pending,
+    attempts: 0,
+    requeues: 0,
+    exit: None,
+    present: None,
+    unprepared: None,
+};
+
 impl Default for Element {
     fn default() -> Self {
+        UNTOUCHED.clone()
+    }
+}
+
+/// The elements of a job. Those behind the last one that was changed take no memory.
+#[derive(Clone, Debug)]
+pub struct Elements {
+    touched: Vec<Element>,
+    len: usize,
+}
+
+impl Elements {
+    pub(crate) fn new(len: usize) -> Self {
         Self {
-            state: State::Pending,
-            attempts: 0,
-            requeues: 0,
-            exit: None,
-            present: None,
-            unprepared: None,
+            touched: Vec::new(),
+            len,
         }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The first ones; all others wait for their first attempt.
+    pub(crate) fn touched(&self) -> &[Element] {
+        &self.touched
+    }
+
+    pub(crate) fn get(&self, at: usize) -> Option<&Element> {
+        (at < self.len).then(|| self.touched.get(at).unwrap_or(&UNTOUCHED))
+    }
+
+    pub(crate) fn get_mut(&mut self, at: usize) -> Option<&mut Element> {
+        if (self.touched.len()..self.len).contains(&at) {
+            self.touched
+                .resize_with(at.saturating_add(1), Element::default);
+        }
+        self.touched.get_mut(at)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Element> + Clone {
+        let others = self.len.saturating_sub(self.touched.len());
+        self.touched
+            .iter()
+            .chain(std::iter::repeat_n(&UNTOUCHED, others))
     }
 }
 

@@ -8,7 +8,7 @@ use mete_sdk::{Code, Exit};
 use crate::array::Array;
 use crate::dependency::Dependency;
 use crate::details::Details;
-use crate::element::{Element, State};
+use crate::element::{Element, Elements, State};
 use crate::input::Input;
 
 /// A job in the queue.
@@ -31,7 +31,7 @@ pub struct Job {
     /// The index of each element, rising.
     pub indices: Vec<u32>,
     /// In the order of the indices.
-    pub elements: Vec<Element>,
+    pub elements: Elements,
     /// Elements that may run at a time; 0 = all.
     pub throttle: u32,
     /// Which ended elements still have their details.
@@ -131,7 +131,7 @@ impl Job {
             field: "spec.conditions.dependency",
             fault: bad.to_string(),
         })?;
-        let elements = vec![Element::default(); array.indices.len()];
+        let elements = Elements::new(array.indices.len());
         let throttle = if spec.throttle > 0 {
             spec.throttle
         } else {
@@ -164,7 +164,12 @@ impl Job {
     /// Counts the elements anew, after they were read from the store.
     pub fn recount(&mut self) {
         self.counts = Counts::default();
-        for element in &self.elements {
+        let untouched = self
+            .elements
+            .len()
+            .saturating_sub(self.elements.touched().len());
+        self.counts.pending = u32::try_from(untouched).unwrap_or(u32::MAX);
+        for element in self.elements.touched() {
             let slot = self.counts.slot(element.state);
             *slot = slot.saturating_add(1);
         }
@@ -263,7 +268,7 @@ impl Job {
         if counts.pending > 0 {
             return wire::JobState::Pending;
         }
-        if let Some(launcher) = self.elements.first().filter(|_| self.spec.launcher) {
+        if let Some(launcher) = self.elements.get(0).filter(|_| self.spec.launcher) {
             return wire_state(launcher.state);
         }
         // Where one of a gang fails, the others are cancelled: it has failed.
@@ -300,8 +305,12 @@ impl Job {
     /// The highest exit code, and a signal if any element ended by one.
     fn exits(&self) -> (u32, u32) {
         let mut worst = (0, 0);
+        if self.counts.failed == 0 && self.counts.cancelled == 0 {
+            return worst;
+        }
         for element in self
             .elements
+            .touched()
             .iter()
             .filter(|element| element.state.is_final())
             // Those of a gang that were ended because of another say nothing.
@@ -324,6 +333,7 @@ impl Job {
         let (exit_code, exit_signal) = self.exits();
         let reason = self
             .elements
+            .touched()
             .iter()
             .filter_map(|element| element.present.as_ref())
             .map(|present| present.reason.as_str())

@@ -10,6 +10,8 @@ mod ends;
 mod fair;
 mod gang;
 mod keep;
+mod lost;
+mod ready;
 mod reclaim;
 mod recover;
 mod select;
@@ -33,6 +35,7 @@ use crate::retry::{End, Next, Tries, wait};
 pub use alter::Alteration;
 use ends::{given_up, note_end, note_unprepared};
 pub use fair::KEY as FAIR;
+use ready::Ready;
 pub use reclaim::Answer;
 pub use sessions::Order;
 pub(crate) use warnings::LAUNCHED;
@@ -123,7 +126,7 @@ pub struct Queue {
     by_key: BTreeMap<String, u64>,
     next_number: u64,
     /// Pending elements that may be launched, by job.
-    ready: BTreeMap<u64, BTreeSet<usize>>,
+    ready: BTreeMap<u64, Ready>,
     /// Pending elements that wait for a moment.
     delayed: BTreeSet<(Timestamp, u64, usize)>,
     dirty_jobs: BTreeSet<u64>,
@@ -353,7 +356,7 @@ impl Queue {
 
     /// How many tasks a job wants launched now, delays and throttle heeded.
     fn wanted(&self, job: &Job) -> u32 {
-        let ready = self.ready.get(&job.number).map_or(0, BTreeSet::len);
+        let ready = self.ready.get(&job.number).map_or(0, Ready::len);
         if job.blocked.is_some() || job.is_in_session() {
             return 0;
         }
@@ -478,21 +481,21 @@ impl Queue {
 
     /// Takes in a status. Statuses of older attempts, or of jobs that are gone, mean nothing.
     pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
-        let run = update.run();
-        let Some((number, at)) = self.locate(&run) else {
+        let Some((number, at)) = self.locate(&update.run()) else {
             return;
         };
+        self.excuse_gang((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
         let Some(element) = job.elements.get_mut(at) else {
             return;
         };
-        if element.state.is_final() || element.attempt() != run.attempt {
+        if element.state.is_final() || element.attempt() != update.attempt {
             return;
         }
         let present = element.present.get_or_insert_default();
-        present.attempt = run.attempt;
+        present.attempt = update.attempt;
         if update.phase >= TaskPhase::Running && !present.running {
             present.running = true;
             // The first that is heard of it may be its end: it began as long before as it ran.
@@ -550,7 +553,7 @@ impl Queue {
 
     fn unqueue(&mut self, number: u64, at: usize) {
         if let Some(ready) = self.ready.get_mut(&number) {
-            ready.remove(&at);
+            ready.remove(at);
         }
         self.delayed
             .retain(|(_, job, element)| (*job, *element) != (number, at));

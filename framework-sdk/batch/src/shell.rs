@@ -3,21 +3,19 @@
 //! One turn: take what is waiting, change the queue, store what changed, and only then answer,
 //! acknowledge, kill and ask for more. Accepts travel while the loop goes on.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{
-    Claim, Code, Connected, Error, Event, Events, LaunchVerdict, Offer, Offers, Reason, Refuse,
-    Result, RunId, Session, Slot, TaskUpdate,
+    Code, Connected, Error, Event, Events, LaunchVerdict, Offer, Offers, Reason, Refuse, Result,
+    RunId, Session, Slot, TaskUpdate,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::demand;
 use crate::element::Present;
-use crate::job::Job;
 use crate::lines;
 use crate::plan::Plan;
 use crate::queue::{FAIR, Queue};
@@ -25,6 +23,7 @@ use crate::records::{self, Writes};
 use crate::service::{Command, Shared};
 use crate::signals;
 
+mod claims;
 mod gang;
 mod reclaim;
 mod sessions;
@@ -43,15 +42,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long to wait before the broker is asked again for what it refused or did not answer.
 const AGAIN: Duration = Duration::from_secs(1);
-
-/// The same for demand that it called wrong: only something else that changes can help.
-const WRONG_DEMAND_AGAIN: Duration = Duration::from_secs(30);
-
-/// A claim's count is cumulative; beyond this it is made anew.
-const MOST_COUNT: u32 = 90_000;
-
-/// The largest count of one claim; what is beyond it waits until the claim is made anew.
-const MOST_CLAIMED: u32 = 100_000;
 
 /// Launches whose verdicts came.
 type Verdicts = Vec<LaunchVerdict>;
@@ -178,7 +168,17 @@ impl Shell {
 
     async fn event(&mut self, event: Event, events: &mut Events, turn: &mut Turn) -> Result<()> {
         match event {
-            Event::Connected(connected) => self.connected(connected, turn).await?,
+            Event::Connected(connected) => {
+                let away = connected
+                    .snapshot
+                    .runs
+                    .iter()
+                    .filter(|it| it.replaceable.is_some());
+                let away: Vec<RunId> = away.map(|it| it.run.clone()).collect();
+                self.connected(connected, turn).await?;
+                self.give_up(&away);
+            }
+            Event::Replaceable(away) => self.give_up(&away.runs),
             Event::Offers(offers) => self.offers(offers).await?,
             Event::Update(update) => {
                 let mut updates = vec![update];
@@ -188,7 +188,7 @@ impl Shell {
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "batch lost its stream"),
             Event::Reclaim(notice) => self.make_room(notice),
-            Event::Rescinded(_) | Event::AgentChanged(_) | Event::Replaceable(_) => {}
+            Event::Rescinded(_) | Event::AgentChanged(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}
         }
@@ -535,136 +535,6 @@ impl Shell {
             Err(error) => tracing::warn!(%error, "kills not taken; they are kept"),
         }
         Ok(())
-    }
-
-    fn ask_again_in(&mut self, time: Duration) {
-        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let at = Timestamp((self.now)().0.saturating_add(millis));
-        self.demand_again = Some(self.demand_again.map_or(at, |earlier| earlier.min(at)));
-    }
-
-    /// Brings the claims in line with what the jobs want now.
-    async fn ask_for_more(&mut self) -> Result<()> {
-        if self.demand_again.is_some_and(|at| at <= (self.now)()) {
-            self.demand_again = None;
-        }
-        let restated = self.shared.change(Queue::take_restated);
-        restated
-            .iter()
-            .for_each(|name| drop(self.plans.remove(name)));
-        let wanted = self.shared.change(Queue::take_demand);
-        let mut upsert: BTreeMap<String, Claim> = BTreeMap::new();
-        let mut remove = Vec::new();
-        for (name, wanted) in wanted {
-            let number = self
-                .shared
-                .read(|queue| queue.find(&name).map(|job| job.number));
-            if number.is_ok_and(|number| self.unstored.contains(&number)) {
-                self.shared.change(|queue| queue.touch_demand(&name));
-                self.ask_again_in(AGAIN);
-                continue;
-            }
-            let flying = self.in_flight.get(&name).copied().unwrap_or(0);
-            let known = self.session.claim(&name);
-            let launched = known.as_ref().map_or(0, |info| info.launched);
-            let over = self
-                .shared
-                .read(|queue| queue.find(&name).map_or(true, Job::is_over));
-            if over || (launched > MOST_COUNT && flying == 0) {
-                self.plans.remove(&name);
-                if known.is_some() {
-                    remove.push(name.clone());
-                }
-                if over {
-                    continue;
-                }
-            }
-            let base = if remove.last() == Some(&name) {
-                0
-            } else {
-                launched
-            };
-            let count = base
-                .saturating_add(flying)
-                .saturating_add(wanted)
-                .min(MOST_CLAIMED);
-            if count == 0 {
-                // Nothing to ask for now: what was asked would be offered again and again.
-                if known.is_some() && remove.last() != Some(&name) {
-                    remove.push(name);
-                }
-                continue;
-            }
-            let same = known.is_some_and(|info| info.claim.count == count);
-            if same && base == launched && !restated.contains(&name) {
-                continue;
-            }
-            let claim = self.shared.read(|queue| {
-                let job = queue.find(&name).ok()?;
-                demand::claim(job, count, queue.priority(job)).ok()
-            });
-            if let Some(claim) = claim {
-                upsert.insert(name, claim);
-            }
-        }
-        self.change_demand(remove, upsert).await
-    }
-
-    async fn change_demand(
-        &mut self,
-        remove: Vec<String>,
-        upsert: BTreeMap<String, Claim>,
-    ) -> Result<()> {
-        if !remove.is_empty() {
-            let withdrawn = self
-                .session
-                .withdraw(remove.iter().map(String::as_str))
-                .await;
-            if !self.passed(withdrawn)? {
-                self.not_taken(&remove);
-            }
-        }
-        if upsert.is_empty() {
-            return Ok(());
-        }
-        let claims = upsert
-            .iter()
-            .map(|(name, claim)| (name.as_str(), claim.clone()));
-        let all = self.session.want_all(claims).await;
-        if self.passed(all)? {
-            return Ok(());
-        }
-        // One job that cannot be asked for, such as one of a role that is served no more, must not
-        // keep the others waiting.
-        for (name, claim) in upsert {
-            let asked = self.session.want(&name, claim).await;
-            if !self.passed(asked)? {
-                self.not_taken(&[name]);
-            }
-        }
-        Ok(())
-    }
-
-    /// Demand of these jobs has to be asked for again, some time.
-    fn not_taken(&mut self, names: &[String]) {
-        self.shared.change(|queue| {
-            for name in names {
-                queue.touch_demand(name);
-            }
-        });
-        self.ask_again_in(WRONG_DEMAND_AGAIN);
-    }
-
-    /// Says whether the broker took a change of demand; only the end of the session is an error.
-    fn passed(&self, result: Result<()>) -> Result<bool> {
-        match result {
-            Ok(()) => Ok(true),
-            Err(error) if error.is_final() => Err(error),
-            Err(error) => {
-                tracing::warn!(%error, "demand not taken");
-                Ok(false)
-            }
-        }
     }
 }
 

@@ -10,6 +10,9 @@ use mete_sdk::model::TaskSpec as RawTaskSpec;
 use crate::job::Job;
 use crate::script;
 
+/// How long a gang waits for a node that is unreachable.
+const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
+
 /// Says what is wrong with the task of a job, by the rules that hold for a launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
     const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -58,6 +61,9 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     }
     if job.spec.time_limit_ms > 0 {
         spec = spec.time_limit(Duration::from_millis(job.spec.time_limit_ms));
+    }
+    if job.spec.gang {
+        spec = spec.replace_after(WAIT_FOR_NODE);
     }
     (spec.run.stdin, spec.run.terminal) = (job.spec.stdin, job.spec.terminal);
     if let Some(fake) = &job.spec.fake {

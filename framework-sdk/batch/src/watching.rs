@@ -173,15 +173,16 @@ mod tests {
         let mut told = Told::default();
         assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());
 
-        for element in &mut job.elements {
+        for at in 0..job.elements.len() {
+            let element = job.elements.get_mut(at).unwrap();
             launched(element, 0);
         }
         let pieces = round(&mut told, &job);
         assert!(pieces.iter().all(|piece| piece.len() <= ELEMENTS));
         assert_eq!(pieces.concat(), job.indices);
 
-        launched(&mut job.elements[7], 12);
-        launched(&mut job.elements[49_999], 12);
+        launched(job.elements.get_mut(7).unwrap(), 12);
+        launched(job.elements.get_mut(49_999).unwrap(), 12);
         let again = round(&mut told, &job).concat();
         assert_eq!(again, [job.indices[7], job.indices[49_999]]);
         assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());

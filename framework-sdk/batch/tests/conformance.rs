@@ -264,3 +264,39 @@ async fn a_gang_with_a_minimum_goes_on_without_what_is_lost_and_gets_it_back() {
         .await;
     assert_eq!(broker.tasks().in_phase(TaskPhase::Killed), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_gang_whose_node_stays_away_begins_anew_elsewhere_and_all_at_once() {
+    let node = |node: NodeBuilder| node.cpus(2).tasks_run(Duration::from_secs(900), 0);
+    let broker = TestBroker::builder()
+        .node("n1", node)
+        .node("n2", node)
+        .start()
+        .await;
+    let site = Site::default();
+    let _running = site.start(&broker);
+    submit_gang(&site, &broker.dial(), 0).await;
+    broker
+        .until("all to run", || broker.tasks().running() == 4)
+        .await;
+    let slow = node(NodeBuilder::default()).start_delay(Duration::from_secs(10));
+    broker.add_node("n3", slow).await;
+    broker.lose_node("n2").await;
+    broker.advance(Duration::from_secs(55)).await;
+    assert_eq!(broker.tasks().running(), 4, "it may come back");
+    broker
+        .until("all to be launched again", || {
+            broker.tasks().launched() == 8
+        })
+        .await;
+    broker.advance(Duration::from_secs(5)).await;
+    // Nobody has heard of the end of the two that are away.
+    assert_eq!(
+        broker.tasks().running(),
+        2,
+        "none begins before all are ready"
+    );
+    broker
+        .until("all to run again", || broker.tasks().running() == 6)
+        .await;
+}

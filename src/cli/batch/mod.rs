@@ -59,6 +59,9 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             remote::remote(&client, &flags.words).await
         }
         Batch::List(flags) => list::list(&Client::new(globals)?, flags).await.map(done),
+        Batch::History(flags) => list::show(&Client::new(globals)?, flags, |job| job.ended_ms > 0)
+            .await
+            .map(done),
         Batch::Show(flags) => show::show(&Client::new(globals)?, &flags.job)
             .await
             .map(done),

@@ -63,7 +63,11 @@ pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<E
     Ok((whole.row, whole.spec, whole.elements))
 }
 
-async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
+/// The same with its earlier attempts.
+///
+/// # Errors
+/// The refusal.
+pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
     let mut page_token = String::new();
     loop {
@@ -284,7 +288,7 @@ fn element_facts(element: &Element) -> Value {
     })
 }
 
-fn past_facts(past: &PastAttempt) -> Value {
+pub(super) fn past_facts(past: &PastAttempt) -> Value {
     let (exit_code, exit_signal) = words::exit_facts(&past.exit);
     json!({
         "index": past.index,
@@ -302,11 +306,18 @@ fn past_facts(past: &PastAttempt) -> Value {
 }
 
 /// One line for each earlier attempt, the last ones.
-fn past_text(past: &[PastAttempt]) -> String {
+pub(super) fn past_text(past: &[PastAttempt]) -> String {
     let last = past.iter().rev().take(MOST_SHOWN).rev();
     let lines = last.map(|past| {
+        let used = past.usage.map_or_else(String::new, |usage| {
+            let (cpu, memory) = (
+                words::span(usage.cpu_ms),
+                mete_model::Bytes(usage.memory_peak_bytes),
+            );
+            format!("  used {cpu} of cpu, {memory} at most")
+        });
         format!(
-            "\n  element {} attempt {}  {}  {} on {}, {} ago  {}",
+            "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}",
             past.index,
             past.attempt,
             list::shown(past.state()),

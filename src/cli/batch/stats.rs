@@ -33,7 +33,12 @@ struct Stat {
 /// # Errors
 /// The refusal.
 pub async fn stats(client: &Client, name: &str) -> Outcome {
-    let (row, spec, elements) = show::get(client, &element_name(name)).await?;
+    let show::Whole {
+        row,
+        spec,
+        elements,
+        past,
+    } = show::whole(client, &element_name(name)).await?;
     let measured = elements.iter().filter(|element| element.usage.is_some());
     let measured = measured.count();
     let stats = measure(&spec, &elements);
@@ -53,6 +58,7 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
         "elements": row.elements,
         "measured": measured,
         "attempts": attempts.sum::<u64>(),
+        "past": past.iter().map(show::past_facts).collect::<Vec<Value>>(),
         "rows": rows.collect::<Vec<Value>>(),
     });
     let text = if measured == 0 {
@@ -63,6 +69,7 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
     } else {
         text(&stats, measured, elements.len())
     };
+    let text = text + &show::past_text(&past);
     print_one(&client.style, "JobStats", None, item, &text)
 }
 

@@ -159,7 +159,7 @@ fn nature(command: &Command) -> Nature {
 /// See [`nature`].
 fn nature_of_batch(verb: &batch::Batch) -> Nature {
     match verb {
-        batch::Batch::List(_) | batch::Batch::Show(_) => Nature::Judged,
+        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => Nature::Judged,
         batch::Batch::Submit(_)
         | batch::Batch::Run(_)
         | batch::Batch::Cancel(_)

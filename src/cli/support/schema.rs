@@ -281,7 +281,7 @@ const OBJECTS: &[(&str, &str)] = &[
     ),
     (
         "job_stats",
-        "name:text job:text elements:int measured:int attempts:int rows:stat[]",
+        "name:text job:text elements:int measured:int attempts:int rows:stat[] past:past_attempt[]",
     ),
     (
         "stat",

@@ -168,7 +168,7 @@ impl Queue {
             let mut ready = conditions::ready(job);
             let delayed = self.delayed.iter().filter(|(_, job, _)| *job == number);
             delayed.for_each(|(_, _, at)| {
-                ready.remove(at);
+                ready.remove(*at);
             });
             self.ready.insert(number, ready);
             self.conditions.remove(number, &old);

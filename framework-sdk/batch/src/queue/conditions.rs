@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 
+use super::ready::Ready;
 use super::select::run_of;
 use super::{Queue, Refused};
 use crate::dependency::{After, Condition, Dependency};
@@ -58,13 +59,17 @@ fn corresponding(depends: &Dependency) -> impl Iterator<Item = u64> {
 
 /// Elements that wait for nothing but their job. Those that wait for elements of another one are
 /// let go one by one.
-pub(super) fn ready(job: &Job) -> BTreeSet<usize> {
+pub(super) fn ready(job: &Job) -> Ready {
     if corresponding(&job.depends).next().is_some() {
-        return BTreeSet::new();
+        return Ready::default();
     }
-    let elements = job.elements.iter().enumerate();
+    let touched = job.elements.touched();
+    let elements = touched.iter().enumerate();
     let pending = elements.filter(|(_, element)| element.state == State::Pending);
-    pending.map(|(at, _)| at).collect()
+    Ready::new(
+        pending.map(|(at, _)| at).collect(),
+        touched.len()..job.elements.len(),
+    )
 }
 
 impl Watch {

@@ -136,6 +136,7 @@ impl Queue {
         if dry_run {
             return Ok(kills);
         }
+        self.cancel_failure(number);
         for at in live {
             let Some(job) = self.jobs.get_mut(&number) else {
                 break;

@@ -174,7 +174,7 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
     message.truncate(message.floor_char_boundary(MOST_PAST_MESSAGE));
     let past = wire::PastAttempt {
         index: job.indices.get(at).copied().unwrap_or(0),
-        attempt: element.attempt(),
+        attempt: present.attempt,
         state: job::wire_state(past_state(end)).into(),
         node: present.node.clone(),
         reason: present.reason.clone(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use mete_sdk::Offers;
+use mete_sdk::{Offers, RunId};
 
 use super::{Shell, place_of};
 use crate::plan::Plan;
@@ -79,6 +79,12 @@ impl Map {
 }
 
 impl Shell {
+    /// Members of gangs whose node has been away for too long are waited for no more.
+    pub(super) fn give_up(&self, runs: &[RunId]) {
+        let now = (self.now)();
+        self.shared.change(|queue| queue.give_up(runs, now));
+    }
+
     /// Elements in one accept, each told where all others are; or none, if they would be too few.
     pub(super) fn fill_gang(&mut self, offers: &mut Offers, name: &str, plan: &Arc<Plan>) {
         let slots = offers.take_gang(name);

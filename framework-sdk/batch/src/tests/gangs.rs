@@ -166,3 +166,65 @@ fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
     queue.release_delayed(Timestamp(soon.0 + 200_000));
     assert_eq!(join(&mut queue, &name, 5).len(), 5);
 }
+
+#[test]
+fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancelled() {
+    for (is_cancelled, attempts) in [(false, &[2, 2, 2][..]), (true, &[])] {
+        let (mut queue, name) = gang(0);
+        let runs = start(&mut queue, &name);
+        let code = Some(Exit::Code(1));
+        queue.update(
+            &ended(&runs[0], TaskPhase::Failed, Some(Code::ExitCode), code),
+            NOW,
+        );
+        let killed = Some(Code::KilledByFramework);
+        queue.update(&ended(&runs[1], TaskPhase::Killed, killed, None), NOW);
+        if is_cancelled {
+            queue.cancel(&name, false, NOW).expect("one is left");
+        }
+        // Another process hears of the node.
+        let mut queue = super::stored_again(&mut [].into(), &mut queue);
+        queue.recover(&[super::running(&runs[2])], NOW);
+        queue.give_up(&runs[2..], NOW);
+        assert_eq!(queue.take_kills(), runs[2..]);
+        queue.release_delayed(Timestamp(NOW.0 + 60_000));
+        let again: Vec<u32> = start(&mut queue, &name)
+            .iter()
+            .map(|run| run.attempt)
+            .collect();
+        assert_eq!(again, attempts);
+    }
+}
+
+/// Case 99.
+#[test]
+fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
+    let (mut queue, name) = gang(0);
+    let runs = start(&mut queue, &name);
+    lose(&mut queue, &runs[2], NOW);
+    assert_eq!(queue.take_kills(), runs[..2]);
+    let evicted = |run| ended(run, TaskPhase::Killed, Some(Code::Evicted), None);
+    runs.iter().for_each(|run| queue.update(&evicted(run), NOW));
+    queue.release_delayed(Timestamp(NOW.0 + 60_000));
+    assert_eq!(join(&mut queue, &name, 3), [(0, 2), (1, 2), (2, 2)]);
+}
+
+/// Cases 123 and 131.
+#[test]
+fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limit() {
+    let mut queue = Queue::new();
+    let spec = wire::JobSpec {
+        time_limit_ms: 60_000,
+        ..spec("0-99%4", 0)
+    };
+    let name = queue.submit(spec, String::new(), NOW).expect("a job").name;
+    for (wanted, kept) in [(4, Some(0)), (3, None)] {
+        assert_eq!(queue.take_demand(), [(name.clone(), wanted)]);
+        let claim = crate::demand::written(queue.find(&name).expect("the job"), wanted);
+        assert_eq!(claim.expected_runtime_ms, 60_000);
+        assert_eq!(claim.terms.and_then(|it| it.reserve_after_ms), kept);
+        let run = super::start(&mut queue, &name).expect("an element");
+        queue.launched(&run, NOW);
+        queue.touch_demand(&name);
+    }
+}

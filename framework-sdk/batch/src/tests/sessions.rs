@@ -136,7 +136,7 @@ fn a_task_whose_executor_is_lost_is_tried_elsewhere_once_that_has_surely_ended()
     let (_, again) = given(&mut queue);
     assert_eq!((again.task, again.attempt), (task.task, 2));
     let job = queue.find(&job).expect("it is there");
-    let element = &job.elements[0];
+    let element = &job.elements.touched()[0];
     assert_eq!(
         (element.requeues, element.attempts),
         (1, 1),
@@ -199,7 +199,7 @@ fn what_is_cancelled_is_told_to_the_executor_and_what_it_never_heard_is_given_an
     let abandoned = (executor.clone(), Order::Abandon(task.clone()));
     assert_eq!(feed(&mut queue), [abandoned]);
     queue.result(&executor, &result(&task, wire::Outcome::Abandoned), NOW);
-    let element = queue.find(&job).expect("it is there").elements[0].clone();
+    let element = queue.find(&job).expect("it is there").elements.touched()[0].clone();
     assert_eq!(element.state, State::Cancelled);
 
     let (_, task) = given(&mut queue);
@@ -263,7 +263,7 @@ fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
     queue.release_delayed(NOW);
     queue.release_delayed(NOW);
     let job = queue.find(&job).expect("it is there");
-    let present = job.elements[0].present.as_ref().expect("why");
+    let present = job.elements.touched()[0].present.as_ref().expect("why");
     assert!(
         present.message.contains("the executors of price-1 fail"),
         "{present:?}"

@@ -1,0 +1,97 @@
+//! Gangs that lose a node (decision 0106).
+//!
+//! Members that talk to each other notice it long before the broker does, and fail. The others are
+//! ended then; only when one of those turns out to be lost is it known whose fault it was.
+
+use mete_sdk::model::{StatusSource, Timestamp};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+
+use super::{Queue, verdict};
+use crate::element::State;
+use crate::retry::{End, MOST_REQUEUES};
+
+impl Queue {
+    /// Takes runs for lost whose node is away; they are ended when it comes back.
+    pub fn give_up(&mut self, runs: &[RunId], now: Timestamp) {
+        for run in runs {
+            let lost = TaskUpdate {
+                task: run.task.clone(),
+                attempt: run.attempt,
+                sequence: 0,
+                phase: TaskPhase::Lost,
+                reason: Some(Code::Replaced),
+                message: "its node was unreachable for too long".to_owned(),
+                source: StatusSource::Master,
+                at: now,
+                exit: None,
+                usage: None,
+                coalesced: false,
+                agent: None,
+                claim: None,
+            };
+            self.update(&lost, now);
+            self.kills.push(run.clone());
+        }
+    }
+
+    /// Takes the failure of a gang back if this member, which was being ended for it, is lost.
+    pub(super) fn excuse_gang(
+        &mut self,
+        (number, at): (u64, usize),
+        update: &TaskUpdate,
+        now: Timestamp,
+    ) {
+        if update.phase != TaskPhase::Lost && update.reason != Some(Code::SupervisorLost) {
+            return;
+        }
+        let Some(job) = self.jobs.get_mut(&number).filter(|job| job.spec.gang) else {
+            return;
+        };
+        let was_being_ended = job.elements.get(at).is_some_and(|it| {
+            it.state == State::Cancelling
+                && it.attempt() == update.attempt
+                && it.requeues < MOST_REQUEUES
+        });
+        let may_repeat = job.spec.ends.as_ref().is_none_or(|ends| !ends.no_requeue);
+        let states: Vec<State> = job.elements.iter().map(|it| it.state).collect();
+        if !was_being_ended || !may_repeat || !states.contains(&State::Failed) {
+            return;
+        }
+        let lost = End {
+            phase: TaskPhase::Lost,
+            reason: None,
+            exit: None,
+        };
+        for (at, state) in states.iter().enumerate() {
+            if *state == State::Cancelling {
+                // Its end, which is on the way, lets it wait again.
+                job.set(at, State::Running);
+            } else if let Some(element) = job.elements.get_mut(at) {
+                element.requeues = element.requeues.saturating_add(1).min(element.attempts);
+                verdict::note_past(job, at, lost);
+            }
+        }
+        for (at, state) in states.into_iter().enumerate() {
+            if state.is_final() {
+                self.wait_again(number, at, now);
+            }
+            self.changed(number, at);
+        }
+    }
+
+    /// A gang that its user cancels while it is being ended has no failure that could be taken
+    /// back.
+    pub(super) fn cancel_failure(&mut self, number: u64) {
+        let Some(job) = self.jobs.get_mut(&number).filter(|job| job.spec.gang) else {
+            return;
+        };
+        let failed = job
+            .elements
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.state == State::Failed);
+        let failed: Vec<usize> = failed.map(|(at, _)| at).collect();
+        failed.iter().for_each(|at| job.set(*at, State::Cancelled));
+        failed.iter().for_each(|at| self.changed(number, *at));
+    }
+}

@@ -1,0 +1,155 @@
+//! The claims of jobs, brought in line with what they want.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Claim, Result};
+
+use super::{AGAIN, Shell};
+use crate::demand;
+use crate::job::Job;
+use crate::queue::Queue;
+
+/// The wait after demand that the broker called wrong: only something else that changes can help.
+const WRONG_DEMAND_AGAIN: Duration = Duration::from_secs(30);
+
+/// A claim's count is cumulative; beyond this it is made anew.
+const MOST_COUNT: u32 = 90_000;
+
+/// The largest count of one claim; what is beyond it waits until the claim is made anew.
+const MOST_CLAIMED: u32 = 100_000;
+
+impl Shell {
+    pub(super) fn ask_again_in(&mut self, time: Duration) {
+        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let at = Timestamp((self.now)().0.saturating_add(millis));
+        self.demand_again = Some(self.demand_again.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Brings the claims in line with what the jobs want now.
+    pub(super) async fn ask_for_more(&mut self) -> Result<()> {
+        if self.demand_again.is_some_and(|at| at <= (self.now)()) {
+            self.demand_again = None;
+        }
+        let restated = self.shared.change(Queue::take_restated);
+        restated
+            .iter()
+            .for_each(|name| drop(self.plans.remove(name)));
+        let wanted = self.shared.change(Queue::take_demand);
+        let mut upsert: BTreeMap<String, Claim> = BTreeMap::new();
+        let mut remove = Vec::new();
+        for (name, wanted) in wanted {
+            let number = self
+                .shared
+                .read(|queue| queue.find(&name).map(|job| job.number));
+            if number.is_ok_and(|number| self.unstored.contains(&number)) {
+                self.shared.change(|queue| queue.touch_demand(&name));
+                self.ask_again_in(AGAIN);
+                continue;
+            }
+            let flying = self.in_flight.get(&name).copied().unwrap_or(0);
+            let known = self.session.claim(&name);
+            let launched = known.as_ref().map_or(0, |info| info.launched);
+            let over = self
+                .shared
+                .read(|queue| queue.find(&name).map_or(true, Job::is_over));
+            if over || (launched > MOST_COUNT && flying == 0) {
+                self.plans.remove(&name);
+                if known.is_some() {
+                    remove.push(name.clone());
+                }
+                if over {
+                    continue;
+                }
+            }
+            let base = if remove.last() == Some(&name) {
+                0
+            } else {
+                launched
+            };
+            let count = base
+                .saturating_add(flying)
+                .saturating_add(wanted)
+                .min(MOST_CLAIMED);
+            if count == 0 {
+                // Nothing to ask for now: what was asked would be offered again and again.
+                if known.is_some() && remove.last() != Some(&name) {
+                    remove.push(name);
+                }
+                continue;
+            }
+            let reserves = |queue: &Queue| queue.find(&name).is_ok_and(demand::reserves);
+            let told = known.map(|it| (it.claim.count, it.claim.terms.reserve_after.is_some()));
+            let same = told == Some((count, self.shared.read(reserves)));
+            if same && base == launched && !restated.contains(&name) {
+                continue;
+            }
+            let claim = self.shared.read(|queue| {
+                let job = queue.find(&name).ok()?;
+                demand::claim(job, count, queue.priority(job)).ok()
+            });
+            if let Some(claim) = claim {
+                upsert.insert(name, claim);
+            }
+        }
+        self.change_demand(remove, upsert).await
+    }
+
+    async fn change_demand(
+        &mut self,
+        remove: Vec<String>,
+        upsert: BTreeMap<String, Claim>,
+    ) -> Result<()> {
+        if !remove.is_empty() {
+            let withdrawn = self
+                .session
+                .withdraw(remove.iter().map(String::as_str))
+                .await;
+            if !self.passed(withdrawn)? {
+                self.not_taken(&remove);
+            }
+        }
+        if upsert.is_empty() {
+            return Ok(());
+        }
+        let claims = upsert
+            .iter()
+            .map(|(name, claim)| (name.as_str(), claim.clone()));
+        let all = self.session.want_all(claims).await;
+        if self.passed(all)? {
+            return Ok(());
+        }
+        // One job that cannot be asked for, such as one of a role that is served no more, must not
+        // keep the others waiting.
+        for (name, claim) in upsert {
+            let asked = self.session.want(&name, claim).await;
+            if !self.passed(asked)? {
+                self.not_taken(&[name]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Demand of these jobs has to be asked for again, some time.
+    fn not_taken(&mut self, names: &[String]) {
+        self.shared.change(|queue| {
+            for name in names {
+                queue.touch_demand(name);
+            }
+        });
+        self.ask_again_in(WRONG_DEMAND_AGAIN);
+    }
+
+    /// Says whether the broker took a change of demand; only the end of the session is an error.
+    fn passed(&self, result: Result<()>) -> Result<bool> {
+        match result {
+            Ok(()) => Ok(true),
+            Err(error) if error.is_final() => Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "demand not taken");
+                Ok(false)
+            }
+        }
+    }
+}
