@@ -427,7 +427,7 @@ async fn plugins_that_wait_to_be_found_are_taken_in_and_others_are_left_alone() 
     let plugin = node.plugin("p", vec![device("a", true, &[])]);
     let endpoint = plugin.socket.display().to_string();
     let found = Found::begin(&registry.join("gpu"), "DevicePlugin", &endpoint);
-    let other = Found::begin(&registry.join("net"), "DRAPlugin", "");
+    let other = Found::begin(&registry.join("net"), "CSIPlugin", "");
     node.lists("a.com/gpu/a").await;
     assert_eq!(until("a word", || found.told()).await, "");
     assert_eq!(other.told(), None, "a refusal would end it");
