@@ -146,7 +146,7 @@ fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies(
     stepped(site, ranks, &[0, 1]);
     assert_eq!(places(site, &job), first);
 
-    // Not the launcher's: that one is to notice it first, and fail.
+    // Not the launcher's. Its ranks run on, out of everybody's reach.
     let (_, node) = first.last().expect("ranks");
     let dead = names.iter().find(|name| site.node(name) == *node);
     site.kill(dead.expect("one of ours"));

@@ -6,7 +6,8 @@
 
 /// The shell's words in front of a launcher's command: the others keep their places, the first one
 /// gets the files and variables by which Open MPI, PRRTE and MPICH find them. What Slurm's
-/// variables would make them do is switched off.
+/// variables would make them do is switched off. There is a remote shell for each of the others, in
+/// the launcher's memory: their allocator is kept from beginning with huge pages.
 pub(crate) const BEFORE: &str = r#"[ "$METE_RANK" = 0 ] || exec sleep 2147483647
 d=$(dirname "$METE_GRANT_FILE")/launcher
 mkdir "$d" 2>/dev/null && [ -w "$d" ] || d=$(mktemp -d) || exit 1
@@ -16,7 +17,9 @@ while [ "$i" -lt "$METE_SIZE" ]; do
   echo "mete-$i:$METE_SLOTS" >&4
   i=$((i+1))
 done 3>"$d/hosts" 4>"$d/hosts.hydra"
-printf '#!/bin/sh\nexec "%s" batch remote "$@"\n' "${METE_PROGRAM:-mete}" >"$d/remote"
+small='MIMALLOC_ARENA_EAGER_COMMIT=0'
+printf '#!/bin/sh\nexport %s\nexec "%s" batch remote "$@"\n' "$small" \
+  "${METE_PROGRAM:-mete}" >"$d/remote"
 chmod 755 "$d/remote"
 export METE_HOSTFILE="$d/hosts" METE_REMOTE="$d/remote"
 export OMPI_MCA_orte_default_hostfile="$d/hosts" OMPI_MCA_plm_rsh_agent="$d/remote"

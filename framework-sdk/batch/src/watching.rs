@@ -174,15 +174,15 @@ mod tests {
         assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());
 
         for at in 0..job.elements.len() {
-            let element = job.elements.get_mut(at).unwrap();
+            let element = job.elements.get_mut(at).expect("an element");
             launched(element, 0);
         }
         let pieces = round(&mut told, &job);
         assert!(pieces.iter().all(|piece| piece.len() <= ELEMENTS));
         assert_eq!(pieces.concat(), job.indices);
 
-        launched(job.elements.get_mut(7).unwrap(), 12);
-        launched(job.elements.get_mut(49_999).unwrap(), 12);
+        launched(job.elements.get_mut(7).expect("an element"), 12);
+        launched(job.elements.get_mut(49_999).expect("an element"), 12);
         let again = round(&mut told, &job).concat();
         assert_eq!(again, [job.indices[7], job.indices[49_999]]);
         assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());

@@ -14,6 +14,12 @@ use crate::cli::support::error::{CliError, Outcome};
 /// Options of ssh that a value follows.
 const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
 
+/// Daemons of Open MPI clear their host's session directory when they start. Where elements share
+/// a node's `/tmp` they would do that to each other, so each gets its element's own directory.
+const APART: &str = r#"d=${METE_GRANT_FILE%/*}
+[ -w "$d" ] && export OMPI_MCA_orte_tmpdir_base="$d" PRTE_MCA_prte_tmpdir_base="$d"
+"#;
+
 /// The rank that a name in the file of hosts stands for, as the batch framework writes it.
 fn rank(host: &str) -> Option<u32> {
     host.strip_prefix("mete-")?.parse().ok()
@@ -64,6 +70,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
         return Err(CliError::new(Code::NotReady, text).of_ours());
     };
     let place = source(&row, place, false).map_err(CliError::of_ours)?;
+    let command = format!("{APART}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
     sessions::exec::exec(client, &place, Beside::default(), shell).await
 }
