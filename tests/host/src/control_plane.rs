@@ -65,9 +65,11 @@ impl ControlPlane {
     /// It cannot be started.
     pub fn schedule(&mut self, configuration: &str) {
         let file = self.write("scheduler.yaml", configuration);
+        // With a lease it would end when the API server hangs.
+        let alone = ("leader-elect", "false".into());
         self.begin(
             "kube-scheduler",
-            &[("config", file), ("secure-port", "0".into())],
+            &[("config", file), ("secure-port", "0".into()), alone],
         );
     }
 
