@@ -18,24 +18,28 @@ impl Run {
             return Ok(());
         }
         let claims = self.supplies().await?.unwrap_or_default().claims;
-        let (drivers, run) = (self.shared.drivers.clone(), self.name.clone());
-        drivers.hold(run.as_str(), &claims);
         let mut all = self.asked.init.iter().chain(&self.asked.containers);
         let first = all.next().map(|step| step.name.clone()).unwrap_or_default();
+        self.await_drivers(&first, &claims).await
+    }
+
+    async fn await_drivers(&mut self, name: &str, claims: &[DriverClaim]) -> Result<(), Halt> {
+        let (drivers, run) = (self.shared.drivers.clone(), self.name.clone());
+        drivers.hold(run.as_str(), claims);
         let mut known = String::new();
         while let Err(why) = self.attend(drivers.prepared(run.as_str(), &known)).await? {
-            self.tell_waiting(&first, NOT_PREPARED, &why).await;
+            self.tell_waiting(name, NOT_PREPARED, &why).await;
             known = why;
         }
-        if self.state(&first).reason == NOT_PREPARED {
-            self.tell_waiting(&first, "ContainerCreating", "").await;
+        if self.state(name).reason == NOT_PREPARED {
+            self.tell_waiting(name, "ContainerCreating", "").await;
         }
         Ok(())
     }
 
     /// Adds what a container gets with its claims. Its own variables go before theirs.
     pub(super) async fn see_claims(
-        &self,
+        &mut self,
         name: &str,
         claims: Vec<DriverClaim>,
         wanted: &mut ContainerConfig,
@@ -43,6 +47,8 @@ impl Run {
         if claims.is_empty() {
             return Ok(());
         }
+        // An agent that has lost its ledger has them prepared again.
+        self.await_drivers(name, &claims).await?;
         let (drivers, name) = (self.shared.drivers.clone(), name.to_owned());
         let edits = self.shared.blocking(move || drivers.edits(&claims, &name));
         let edits = edits.await.ok_or(None)?.map_err(|text| {

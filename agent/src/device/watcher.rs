@@ -22,7 +22,9 @@ const LOOK: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(10);
 /// Sockets that are looked at, at the most.
 const MOST: usize = 256;
-/// One that did not answer is asked so often.
+/// Between two questions to one that has not answered any of the first ones.
+const SELDOM: Duration = Duration::from_secs(30);
+/// So many come quickly.
 const TRIES: u32 = 10;
 
 /// What tells a socket from the one before it at its path: its inode, which may be given out again
@@ -49,7 +51,7 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
         let found = sockets(&directory);
         for (path, identity) in &found {
             if seen.get(path) != Some(identity) {
-                meetings.spawn(meet_in_time(devices.clone(), path.clone()));
+                meetings.spawn(meet_in_time(devices.clone(), path.clone(), *identity));
             }
         }
         devices.drivers().keep_only(|path| found.contains_key(path));
@@ -59,14 +61,19 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     }
 }
 
-/// Tries again while the plugin may only be beginning. One that is slow keeps no other waiting.
-async fn meet_in_time(devices: Devices, socket: PathBuf) {
-    for _ in 0..TRIES {
+/// Tries again for as long as this socket is there. One that is slow keeps no other waiting.
+async fn meet_in_time(devices: Devices, socket: PathBuf, identity: Identity) {
+    let mut quick = 0..TRIES;
+    while identity_of(&socket) == Some(identity) {
         let why = match tokio::time::timeout(ANSWER, meet(&devices, &socket)).await {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why,
             Err(_) => "no answer in time".to_owned(),
         };
+        if quick.next().is_none() {
+            tokio::time::sleep(SELDOM).await;
+            continue;
+        }
         tracing::warn!(socket = %socket.display(), why, "a plugin cannot be asked what it is");
         tokio::time::sleep(LOOK).await;
     }
@@ -75,12 +82,16 @@ async fn meet_in_time(devices: Devices, socket: PathBuf) {
 fn sockets(directory: &Path) -> BTreeMap<PathBuf, Identity> {
     // Absent on most machines.
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let sockets = entries.filter_map(|entry| {
-        let found = entry.metadata().ok()?;
-        let is_socket = found.file_type().is_socket();
-        is_socket.then(|| (entry.path(), (found.ino(), found.modified().ok())))
-    });
+    let sockets = entries.filter_map(|entry| Some((entry.path(), identity_of(&entry.path())?)));
     sockets.take(MOST).collect()
+}
+
+fn identity_of(socket: &Path) -> Option<Identity> {
+    let found = socket.symlink_metadata().ok()?;
+    found
+        .file_type()
+        .is_socket()
+        .then(|| (found.ino(), found.modified().ok()))
 }
 
 /// Asks a plugin what it is, and tells it what became of it.

@@ -76,6 +76,8 @@ struct Entry {
     devices: Vec<String>,
     /// Who holds it, and with which devices.
     runs: BTreeMap<String, Vec<String>>,
+    /// Other claims may have them too.
+    shares: bool,
     is_busy: bool,
     failed: Option<Failed>,
 }
@@ -139,6 +141,7 @@ impl Ledger {
         for claim in claims {
             let entry = self.0.entry(Key::of(claim)).or_default();
             entry.runs.insert(run.to_owned(), claim.devices.clone());
+            entry.shares = claim.shares;
         }
     }
 
@@ -154,9 +157,10 @@ impl Ledger {
     /// What nobody holds is to be unprepared, or forgotten if its driver knows nothing of it.
     pub(super) fn sweep(&mut self) {
         self.0.retain(|_, entry| match entry.stage {
-            _ if !entry.runs.is_empty() => true,
-            Stage::New => entry.is_busy,
+            Stage::New => entry.is_busy || !entry.runs.is_empty(),
             Stage::Left => true,
+            // A run for which the claim was given other devices waits for its turn.
+            _ if entry.runs.values().any(|it| *it == entry.devices) => true,
             Stage::Issued | Stage::Prepared(_) => {
                 (entry.stage, entry.failed) = (Stage::Left, None);
                 true
@@ -188,12 +192,26 @@ impl Ledger {
     /// error says what has to be unprepared first.
     pub(super) fn issue(&mut self, key: &Key) -> Result<bool, String> {
         let entry = self.0.get(key).filter(|entry| entry.stage != Stage::Left);
-        let Some(devices) = entry.and_then(|entry| entry.runs.values().next().cloned()) else {
+        let Some(own) = entry else { return Ok(false) };
+        let Some(devices) = own
+            .runs
+            .values()
+            .min_by_key(|it| **it != own.devices)
+            .cloned()
+        else {
             return Ok(false);
         };
+        // A pod that was deleted by force has lost its claim while its containers still run.
+        let is_in_the_way = |it: &Entry| match it.stage {
+            Stage::New => false,
+            Stage::Issued | Stage::Prepared(_) => !own.shares && !it.shares,
+            Stage::Left => true,
+        };
         let all = self.0.iter();
-        let left = all.filter(|(other, it)| other.driver == key.driver && it.stage == Stage::Left);
-        for (count, (other, entry)) in left.enumerate() {
+        let others = all.filter(|(other, _)| other.driver == key.driver && *other != key);
+        let mut count = 0;
+        for (other, entry) in others.filter(|(_, it)| is_in_the_way(it)) {
+            count += usize::from(entry.stage == Stage::Left);
             if let Some(device) = entry.devices.iter().find(|it| devices.contains(it)) {
                 let uid = &other.uid;
                 return Err(format!(
@@ -242,6 +260,11 @@ impl Ledger {
         }
     }
 
+    /// Why the last call for it has failed.
+    pub(super) fn fault(&self, key: &Key) -> Option<&String> {
+        Some(&self.0.get(key)?.failed.as_ref()?.why)
+    }
+
     /// It is being unprepared, and that has not failed so far.
     pub(super) fn is_leaving(&self, key: &Key) -> bool {
         let entry = self.0.get(key);
@@ -253,6 +276,11 @@ impl Ledger {
         let mut outcome = Some(Ok(()));
         for (key, entry) in self.0.iter().filter(|(_, it)| it.runs.contains_key(run)) {
             match (&entry.stage, &entry.failed) {
+                (Stage::Prepared(_), _) if entry.runs.get(run) != Some(&entry.devices) => {
+                    return Some(Err(format!(
+                        "{key}: an earlier pod has it with other devices"
+                    )));
+                }
                 (Stage::Prepared(_), _) if !entry.is_busy => {}
                 (_, Some(failed)) => return Some(Err(format!("{key}: {}", failed.why))),
                 (_, None) => outcome = None,
@@ -376,6 +404,29 @@ mod tests {
             assert_eq!(ledger.outcome("r2"), None);
             assert_eq!(turn(&mut ledger), ["Unprepare d first"]);
             assert_eq!(turn(&mut ledger), [format!("Prepare d {next}")]);
+        }
+    }
+
+    #[test]
+    fn what_was_given_away_under_a_run_waits_for_its_end_unless_it_is_shared() {
+        for (next, device) in [("another", "0"), ("first", "1")] {
+            let mut ledger = Ledger::default();
+            ledger.hold("r1", &[claim("d", "first", "0")]);
+            turn(&mut ledger);
+            ledger.hold("r2", &[claim("d", next, device)]);
+            ledger.hold(
+                "r3",
+                &[DriverClaim {
+                    shares: true,
+                    ..claim("d", "watcher", "0")
+                }],
+            );
+            assert_eq!(turn(&mut ledger), ["Prepare d watcher"]);
+            assert!(matches!(ledger.outcome("r2"), Some(Err(_))));
+            ledger.release("r1");
+            assert_eq!(turn(&mut ledger), ["Unprepare d first"]);
+            assert_eq!(turn(&mut ledger), [format!("Prepare d {next}")]);
+            assert_eq!(ledger.outcome("r2"), Some(Ok(())));
         }
     }
 

@@ -185,7 +185,9 @@ impl Drivers {
 
     async fn carry_out(self, key: Key, call: Call) {
         let fault = self.call(&key, call).await.err();
-        if let Some(why) = &fault {
+        if let Some(why) = &fault
+            && self.0.ledger.borrow().fault(&key) != Some(why)
+        {
             tracing::warn!(claim = %key, ?call, why, "a DRA driver is asked again later");
         }
         let ledger = &self.0.ledger;
@@ -207,9 +209,10 @@ impl Drivers {
                 ledger.send_modify(|ledger| ledger.prepared(key, prepared));
             }
             Call::Unprepare => {
+                let line = self.reach(&key.driver).await?;
                 // No later agent may take it for prepared.
                 self.save().await?;
-                self.reach(&key.driver).await?.unprepare(key).await?;
+                line.unprepare(key).await?;
                 ledger.send_modify(|ledger| ledger.unprepared(key));
             }
         }

@@ -286,6 +286,8 @@ pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<Driver
             let name = format!("{}/{}", result.pool, result.device);
             devices.entry(&result.driver).or_default().push(name);
         }
+        let shares =
+            results(&claim).any(|it| it.admin_access == Some(true) || it.share_id.is_some());
         all.extend(devices.into_iter().map(|(driver, devices)| DriverClaim {
             driver: driver.to_owned(),
             namespace: place_of(pod).0.to_owned(),
@@ -293,6 +295,7 @@ pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<Driver
             uid: claim.uid().unwrap_or_default(),
             devices,
             uses: uses.clone(),
+            shares,
         }));
     }
     Ok(all)
