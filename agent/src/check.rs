@@ -107,7 +107,32 @@ pub fn run(config: &Config) -> Checked {
     checked.rows.extend(kernel());
     checked.rows.extend(cgroups(config));
     checked.rows.push(containers(config));
+    checked.rows.extend(unmet(config));
     checked
+}
+
+/// What the configuration asks for and tasks will not have.
+pub(crate) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
+    let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
+    let devices = lacking.map(|(id, path)| {
+        let fact = format!("{id} is not offered while {} is not there", path.display());
+        Row::new(
+            "device",
+            Outcome::Warn,
+            fact,
+            "load its driver, or correct devices.parts",
+        )
+    });
+    let limits = config.ulimits.iter().filter_map(|limit| {
+        let fact = format!("{limit} is lowered to {}", limit.lowered_to()?);
+        Some(Row::new(
+            "ulimit",
+            Outcome::Warn,
+            fact,
+            "raise the agent's own hard limit",
+        ))
+    });
+    devices.chain(limits)
 }
 
 /// Whether tasks that are containers can run here.
@@ -307,7 +332,7 @@ fn kernel() -> Vec<Row> {
             "out of memory",
             Outcome::Warn,
             format!("this host refuses negative OOM scores: {error}"),
-            "run the agent as root, so that a task's memory never costs its supervisor's life",
+            "run the agent as root with CAP_SYS_RESOURCE: else a task's memory may end its shim",
         ),
     });
     rows

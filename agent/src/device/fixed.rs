@@ -1,5 +1,6 @@
 //! Devices of the configuration: what a task gets with one, and where it lies.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -117,6 +118,18 @@ impl Part {
     }
 }
 
+/// Devices of the configuration that lack something, each with the first such path. It reads files.
+pub(crate) fn lacking(parts: &BTreeMap<DeviceId, Vec<Part>>) -> BTreeMap<DeviceId, PathBuf> {
+    let absent = |part: &Part| match part {
+        Part::Path { path, .. } => (!path.exists()).then(|| path.clone()),
+        Part::Cdi(_) | Part::Slice(_) => None,
+    };
+    parts
+        .iter()
+        .filter_map(|(id, parts)| Some((id.clone(), parts.iter().find_map(absent)?)))
+        .collect()
+}
+
 fn is_node(kind: std::fs::FileType) -> bool {
     kind.is_char_device() || kind.is_block_device()
 }
@@ -125,7 +138,7 @@ fn is_node(kind: std::fs::FileType) -> bool {
 /// ways of a cache is not healthy where the kernel divides none.
 pub fn placed(
     devices: &[Device],
-    parts: &std::collections::BTreeMap<DeviceId, Vec<Part>>,
+    parts: &BTreeMap<DeviceId, Vec<Part>>,
     sysfs: &Path,
 ) -> Vec<Listed> {
     let placed = |device: &Device| {

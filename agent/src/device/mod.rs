@@ -35,6 +35,7 @@ use tokio::time::Instant;
 pub use self::allocate::NotReady;
 pub use self::dra::Drivers;
 pub use self::edits::{Edits, MountEdit, NodeEdit};
+pub(crate) use self::fixed::lacking;
 pub use self::fixed::{BadPart, Part, placed};
 pub use self::names::{Classes, check_resource, of_plugin};
 pub use self::slice::Slice;
@@ -119,6 +120,8 @@ struct Shared {
     drivers: Drivers,
     /// Those of the configuration.
     fixed: Vec<Listed>,
+    /// Which of them are not healthy, for want of which path.
+    lacking: watch::Sender<BTreeMap<DeviceId, PathBuf>>,
     registry: Mutex<Registry<Line>>,
     /// Who follows which resource's plugin.
     followers: Mutex<BTreeMap<String, AbortHandle>>,
@@ -137,6 +140,7 @@ impl Devices {
         registry.remember(known, Instant::now());
         Self(Arc::new(Shared {
             drivers: Drivers::new(settings.cdi.clone()),
+            lacking: watch::Sender::new(lacking(&settings.parts)),
             settings,
             fixed,
             registry: Mutex::new(registry),
@@ -156,6 +160,21 @@ impl Devices {
         );
     }
 
+    /// Looks each second whether what comes with the devices of the configuration is there.
+    pub(crate) async fn watch_parts(&self) {
+        while !self.0.settings.parts.is_empty() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let shared = Arc::clone(&self.0);
+            let found = tokio::task::spawn_blocking(move || lacking(&shared.settings.parts));
+            if let Ok(now) = found.await
+                && self.0.lacking.send_replace(now.clone()) != now
+            {
+                tracing::info!(lacking = ?now, "parts of devices have come or gone");
+                self.0.changes.send_modify(|count| *count += 1);
+            }
+        }
+    }
+
     /// The DRA drivers, which are found where plugins are. Their devices are in no list here.
     #[must_use]
     pub fn drivers(&self) -> &Drivers {
@@ -166,7 +185,11 @@ impl Devices {
     #[must_use]
     pub fn list(&self) -> Vec<Listed> {
         let mut lists = self.registry().list();
-        lists.push(self.0.fixed.clone());
+        let mut fixed = self.0.fixed.clone();
+        for Listed { device, .. } in &mut fixed {
+            device.healthy &= !self.0.lacking.borrow().contains_key(&device.id);
+        }
+        lists.push(fixed);
         let all = lists
             .into_iter()
             .flat_map(|list| list.into_iter().enumerate());

@@ -343,7 +343,15 @@ fn spec(
 
 /// What a task starts with whatever the agent itself was started with.
 fn limits(launch: &Launch) -> Vec<ShimLimit> {
-    const DEFAULTS: [(&str, u64, u64); 6] = [
+    const DEFAULTS: [(&str, u64, u64); 14] = [
+        ("cpu", u64::MAX, u64::MAX),
+        ("fsize", u64::MAX, u64::MAX),
+        ("data", u64::MAX, u64::MAX),
+        ("as", u64::MAX, u64::MAX),
+        ("locks", u64::MAX, u64::MAX),
+        ("rttime", u64::MAX, u64::MAX),
+        ("nice", 0, 0),
+        ("msgqueue", 819_200, 819_200),
         ("nofile", 1024, 1_048_576),
         ("core", 0, 0),
         ("nproc", u64::MAX, u64::MAX),

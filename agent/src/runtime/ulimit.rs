@@ -3,9 +3,24 @@
 use std::fmt;
 use std::str::FromStr;
 
+use rustix::process::getrlimit;
+use rustix::thread::{CapabilitySet, capabilities};
+
 use super::ResourceLimit;
 
 const UNLIMITED: &str = "unlimited";
+
+impl ResourceLimit {
+    /// The hard limit that tasks of this process get instead, if it may not give them this one.
+    pub(crate) fn lowered_to(&self) -> Option<u64> {
+        let own = getrlimit(super::shim::resource(&self.name)?).maximum?;
+        let may_raise =
+            capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::SYS_RESOURCE));
+        // No kernel lets open files be without a limit.
+        let is_possible = may_raise && (self.name != "nofile" || self.hard < u64::MAX);
+        (own < self.hard && !is_possible).then_some(own)
+    }
+}
 
 impl FromStr for ResourceLimit {
     type Err = String;

@@ -93,13 +93,14 @@ impl Equipment {
         Box::pin(async move {
             // Also where none can register: who waits for one is told so.
             let drivers = devices.drivers().serve();
+            let always = async { tokio::join!(telling, drivers, devices.watch_parts()) };
             let Some(directory) = directory else {
-                tokio::join!(telling, drivers);
+                always.await;
                 return;
             };
             let socket = directory.with_file_name("pod-resources");
             let resources = podresources::serve_or_say(socket.join("kubelet.sock"), asker);
-            tokio::join!(telling, drivers, devices.serve(directory), resources);
+            tokio::join!(always, devices.serve(directory), resources);
         })
     }
 

@@ -281,6 +281,9 @@ fn held(
     home: &Path,
     view: Enforcement,
 ) -> (Vec<Enforcement>, launch::Usual) {
+    for row in crate::check::unmet(config) {
+        tracing::warn!("{}: {}", row.fact, row.fix);
+    }
     let disk = disk_enforcement(home);
     let usual = launch::Usual {
         disk_limits: disk.level == EnforcementLevel::Enforced,

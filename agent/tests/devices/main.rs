@@ -354,7 +354,10 @@ async fn a_device_of_the_configuration_brings_its_node_and_files_and_lies_where_
     let wanted = [(Path::new("/etc"), true), (Path::new("/tmp"), false)];
     assert_eq!(mounts.collect::<Vec<_>>(), wanted);
 
-    let why = with(&["/dev/no-such"]).edits(&shares, &[], soon()).await;
+    assert!(devices.list().iter().all(|it| it.device.healthy));
+    let lacking = with(&["/dev/no-such"]);
+    assert!(!lacking.list().iter().all(|it| it.device.healthy));
+    let why = lacking.edits(&shares, &[], soon()).await;
     let why = why.expect_err("it is not there").to_string();
     assert!(why.contains("/dev/no-such"), "{why}");
 }

@@ -111,6 +111,10 @@ impl Seen {
             }
             Granted::Memory(memory) => taken.memory = *memory,
             Granted::Local(of, amount) => {
+                if !self.topology.nodes.iter().any(|node| node.id == of.node) {
+                    let missing = format!("{} has no NUMA node {}", self.name, of.node);
+                    return Err(CliError::flag("--granted", missing));
+                }
                 if of.page.is_none() {
                     taken.memory = Bytes(*amount);
                 }
