@@ -298,6 +298,13 @@ impl Claim {
         self
     }
 
+    /// What is kept for it before the `starve_after` of its role is kept from that role alone.
+    #[must_use]
+    pub fn reserve_in_role(mut self) -> Self {
+        self.terms.reserve_in_role = true;
+        self
+    }
+
     /// Its tasks start only on what the role owns, and are not taken back by quota.
     #[must_use]
     pub fn no_reclaim(mut self) -> Self {

@@ -118,6 +118,7 @@ fn together() -> Vec<Sample> {
         min: 4,
         band: types::v1::Band::Production.into(),
         reserve_after_ms: Some(60_000),
+        reserve_in_role: false,
         stop_time_ms: Some(5_000),
         no_reclaim: true,
         constraints: Some(types::v1::Constraints {

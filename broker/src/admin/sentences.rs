@@ -121,7 +121,7 @@ pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) 
     if code == Code::Order {
         return behind.map_or_else(
             || "another claim goes first".to_owned(),
-            |behind| format!("what is free went to {behind}, which goes first"),
+            |behind| format!("what is free is for {behind}, which goes first"),
         );
     }
     if code == Code::QuotaLimit {

@@ -38,10 +38,14 @@ pub(crate) fn written(job: &Job, count: u32) -> types::Claim {
 }
 
 /// Says whether room is kept for a job as soon as it is the first in its role; others wait for
-/// their role's `starve_after`. An array that has begun goes on in the room that it leaves itself:
-/// with more kept for it, other roles would never have a turn.
+/// their role's `starve_after`. An array that has begun goes on in the room that it leaves itself.
 pub(crate) fn reserves(job: &Job) -> bool {
-    let has_begun = job.started.is_some() && job.least() < job.elements.len();
+    let is_under_way = if job.spec.gang {
+        job.counts().running > 0
+    } else {
+        job.started.is_some()
+    };
+    let has_begun = is_under_way && job.least() < job.elements.len();
     (job.spec.gang || job.spec.time_limit_ms > 0) && !has_begun
 }
 
@@ -51,7 +55,9 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
         terms.min = u32::try_from(job.least()).unwrap_or(u32::MAX);
         terms.barrier = true;
     }
-    terms.reserve_after_ms = reserves(job).then_some(0);
+    // Between roles their weights decide, whether jobs have time limits or not.
+    terms.reserve_in_role = reserves(job);
+    terms.reserve_after_ms = terms.reserve_in_role.then_some(0);
     terms.constraints.clone_from(&job.spec.constraints);
     if job.spec.containers.is_some() {
         let constraints = terms.constraints.get_or_insert_default();

@@ -23,6 +23,9 @@ pub struct ClaimTerms {
     pub band: Band,
     /// Waiting time after which capacity is kept for it; `None` = the role's `starve_after`.
     pub reserve_after: Option<Span>,
+    /// What is kept for it before the `starve_after` of its role is kept from that role alone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reserve_in_role: bool,
     /// Time a task needs to stop or to checkpoint; `None` = unknown.
     pub stop_time: Option<Span>,
     /// Its tasks start only on what the role owns, and are not taken back by quota.
@@ -41,6 +44,7 @@ impl Default for ClaimTerms {
             min: 1,
             band: Band::Batch,
             reserve_after: None,
+            reserve_in_role: false,
             stop_time: None,
             no_reclaim: false,
             constraints: Constraints::default(),
@@ -73,7 +77,7 @@ impl ClaimTerms {
                 .unwrap_or(u64::MAX),
             span(self.reserve_after),
             span(self.stop_time),
-            u64::from(self.no_reclaim),
+            u64::from(self.no_reclaim) | u64::from(self.reserve_in_role) << 1,
         ]
         .into_iter()
         // Claims without one hash as before there were barriers.

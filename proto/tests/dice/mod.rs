@@ -253,6 +253,7 @@ impl Dice {
             reserve_after: self.maybe(|dice| Span(dice.upto(LARGEST))),
             stop_time: self.maybe(|dice| Span(dice.upto(LARGEST))),
             no_reclaim: self.upto(1) == 0,
+            reserve_in_role: self.upto(1) == 0,
             constraints: Constraints {
                 nodes,
                 devices: self.list(2, |dice| dice.of(&devices).parse().expect("good")),

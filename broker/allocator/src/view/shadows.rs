@@ -187,11 +187,25 @@ impl View {
 
     /// When a claim has waited for as long as it bears with.
     fn due_since(&self, claim: &ClaimView) -> Timestamp {
-        let bears = claim.terms.reserve_after.unwrap_or_else(|| {
-            let role = self.roles.get(&claim.role);
-            role.map_or_else(default_patience, |role| role.quota.starve_after)
-        });
+        let bears = claim
+            .terms
+            .reserve_after
+            .unwrap_or_else(|| self.starve_after(claim));
         Timestamp(claim.submitted).after(bears)
+    }
+
+    /// From when room for a claim is kept from other roles too.
+    fn binds_others_since(&self, claim: &ClaimView) -> Timestamp {
+        if claim.terms.reserve_in_role {
+            Timestamp(claim.submitted).after(self.starve_after(claim))
+        } else {
+            self.due_since(claim)
+        }
+    }
+
+    fn starve_after(&self, claim: &ClaimView) -> Span {
+        let role = self.roles.get(&claim.role);
+        role.map_or_else(default_patience, |role| role.quota.starve_after)
     }
 
     /// A claim's place among all for which room is kept: who waits longest beyond what it bears
@@ -201,7 +215,7 @@ impl View {
         (framework, id): &'a Key,
     ) -> Option<(Reverse<Band>, Timestamp, FrameworkId, &'a ClaimId)> {
         let claim = self.claim(*framework, id)?;
-        let since = self.due_since(claim);
+        let since = self.binds_others_since(claim);
         Some((Reverse(claim.terms.band), since, *framework, id))
     }
 
@@ -456,6 +470,12 @@ impl View {
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };
+        if head.terms.reserve_in_role
+            && *asker.role != head.role
+            && self.now < self.binds_others_since(head)
+        {
+            return true;
+        }
         let Some((id, claim)) = asker.claim else {
             return false;
         };

@@ -481,3 +481,27 @@ fn a_gang_below_its_minimum_goes_before_a_role_that_has_nothing() {
         assert_eq!(started(&mut world), [starts]);
     }
 }
+
+#[test]
+fn what_is_kept_in_a_role_holds_up_others_only_once_the_claim_starves() {
+    for (waited, starts) in [(0, &["other"][..]), (600, &[])] {
+        let mut world = World::new(&[10], &[("a", usual()), ("b", usual())]);
+        world.runs(0, (0, "a"), 1, None);
+        let mut wide = claim("a", 10, 1);
+        wide.terms = ClaimTerms {
+            reserve_after: Some(Span::ZERO),
+            reserve_in_role: true,
+            ..ClaimTerms::default()
+        }
+        .into();
+        world.wants(0, "wide", wide);
+        world.cast();
+        world.pass(waited);
+        for (framework, name, role) in [(0, "own", "a"), (1, "other", "b")] {
+            let mut small = claim(role, 1, 1);
+            small.submitted = world.now + 1;
+            world.wants(framework, name, small);
+        }
+        assert_eq!(started(&mut world), starts);
+    }
+}
