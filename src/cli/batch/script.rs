@@ -186,7 +186,10 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     };
     if lenient {
         for said in &theirs.refused {
-            note(&format!("{}, {said} (left out)", path.display()));
+            note(&format!(
+                "{}, {said} (submitted all the same)",
+                path.display()
+            ));
         }
         return Ok(());
     }

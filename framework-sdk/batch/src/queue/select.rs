@@ -9,6 +9,7 @@ use super::{Queue, Refused};
 use crate::array::read_indices;
 use crate::element::{Element, State};
 use crate::job::Job;
+use crate::retry::Next;
 
 /// Jobs of one name that are looked through.
 const MOST_CALLED: usize = 10_000;
@@ -149,6 +150,14 @@ impl Queue {
             job.set(at, State::Cancelling);
             kills.extend(run_of(job, at));
             self.changed(number, at);
+        }
+        // Too few of a gang would wait for ever.
+        let is_short = |job: &Job| {
+            let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
+            job.counts().running == 0 && (1..job.least()).contains(&waiting)
+        };
+        if self.jobs.get(&number).is_some_and(is_short) {
+            self.follow_gang(number, Next::Final(State::Cancelled), now);
         }
         Ok(kills)
     }

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::JobSpec;
-use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::select::run_of;
 use super::{Queue, Refused};
 use crate::element::{Present, State};
+use crate::retry::End;
 
 /// The label of a run that says when it was launched, in milliseconds since the Unix epoch.
 pub(crate) const LAUNCHED: &str = "launched";
@@ -21,6 +22,8 @@ const MOST_SIGNALLED: usize = 10_000;
 pub(super) struct Warnings {
     /// Moment, job, position, attempt.
     due: BTreeSet<(Timestamp, u64, usize, u32)>,
+    /// Runs that are to be evicted: when they are warned of it, and the deadline.
+    evicted: BTreeMap<(u64, usize, u32), (Timestamp, Timestamp)>,
     /// To be sent in this turn.
     signals: Vec<Signal>,
 }
@@ -43,6 +46,28 @@ pub(super) fn launched(labels: &BTreeMap<String, String>) -> Timestamp {
 }
 
 impl Warnings {
+    /// How a run has ended. One that leaves when it is warned of its eviction has saved its work,
+    /// and is evicted whatever its exit code says.
+    pub(super) fn end_of(&mut self, (job, at): (u64, usize), update: &TaskUpdate) -> End {
+        let notice = self.evicted.remove(&(job, at, update.attempt));
+        let was_warned = notice.is_some_and(|(when, deadline)| {
+            !self.due.remove(&(when, job, at, update.attempt))
+                && (when..=deadline).contains(&update.at)
+        });
+        let has_left = matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
+            && update.reason != Some(Code::TimeLimit);
+        let (phase, reason) = if was_warned && has_left {
+            (TaskPhase::Killed, Some(Code::Evicted))
+        } else {
+            (update.phase, update.reason)
+        };
+        End {
+            phase,
+            reason,
+            exit: update.exit,
+        }
+    }
+
     /// An element runs: it is warned before its time limit.
     pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Present) {
         let Some(warning) = &spec.warning else {
@@ -67,6 +92,9 @@ impl Queue {
             if let Some(warning) = warning {
                 let when = Timestamp(deadline.0.saturating_sub(warning.before_ms));
                 self.warnings.due.insert((when, number, at, run.attempt));
+                self.warnings
+                    .evicted
+                    .insert((number, at, run.attempt), (when, deadline));
             }
         }
     }

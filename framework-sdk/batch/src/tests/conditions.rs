@@ -336,6 +336,30 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
 }
 
 #[test]
+fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
+    // The last one has outlived a notice that was withdrawn.
+    for (ends, is_over) in [(7_000, true), (9_000, false), (11_000, true)] {
+        let mut queue = Queue::new();
+        let spec = wire::JobSpec {
+            warning: Some(wire::Warning {
+                signal: 10,
+                before_ms: 2_000,
+            }),
+            ..wire::JobSpec::default()
+        };
+        let name = submit(&mut queue, "x", spec);
+        let run = start(&mut queue, &name).expect("a run");
+        queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
+        queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000));
+        let mut end = ended(&run, TaskPhase::Finished, None, None);
+        end.at = Timestamp(ends);
+        queue.release_delayed(end.at);
+        queue.update(&end, end.at);
+        assert_eq!(queue.find(&name).expect("the job").is_over(), is_over);
+    }
+}
+
+#[test]
 fn who_has_used_a_role_lately_goes_behind_who_has_not() {
     let mut queue = Queue::new();
     let of = |user: &str| wire::JobSpec {

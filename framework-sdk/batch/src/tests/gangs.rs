@@ -228,3 +228,12 @@ fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limi
         queue.touch_demand(&name);
     }
 }
+
+#[test]
+fn a_gang_that_waits_is_cancelled_with_one_of_its_elements() {
+    let (mut queue, name) = gang(0);
+    queue
+        .cancel(&format!("{name}/1"), false, NOW)
+        .expect("it waits");
+    assert_eq!(state(&queue, &name), wire::JobState::Cancelled);
+}
