@@ -92,6 +92,10 @@ impl Queue {
             .filter(|(_, it)| it.state == State::Failed);
         let failed: Vec<usize> = failed.map(|(at, _)| at).collect();
         failed.iter().for_each(|at| job.set(*at, State::Cancelled));
-        failed.iter().for_each(|at| self.changed(number, *at));
+        for at in failed {
+            self.changed(number, at);
+            // Details are stored by the kind of their end.
+            self.keep_details(number, at);
+        }
     }
 }

@@ -179,12 +179,12 @@ fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancel
         );
         let killed = Some(Code::KilledByFramework);
         queue.update(&ended(&runs[1], TaskPhase::Killed, killed, None), NOW);
-        if is_cancelled {
-            queue.cancel(&name, false, NOW).expect("one is left");
-        }
         // Another process hears of the node.
         let mut queue = super::stored_again(&mut [].into(), &mut queue);
         queue.recover(&[super::running(&runs[2])], NOW);
+        if is_cancelled {
+            queue.cancel(&name, false, NOW).expect("one is left");
+        }
         queue.give_up(&runs[2..], NOW);
         assert_eq!(queue.take_kills(), runs[2..]);
         queue.release_delayed(Timestamp(NOW.0 + 60_000));
