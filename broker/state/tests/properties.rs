@@ -210,6 +210,16 @@ fn reached_replacements(state: &State, seen: &mut BTreeSet<String>) {
     }
 }
 
+/// Many tickets, and their deadlines pass: among all other steps that is too rare.
+fn step_overdue() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        8 => step(),
+        2 => (1..3_u8, 0..2_u8).prop_map(|(agent, runs)| Step::OpenTicket(1, agent, runs)),
+        1 => Just(Step::Wait(1)),
+        2 => Just(Step::Due),
+    ]
+}
+
 /// What random sequences must come upon, or they check too little.
 const REACHED: &[&str] = &[
     "launch OK",
@@ -273,9 +283,10 @@ fn random_sequences_reach_what_they_are_meant_to_check() {
         if !missing(&seen) {
             break;
         }
-        let kind = match sequence % 3 {
+        let kind = match sequence % 4 {
             0 => step().boxed(),
             1 => step_apart().boxed(),
+            2 => step_overdue().boxed(),
             _ => step_together().boxed(),
         };
         let steps = prop::collection::vec(kind, 60..80);
@@ -420,6 +431,7 @@ proptest! {
             2 => prop::collection::vec(step(), 1..80),
             1 => prop::collection::vec(step_apart(), 1..80),
             1 => prop::collection::vec(step_together(), 1..80),
+            1 => prop::collection::vec(step_overdue(), 1..80),
         ],
     ) {
         let mut cluster = begun();
