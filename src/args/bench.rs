@@ -74,7 +74,7 @@ pub struct Batch {
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Sessions {
     /// Tasks of a second each
-    #[arg(long, value_name = "N", default_value_t = 480)]
+    #[arg(long, value_name = "N", default_value_t = 120)]
     pub tasks: u32,
 }
 
