@@ -16,17 +16,15 @@ pub mod settings;
 fn main() -> ExitCode {
     // Before anything else: the parent of a run has one thread and needs nothing of the rest.
     let mut arguments = std::env::args_os();
-    if arguments.nth(1).is_some_and(|word| word == "__shim") {
-        let code = mete_agent::runtime::shim::main(arguments);
-        return ExitCode::from(u8::try_from(code).unwrap_or(cli::support::error::exit::FAILED));
-    }
-    // Before anything else as well: a task whose work is measured.
-    let mut arguments = std::env::args_os();
-    if arguments
-        .nth(1)
-        .is_some_and(|word| word == bench::node::neighbour::WORK)
-    {
-        return bench::node::neighbour::work(arguments);
+    match arguments.nth(1).as_ref().and_then(|word| word.to_str()) {
+        Some("__shim") => {
+            let code = mete_agent::runtime::shim::main(arguments);
+            return ExitCode::from(u8::try_from(code).unwrap_or(cli::support::error::exit::FAILED));
+        }
+        // Neither do the processes of benchmarks.
+        Some(bench::node::neighbour::WORK) => return bench::node::neighbour::work(arguments),
+        Some(bench::readers::clients::READ) => return bench::readers::clients::main(arguments),
+        Some(_) | None => {}
     }
     allocator::keep_free_memory();
     cli::start()

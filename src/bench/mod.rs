@@ -23,7 +23,7 @@ pub mod launches;
 mod masters;
 pub mod node;
 mod raw_call;
-mod readers;
+pub mod readers;
 pub mod reclaim;
 pub mod recover;
 pub mod replay;

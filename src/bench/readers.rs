@@ -1,68 +1,43 @@
 //! What those who read cost those who launch: offers and the master's loop are timed for a while,
 //! and again while clients list everything once a second, as pages and scripts do.
 //!
-//! Heartbeats leave in turns of the loop. How late one may be is seen by asking the loop itself,
-//! fifty times a second.
+//! Heartbeats leave in turns of the loop, so their jitter is mostly that of its tick. A finer
+//! measure is how soon the loop answers when it is asked, fifty times a second.
 //!
 //! Of several masters the readers ask one that follows. It and they stand for other machines: they
 //! get the last CPU, and everything else the others, with and without readers alike.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+pub mod clients;
+mod heartbeats;
+
 use std::time::{Duration, Instant};
 
-use mete_model::Code;
-use mete_proto::admin::v1::{GetRaftRequest, Kind, ListRequest};
+use mete_proto::admin::v1::GetRaftRequest;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use self::clients::{READ_EVERY, Readers};
+use self::heartbeats::Heartbeats;
 use super::launches::offer_time;
 use super::masters::Masters;
-use super::raw_call::raw_call;
 use super::subject::Subject;
 use super::{Figures, decimal, percentile};
 use crate::cli::support::client::{Cluster, admin};
-use crate::cli::support::error::{CliError, Outcome};
-
-/// What a reader lists, all of it.
-const KINDS: [Kind; 5] = [
-    Kind::Task,
-    Kind::Node,
-    Kind::Framework,
-    Kind::Role,
-    Kind::Claim,
-];
-
-/// The call.
-const LIST: &str = "/mete.admin.v1.AdminService/List";
-
-/// Between two readings of everything.
-const READ_EVERY: Duration = Duration::from_secs(1);
+use crate::cli::support::error::Outcome;
 
 /// Times without readers and as many with them, in turns: a machine is not the same all the time.
-const TURNS: usize = 16;
+const TURNS: usize = 10;
 
-/// How long each of them is measured.
-const MEASURED: Duration = Duration::from_secs(2);
+/// How long each of them is measured: the time of two heartbeats.
+const MEASURED: Duration = Duration::from_secs(6);
 
 /// Between two questions to the loop.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
 /// Between two claims, so that the readers' seconds are met everywhere.
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// A page, read no further than to know how long it is and how it goes on. What it costs to read
-/// every field is the reader's, who has a machine of his own.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Page {
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    objects: Vec<prost::bytes::Bytes>,
-    #[prost(string, tag = "3")]
-    next_page_token: String,
-}
 
 /// A master that follows, on a CPU of its own until this is dropped.
 struct Apart {
@@ -113,98 +88,20 @@ fn place(pid: u32, cpus: &CpuSet) {
     }
 }
 
-/// Clients that read until they are dropped. On threads of their own that give way to all others,
-/// as though they were on other machines: what is timed feels what they cost the master.
-struct Readers {
-    runtime: Option<Runtime>,
-    rows: Arc<AtomicU64>,
-}
-
-impl Drop for Readers {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-impl Readers {
-    fn start(cluster: &Cluster, apart: Option<&Apart>, count: u32) -> Outcome<Self> {
-        let failed = |error: std::io::Error| {
-            CliError::new(
-                Code::Internal,
-                format!("start threads for readers: {error}"),
-            )
-        };
-        let masters = apart.map_or(cluster.masters(), |it| std::slice::from_ref(&it.address));
-        let cpus = apart.map(|apart| apart.cpus);
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .on_thread_start(move || {
-                let _stays_where_it_is = cpus.map(|cpus| sched_setaffinity(None, &cpus));
-                // Of the calling thread alone. Who may not has figures that are too high.
-                let _ = rustix::process::setpriority_process(None, 19);
-            })
-            .build()
-            .map_err(failed)?;
-        let rows = Arc::new(AtomicU64::new(0));
-        for _ in 0..count {
-            // A connection of its own for each.
-            let cluster = Cluster::new(masters.to_vec(), cluster.timeout());
-            runtime.spawn(read(cluster, apart.is_some(), Arc::clone(&rows)));
-        }
-        Ok(Self {
-            runtime: Some(runtime),
-            rows,
-        })
-    }
-}
-
-async fn read(cluster: Cluster, local: bool, rows: Arc<AtomicU64>) {
-    let mut times = tokio::time::interval(READ_EVERY);
-    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        times.tick().await;
-        for kind in KINDS {
-            let mut token = String::new();
-            loop {
-                let request = ListRequest {
-                    kind: kind.into(),
-                    local,
-                    page_token: std::mem::take(&mut token),
-                    ..ListRequest::default()
-                };
-                let call = |channel| {
-                    let request = request.clone();
-                    async move {
-                        let page: Result<Page, _> = raw_call(channel, LIST, request).await;
-                        page.map(tonic::Response::new)
-                    }
-                };
-                // A reader that is refused comes again a second later, as a page does.
-                let Ok(page) = cluster.read(call).await else {
-                    break;
-                };
-                let count = u64::try_from(page.objects.len()).unwrap_or(u64::MAX);
-                rows.fetch_add(count, Ordering::Relaxed);
-                if page.next_page_token.is_empty() {
-                    break;
-                }
-                token = page.next_page_token;
-            }
-        }
-    }
-}
-
-/// Milliseconds from demand to offer, and of an answer of the loop.
+/// Milliseconds from demand to offer, of an answer of the loop, and of jitter.
 #[derive(Default)]
 struct Times {
     offers: Vec<f64>,
     answers: Vec<f64>,
+    jitter: Vec<f64>,
 }
 
-async fn measure_into(times: &mut Times, subject: &mut Subject, cluster: &Cluster) -> Outcome {
+async fn measure_into(
+    times: &mut Times,
+    subject: &mut Subject,
+    cluster: &Cluster,
+    heartbeats: &Heartbeats,
+) -> Outcome {
     let asked = cluster.clone();
     let mut asking = JoinSet::new();
     asking.spawn(async move {
@@ -226,6 +123,7 @@ async fn measure_into(times: &mut Times, subject: &mut Subject, cluster: &Cluste
         times.offers.push(offer_time(subject, &name).await?);
         tokio::time::sleep(PAUSE).await;
     }
+    times.jitter.extend(heartbeats.jitter_since(began));
     let answers = asking.join_next().await.and_then(Result::ok);
     times
         .answers
@@ -245,20 +143,23 @@ pub(super) async fn measure(
 ) -> Outcome {
     let leader = masters.settled().await?;
     let apart = Apart::set(masters, leader);
-    let at_leader = masters.addresses.get(leader).cloned();
-    let cluster = &Cluster::new(at_leader.into_iter().collect(), masters.client().timeout());
+    let at_leader = masters.addresses.get(leader).cloned().unwrap_or_default();
+    let asked = apart.as_ref().map_or(&at_leader, |apart| &apart.address);
+    let cluster = &Cluster::new(vec![at_leader.clone()], masters.client().timeout());
     let (mut alone, mut beside) = (Times::default(), Times::default());
     let (mut read, mut reading) = (0, Duration::ZERO);
+    let heartbeats = Heartbeats::listen(cluster).await?;
     for _ in 0..TURNS {
-        measure_into(&mut alone, subject, cluster).await?;
-        let readers = Readers::start(cluster, apart.as_ref(), count)?;
+        measure_into(&mut alone, subject, cluster, &heartbeats).await?;
+        let (readers, began) = (Readers::start(asked, count)?, Instant::now());
+        if let Some((pid, apart)) = readers.pid().zip(apart.as_ref()) {
+            place(pid, &apart.cpus);
+        }
         // Until all are at it.
         tokio::time::sleep(READ_EVERY).await;
-        let (before, began) = (readers.rows.load(Ordering::Relaxed), Instant::now());
-        measure_into(&mut beside, subject, cluster).await?;
-        read += readers.rows.load(Ordering::Relaxed).saturating_sub(before);
+        measure_into(&mut beside, subject, cluster, &heartbeats).await?;
+        read += readers.end().await?;
         reading += began.elapsed();
-        drop(readers);
         // What they had asked for is answered, or given up.
         tokio::time::sleep(READ_EVERY).await;
     }
@@ -275,6 +176,7 @@ pub(super) async fn measure(
     figures.put("rows_read_per_s", read / reading.as_secs().max(1));
     let pairs = [
         ("offer", &mut alone.offers, &mut beside.offers),
+        ("heartbeat_jitter", &mut alone.jitter, &mut beside.jitter),
         ("loop", &mut alone.answers, &mut beside.answers),
     ];
     for (name, alone, beside) in pairs {
