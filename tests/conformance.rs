@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use mete_test_host::containers::{Containerd, Release};
 use mete_test_host::control_plane::ControlPlane;
-use mete_test_host::suite;
+use mete_test_host::{island, suite};
 use support::{Site, holds, kube, until};
 
 /// A master, an agent on the whole machine, and the framework as the scheduler's extender.
@@ -17,7 +17,7 @@ fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd
     site.mete(&["quota", "set", "kubernetes"]).done();
     let socket = containerd.socket().display().to_string();
     site.start_agent("n1", &["--containers", &socket]);
-    let nodes = format!("{}:0", kube::own_address());
+    let nodes = format!("{}:0", island::ADDRESS);
     kube::start(site, plane, &["--nodes-listen", &nodes]);
 }
 
@@ -26,7 +26,7 @@ fn start_kubelet(plane: &mut ControlPlane, containerd: &Containerd) {
     let socket = containerd.socket();
     // What it has mounted goes with the container runtime's own mounts.
     let directory = socket.with_file_name("kubelet");
-    plane.begin_kubelet(&directory, &socket, kube::own_address());
+    plane.begin_kubelet(&directory, &socket, island::ADDRESS);
     let kubeconfig = plane.kubeconfig().display().to_string();
     let configuration = serde_json::json!({
         "apiVersion": "kubescheduler.config.k8s.io/v1",
@@ -53,12 +53,19 @@ fn a_command_meets_a_cluster_with_one_node() {
     let command = std::env::var_os("METE_CONFORMANCE").expect("a command for the shell");
     let programs = std::env::var_os("METE_CONFORMANCE_BIN").expect("a folder of programs");
     let programs = PathBuf::from(programs);
+    island::settle();
     let mut site = Site::new();
-    let plane = ControlPlane::start(&site.path("plane"));
+    let plane = ControlPlane::start_at(&site.path("plane"), island::ADDRESS);
     let mut plane = plane.expect("cargo xtask setup builds it");
     let containerd = Containerd::start(Release::Packaged, &site.path("containerd"));
     let containerd = containerd.expect("cargo xtask setup gets it");
-    containerd.import(&suite::images(&programs, &site.path("images")));
+    containerd.connect();
+    containerd.import(&suite::images(
+        &programs,
+        &plane.program("etcd"),
+        &site.path("images"),
+    ));
+    plane.apply(&island::name_service());
     let is_kubelet = std::env::var_os("METE_CONFORMANCE_NODE").is_some_and(|it| it == "kubelet");
     let is_guest = !groups().is_empty();
     if is_kubelet {
@@ -71,6 +78,14 @@ fn a_command_meets_a_cluster_with_one_node() {
         let said = String::from_utf8_lossy(&nodes.stdout).into_owned();
         holds(said.contains(" Ready "), || format!("{nodes:?}"))
     });
+    let node = if is_kubelet {
+        "kubelet".to_owned()
+    } else {
+        site.node("n1")
+    };
+    let names = site.path("names");
+    island::serve(&mut plane, &programs.join("kube-proxy"), &node, &names);
+    island::follow_services(&plane, &names);
     let ended = Command::new("sh")
         .arg("-c")
         .arg(command)

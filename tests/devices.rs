@@ -341,3 +341,63 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
         );
     }
 }
+
+#[test]
+fn classes_follow_from_attributes_pairs_stay_together_and_an_owner_may_end_with_a_device() {
+    let mut site = Site::new();
+    let directory = site.arg("plugins");
+    let settings = format!(
+        r#"[devices]
+plugins = "{directory}"
+attributes = ["a.com/gpu=memory_gib:16", "a.com/gpu/c3=memory_gib:80"]
+rules = ["gpu/large:memory_gib>=40"]"#
+    );
+    std::fs::write(site.path("agent.toml"), settings).expect("a file");
+    site.start_master();
+    site.start_agent("n1", &["--config", &site.arg("agent.toml")]);
+    site.start_batch();
+    // By the plugin's advice those with the same digit belong together.
+    let all = |failed| {
+        ["a1", "a2", "b1", "b2", "c3"]
+            .map(|id| device(id, id != failed, &[]))
+            .to_vec()
+    };
+    let options = DevicePluginOptions {
+        get_preferred_allocation_available: true,
+        ..DevicePluginOptions::default()
+    };
+    let plugin = Plugin::begin(site.path("plugins/gpu"), all(""), options);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime
+        .block_on(plugin.register("a.com/gpu"))
+        .expect("it is taken in");
+    wait_for_devices(&site, 5);
+    let cards = |flags: &[&str]| {
+        site.mete(&[&["run"], flags, &["--", "printenv", "CARDS"]].concat())
+            .done()
+    };
+    assert_eq!(cards(&["--device=gpu/large=1"]), "c3");
+    assert_eq!(cards(&["--device=gpu=2"]), "a1,b1");
+    assert_eq!(cards(&["--device=gpu=1"]), "c3", "no pair is split");
+    assert_eq!(
+        cards(&["--device=gpu=1", "--constraint=dev/gpu:memory_gib<40"]),
+        "a1"
+    );
+
+    site.mete(&["quota", "set", "batch", "--limit=gpu/large=0"])
+        .done();
+    let job = "submit --device=gpu/large=1 --end-with-device --no-requeue -- sleep 1000";
+    let job = site.mete(&job.split(' ').collect::<Vec<_>>()).done();
+    let until_said = |command: &[&str], word: &str| {
+        until(word, || {
+            let said = site.mete(&[command, &[&job]].concat()).to_string();
+            holds(said.contains(word), || said)
+        })
+    };
+    until_said(&["why", "job", "-o=json"], "QUOTA_LIMIT");
+    site.mete(&["quota", "set", "batch", "--limit=gpu/large=1"])
+        .done();
+    site.mete(&["batch", "wait", "--for=running", &job]).done();
+    plugin.has(all("c3"));
+    until_said(&["batch", "show"], "NODE_FAIL");
+}

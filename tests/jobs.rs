@@ -219,3 +219,93 @@ fn every_element_runs_once_however_often_the_framework_is_killed() {
         elements
     );
 }
+
+#[test]
+fn an_element_is_held_to_its_limits_of_cpu_and_processes() {
+    if !rustix::process::geteuid().is_root() {
+        return mete_test_host::lacks("limits of CPU and processes: they need root");
+    }
+    let site = Site::cluster();
+    let run = |limit, script| site.mete(&["run", limit, "--", "bash", "-c", script]);
+    let burns = "TIMEFORMAT=%P; { time timeout 2 sh -c 'while :; do :; done'; } 2>&1; true";
+    let percent: f64 = run("--cpu-limit=0.05", burns)
+        .done()
+        .parse()
+        .expect("a number");
+    assert!(percent < 10.0, "{percent} % of a CPU");
+    let forks = "exec sh -c 'for i in 1 2 3 4 5 6; do sleep 5 & done'";
+    run("--pids-limit=7", forks).done();
+    let refused = run("--pids-limit=6", forks);
+    assert!(refused.to_string().contains("fork"), "{refused}");
+}
+
+#[test]
+fn elements_that_reuse_a_grant_have_ends_and_files_of_their_own_and_run_once() {
+    let mut site = Site::cluster();
+    let script = "echo $METE_INDEX >> ran; echo $PPID
+case $METE_INDEX in 3) exit 7;; 5) sleep 1000;; 7) [ $METE_ATTEMPT = 2 ] || exit 75;; esac";
+    let flags = "submit --array=1-399:2 --reuse=3 --cpus=0.1 --time=5s --out=%a.out --retries=1 \
+                 --retry-on=75 -- sh -c";
+    let job = site
+        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
+        .done();
+    until("some to have run", || {
+        holds(site.path("work/21.out").exists(), String::new)
+    });
+    site.kill("batch");
+    site.restart("batch");
+    site.wait_for_batch();
+    assert_ne!(site.mete(&["batch", "wait", &job, "--timeout=90s"]).code, 0);
+    let shown = site.json(&["batch", "show", &job]);
+    let elements = &shown.one()["elements_list"];
+    let ends = [0, 1, 2, 3].map(|at| elements[at]["state"].clone());
+    assert_eq!(ends, ["COMPLETED", "FAILED", "TIMEOUT", "COMPLETED"]);
+    assert_eq!(elements[1]["exit_code"], 7);
+    let read = |name: &str| std::fs::read_to_string(site.path("work").join(name)).expect(name);
+    assert_eq!(read("ran").lines().count(), 201, "one was tried twice");
+    let parents: std::collections::BTreeSet<String> = (1..400)
+        .step_by(2)
+        .map(|index| read(&format!("{index}.out")))
+        .collect();
+    assert!(parents.len() <= 4, "{parents:?}");
+    until("the grants to be given back", || {
+        let tasks = site.json(&["task", "list", "--state", "running"]);
+        holds(tasks.items().is_empty(), || format!("{:?}", tasks.items()))
+    });
+    assert_ne!(site.mete(&["batch", "requeue", &job]).code, 0);
+}
+
+#[test]
+fn an_element_leaves_nothing_in_the_grant_that_the_next_one_reuses() {
+    let site = Site::cluster();
+    let script = "flock -n lock true || exit 9; test $METE_MASTER = nowhere || exit 8
+exec 3>lock; flock 3; setsid sleep 1000 &";
+    let flags = "submit --array=0-9 --reuse=1 --cpus=0.1 --env=METE_MASTER=nowhere -- sh -c";
+    let job = site
+        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
+        .done();
+    site.mete(&["batch", "wait", &job, "--timeout=50s"]).done();
+    let shown = site.json(&["batch", "show", &job]);
+    let executors = shown.one()["in_session"].as_str().expect("a job");
+    site.mete(&["batch", "wait", executors, "--timeout=50s"])
+        .done();
+}
+
+#[test]
+fn an_array_says_why_its_executors_do_not_run() {
+    let site = Site::cluster();
+    let submit = |flag| {
+        site.mete(&["submit", "--array=0-3", "--reuse=1", flag, "--", "true"])
+            .done()
+    };
+    for (flag, field, code) in [
+        ("--chdir=/nope", "reason", "EXEC_FAILED"),
+        ("--cpus=500", "waits", "INFEASIBLE"),
+    ] {
+        let job = submit(flag);
+        until(code, || {
+            let said = site.json(&["batch", "show", &job]).one()[field].to_string();
+            holds(said.contains(code), || said.clone())
+        });
+    }
+}

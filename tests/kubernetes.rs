@@ -16,6 +16,8 @@ mod outages;
 #[path = "../agent/tests/devices/scripted.rs"]
 #[expect(dead_code, reason = "the agent's own tests use the rest of it")]
 mod scripted;
+#[path = "pods/sharing.rs"]
+mod sharing;
 #[path = "pods/sizes.rs"]
 mod sizes;
 #[path = "pods/stage.rs"]

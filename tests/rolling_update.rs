@@ -167,7 +167,7 @@ impl Scene {
     fn nothing_ran_twice(&self) {
         let said = std::fs::read_to_string(self.trio.site.path("begun/log"));
         let mut counts = BTreeMap::new();
-        for uid in said.unwrap_or_default().lines() {
+        for uid in said.expect("pods have begun").lines() {
             *counts.entry(uid.to_owned()).or_insert(0) += 1;
         }
         let twice: Vec<_> = counts.iter().filter(|(_, count)| **count > 1).collect();

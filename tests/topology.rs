@@ -41,6 +41,7 @@ socket 1
            memory 59 GiB of 59 GiB free
            pages of 1 GiB: 4 of 4 free
            gpu 0000:41:00.0 free
+disk nvme0n1 2 TiB, solid state, NUMA 1
 # granted     2   3,11
 . shared      9   1,4-7,9,12-14
 i isolated    2   2,10
@@ -54,6 +55,15 @@ fn a_machine_is_drawn_and_asked_from_its_files_alone() {
     let site = Site::new();
     let at = site.path("tree");
     tree::write(MACHINE, &at);
+    for (file, text) in [
+        ("nvme0n1/size", "4294967296"),
+        ("nvme0n1/device/numa_node", "1"),
+        ("loop0/size", "8"),
+    ] {
+        let path = at.join("sys/block").join(file);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
+        std::fs::write(path, text).expect("writable");
+    }
     let sysroot = format!("--sysroot={}", at.display());
     let drawn = site.mete(&["node", "topo", &sysroot, "--granted", "cpus=3,11"]);
     let drawn = drawn.done().replace(&at.display().to_string(), "tree");
@@ -170,4 +180,20 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
     stop.send(()).expect("it runs");
     let ended = runtime.block_on(agent).expect("no panic");
     ended.expect("it ends as it was told");
+}
+
+#[test]
+fn an_agent_that_was_registered_starts_though_what_it_reserves_is_gone() {
+    let mut site = Site::new();
+    site.start_master();
+    std::fs::write(site.path("agent.toml"), "").expect("a file");
+    site.start_agent("n1", &["--config", &site.arg("agent.toml")]);
+    until("it to know that", || {
+        holds(site.path("n1/registered").exists(), String::new)
+    });
+    let gone = "[node]\nreserved_cpus = \"4000\"\nreserved_memory = \"900TiB\"\n";
+    std::fs::write(site.path("agent.toml"), gone).expect("a file");
+    site.restart("n1");
+    site.wait_for_agent("n1");
+    assert!(site.daemon("n1").said().contains("what is left is offered"));
 }

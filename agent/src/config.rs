@@ -27,6 +27,8 @@ pub mod permitted {
     pub const LOG_FILE_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 40;
     /// [`super::Config::log_files`].
     pub const LOG_FILES: RangeInclusive<u32> = 1..=100;
+    /// [`super::Config::pids_limit`]: no kernel has more.
+    pub const PIDS_LIMIT: RangeInclusive<u32> = 0..=1 << 22;
     /// [`super::Config::rest_grace`].
     pub const REST_GRACE: RangeInclusive<Span> = Span(1)..=Span::minutes(10);
 }
@@ -76,6 +78,8 @@ pub struct Config {
     pub log_file_bytes: u64,
     /// Log files of a task that are kept, if its spec does not say.
     pub log_files: u32,
+    /// Most processes and threads of one task; 0 = half of what the kernel can have.
+    pub pids_limit: u32,
     /// SIGTERM to SIGKILL for what is left of a task when its command has ended.
     pub rest_grace: Span,
     /// Resource limits of tasks that are processes, in place of the usual ones of their names.
@@ -128,6 +132,7 @@ impl Config {
             reserved_pages: Pages::NONE,
             log_file_bytes: 10 << 20,
             log_files: 5,
+            pids_limit: 0,
             rest_grace: Span::seconds(2),
             ulimits: Vec::new(),
             view: View::Own,

@@ -227,6 +227,7 @@ impl NodeHost {
             None => {
                 tracing::info!(name, version, "a container runtime answers");
                 self.hardware.label(RUNTIME, name);
+                self.hardware.suggest("arch", std::env::consts::ARCH);
             }
             Some(why) => tracing::warn!(name, version, why, "no containers can run here"),
         }

@@ -132,6 +132,29 @@ impl TaskSpec {
         self
     }
 
+    /// Most CPU time for each time in milli-CPUs, also while nobody else wants any; 0 = none. It
+    /// never holds for cores of its own.
+    #[must_use]
+    pub fn cpu_limit_milli(mut self, milli: u64) -> Self {
+        self.run.cpu_limit = (milli > 0).then_some(mete_model::MilliCpu(milli));
+        self
+    }
+
+    /// Most processes and threads at a time; 0 = its node's limit, which it cannot raise.
+    #[must_use]
+    pub fn pids_limit(mut self, most: u32) -> Self {
+        self.run.pids_limit = (most > 0).then_some(most);
+        self
+    }
+
+    /// It is ended, `DEVICE_GONE`, when a device of it fails. Else it goes on, and a status tells
+    /// of it.
+    #[must_use]
+    pub fn end_with_device(mut self) -> Self {
+        self.run.end_with_device = true;
+        self
+    }
+
     /// How many log files of which size are kept.
     #[must_use]
     pub fn logs(mut self, file: Bytes, files: u32) -> Self {

@@ -127,6 +127,9 @@ pub struct StopSession {
 /// `executor`.
 #[derive(Clone, Debug, Args)]
 pub struct Executor {
+    /// Start the command anew for each task
+    #[arg(long)]
+    pub spawn: bool,
     /// The program begins anew after so many tasks; 0 = never
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub recycle: u32,
@@ -242,6 +245,15 @@ pub struct JobFlags {
     /// How long an element may run, such as 4h
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time: Option<Span>,
+    /// For short elements: they run one after another in at most N grants, which are made once
+    #[arg(long, value_name = "N", value_parser = values::some)]
+    pub reuse: Option<u32>,
+    /// An element takes no more CPU than this, also while nobody else wants any
+    #[arg(long, value_name = "CPUS", conflicts_with = "cores", value_parser = values::some_cpus)]
+    pub cpu_limit: Option<MilliCpu>,
+    /// An element has no more processes and threads at a time
+    #[arg(long, value_name = "N", value_parser = values::some)]
+    pub pids_limit: Option<u32>,
     /// The command's input stays open: `run` sends what is read here, `mete task attach` does later
     #[arg(short = 'i', long)]
     pub stdin: bool,
@@ -459,7 +471,7 @@ pub struct Set {
     #[arg(long, value_name = "WHEN")]
     pub deadline: Option<Moment>,
     /// Other jobs that go before it, as `submit` has them; "" for none
-    #[arg(short = 'd', long, value_name = "SPEC")]
+    #[arg(short = 'd', long, alias = "after", value_name = "SPEC")]
     pub dependency: Option<String>,
 }
 

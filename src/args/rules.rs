@@ -54,6 +54,9 @@ pub struct Ends {
     /// Do not run it again when its node is lost or its resources are taken back
     #[arg(long)]
     pub no_requeue: bool,
+    /// End an attempt when a device of it fails, as if its node were lost; else it goes on
+    #[arg(long)]
+    pub end_with_device: bool,
 }
 
 /// Where output goes.

@@ -42,6 +42,9 @@ const FOR_XARGS: u32 = 10_000;
 /// Tasks for Slurm, the same.
 const FOR_SLURM: u32 = 2_000;
 
+/// Grants of the second array, whose elements reuse them.
+const REUSE: u32 = 32;
+
 /// Measures.
 ///
 /// # Errors
@@ -86,11 +89,33 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
         until_ready(&client, begun).await?;
     }
     let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;
+    let (submitted, rate) = array(&client, flags, 0).await?;
+    figures.put("submit_ms", decimal(submitted.as_secs_f64() * 1000.0));
+    figures.put("tasks_per_s", decimal(rate));
+    if flags.agents == 0 {
+        let (_, rate) = array(&client, flags, REUSE).await?;
+        figures.put("reuse_tasks_per_s", decimal(rate));
+    }
+    let memory = framework.id().map_or(0, super::peak_mib_of);
+    figures.put("framework_mib", memory);
+    figures.put("master_mib", masters.peak_mib());
+    if flags.agents > 0 {
+        figures.put("simulated_agents", flags.agents);
+    }
+    Ok(())
+}
+
+/// Runs one; gives how long its submission took, and its tasks a second.
+async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration, f64)> {
     // Connected before it is timed.
     let mut batch = client.batch().await?;
     let begun = Instant::now();
-    let job = batch.submit(submission(flags)).await?.into_inner().job;
-    figures.put("submit_ms", decimal(begun.elapsed().as_secs_f64() * 1000.0));
+    let job = batch
+        .submit(submission(flags, reuse))
+        .await?
+        .into_inner()
+        .job;
+    let submitted = begun.elapsed();
     let (mut done, mut moved) = (0, Instant::now());
     while done < flags.tasks {
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -116,20 +141,16 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
             return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
-    let seconds = begun.elapsed().as_secs_f64();
-    figures.put("tasks_per_s", decimal(float(flags.tasks.into()) / seconds));
-    let memory = framework.id().map_or(0, super::peak_mib_of);
-    figures.put("framework_mib", memory);
-    figures.put("master_mib", masters.peak_mib());
-    if flags.agents > 0 {
-        figures.put("simulated_agents", flags.agents);
-    }
-    Ok(())
+    Ok((
+        submitted,
+        float(flags.tasks.into()) / begun.elapsed().as_secs_f64(),
+    ))
 }
 
-fn submission(flags: &Batch) -> SubmitRequest {
+fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
     let spec = JobSpec {
         name: "bench".to_owned(),
+        reuse,
         command: vec!["true".to_owned()],
         array: format!("0-{}", flags.tasks.saturating_sub(1)),
         shape: Some(wire::Shape {

@@ -137,7 +137,10 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(command, Command::Master(Master::Start(_))) {
         cores.saturating_sub(1).max(1)
-    } else if matches!(command, Command::Bench(Bench::Commit(_))) {
+    } else if matches!(
+        command,
+        Command::Bench(Bench::Commit(_)) | Command::Batch(crate::args::batch::Batch::Executor(_))
+    ) {
         1
     } else {
         cores

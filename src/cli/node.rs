@@ -289,7 +289,21 @@ fn sheet(node: &Node) -> String {
         ),
         ("admitted", format!("{} ago", words::ago(node.admitted_ms))),
         ("epoch", node.topology_epoch.to_string()),
-    ])
+    ]) + &device_lines(node)
+}
+
+fn device_lines(node: &Node) -> String {
+    let lines = node.devices.iter().map(|it| {
+        let health = if it.healthy { "healthy" } else { "UNHEALTHY" };
+        let line = format!("{}  {health}  {}", it.class, words::labels(&it.attributes));
+        (it.id.as_str(), line.trim_end().to_owned())
+    });
+    let sheet = words::sheet(&lines.collect::<Vec<_>>());
+    if sheet.is_empty() {
+        sheet
+    } else {
+        format!("\n{sheet}")
+    }
 }
 
 fn overcommitted(node: &Node) -> String {

@@ -93,6 +93,16 @@ pub fn held_back(row: &JobRow) -> Option<Reason> {
     })
 }
 
+/// The job whose claim stands for this one: that of its executors, if it has such.
+#[must_use]
+pub fn claimant(row: &JobRow) -> &str {
+    if row.in_session.is_empty() {
+        &row.job
+    } else {
+        &row.in_session
+    }
+}
+
 async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainResponse> {
     match ask(client, subject, &why.name, why.nodes).await {
         // The master knows whole names only; the batch framework knows what a prefix means.
@@ -107,7 +117,7 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
                     ..ExplainResponse::default()
                 });
             }
-            ask(client, subject, &row.job, why.nodes)
+            ask(client, subject, claimant(&row), why.nodes)
                 .await
                 .map_err(|_| error)
         }

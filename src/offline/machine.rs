@@ -70,7 +70,8 @@ fn archive(files: &Captured) -> io::Result<Vec<u8>> {
 fn unpack(archive: impl Read) -> io::Result<Captured> {
     let mut files = Captured::new();
     for entry in tar::Archive::new(archive).entries()? {
-        let entry = entry?;
+        // What the library says quotes the bytes that it has found.
+        let entry = entry.map_err(|_bytes| io::Error::other("it is no whole tar archive"))?;
         if !entry.header().entry_type().is_file() || entry.size() > MOST_BYTES {
             continue;
         }

@@ -12,8 +12,8 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 use mete_proto::dial::TcpDial;
 
 use super::kinds::{
-    BYTES, CLASS, COUNTER, CPU_SET, DEVICE, DEVICE_PART, DIRECTORY, DRAW, FEW, LISTENER, NODE,
-    PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNTER, CPU_SET, DEVICE, DEVICE_PART, DIRECTORY, DRAW,
+    FEW, LISTENER, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, alike};
 use crate::args::values::Share;
@@ -130,13 +130,20 @@ impl Agent {
             self.named(id).map_err(|fault| ("devices.parts", fault))?;
             parts.entry(id.clone()).or_default().push(part.clone());
         }
-        Ok(device::Settings {
+        let settings = device::Settings {
             classes: Classes::new(classes),
             parts,
             counters: self.counters()?,
             clean_up,
             ..self.agent.device_settings.clone()
-        })
+        };
+        for id in settings.described() {
+            self.named(id)
+                .map_err(|fault| ("devices.attributes", fault))?;
+        }
+        settings
+            .fault()
+            .map_or(Ok(settings), |fault| Err(("devices.rules", fault)))
     }
 
     fn named(&self, id: &DeviceId) -> Result<(), String> {
@@ -217,6 +224,7 @@ impl Daemon for Agent {
         all.extend(node());
         all.extend(reserved());
         all.extend(devices());
+        all.extend(classes());
         all.extend(tasks());
         all
     }
@@ -427,6 +435,25 @@ fn devices() -> Vec<Setting> {
     ]
 }
 
+fn classes() -> Vec<Setting> {
+    vec![
+        Setting::many(
+            "devices.attributes",
+            "What is known of a device, or of all devices of a plugin's resource",
+            ATTRIBUTE,
+            &["GPU-7f3a=memory_gib:80", "nvidia.com/gpu=model:a100"],
+            |agent| &mut agent.agent.device_settings.attributes,
+        ),
+        Setting::many(
+            "devices.rules",
+            "Classes by attributes: a device of the class above gets the first that it passes",
+            CLASS_RULE,
+            &["gpu/large:memory_gib>=40"],
+            |agent| &mut agent.agent.device_settings.rules,
+        ),
+    ]
+}
+
 fn tasks() -> Vec<Setting> {
     vec![
         Setting::within(
@@ -449,6 +476,13 @@ fn tasks() -> Vec<Setting> {
             FEW,
             permitted::LOG_FILES,
             |agent| &mut agent.agent.log_files,
+        ),
+        Setting::within(
+            "tasks.pids_limit",
+            "Most processes and threads of one task; 0 for half of what the kernel can have",
+            FEW,
+            permitted::PIDS_LIMIT,
+            |agent| &mut agent.agent.pids_limit,
         ),
         Setting::within(
             "tasks.rest_grace",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_agent::cri::Socket;
-use mete_agent::device::{Part, Plugins};
+use mete_agent::device::{Attribute, ClassRule, Part, Plugins};
 use mete_agent::discover::cpu::{format_list, parse_list};
 use mete_agent::runtime::view::View;
 use mete_model::quantity::LARGEST;
@@ -234,6 +234,18 @@ pub const DEVICE_PART: Kind<(DeviceId, Part)> = Kind {
         Ok((id, part.parse::<Part>().map_err(|bad| bad.to_string())?))
     },
     show: |(id, part)| format!("{id}={part}"),
+};
+
+/// `DEVICE=NAME:VALUE`.
+pub const ATTRIBUTE: Kind<Attribute> = Kind {
+    read: |text| text.parse::<Attribute>().map_err(|bad| bad.to_string()),
+    show: ToString::to_string,
+};
+
+/// `CLASS/NAME:TEST`.
+pub const CLASS_RULE: Kind<ClassRule> = Kind {
+    read: |text| text.parse::<ClassRule>().map_err(|bad| bad.to_string()),
+    show: ToString::to_string,
 };
 
 /// `COUNTER=AMOUNT` of what devices have in common.

@@ -2,6 +2,7 @@
 
 use std::io::Read as _;
 use std::process::Child;
+use std::time::{Duration, Instant};
 
 use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
 use mete_test_host::containers::{Containerd, Release};
@@ -37,7 +38,7 @@ impl Watch {
     }
 }
 
-fn plugin(stage: &Stage) -> Plugin {
+pub(crate) fn plugin(stage: &Stage) -> Plugin {
     let devices = vec![device("0", true, &[])];
     let plugin = Plugin::begin(
         stage.site.path("plugins/gpu"),
@@ -229,6 +230,37 @@ fn nothing_is_ended_while_the_api_server_hangs(stage: &mut Stage) {
     assert_eq!(tasks(&stage.site), 1);
 }
 
+/// The API server is killed, the master is out of reach, and agent and framework are replaced as
+/// in an upgrade, the agent by one with a taint.
+fn a_pod_notices_no_restart(stage: &mut Stage) {
+    let id = |stage: &Stage| {
+        first(&stage.until("pod/stays", "to be ready", is_running))["containerID"].clone()
+    };
+    let before = id(stage);
+    stage.plane.restart_api_server();
+    stage.site.signal("master", Signal::STOP);
+    assert_eq!(stage.exec("stays", "main", "sleep 12; echo here"), "here");
+    stage.site.signal("master", Signal::CONT);
+    stage.run(&plain("after", ""));
+    stage.delete("after");
+    stage
+        .site
+        .daemon("n1")
+        .args
+        .push("--label=taint/old=yes".to_owned());
+    for name in ["n1", "kube"] {
+        stage.site.daemon(name).stop();
+        stage.site.restart(name);
+    }
+    let node = format!("node/{}", stage.site.node("n1"));
+    let is_tainted = |node: &Value| node["spec"].to_string().contains("mete/old");
+    stage.until(&node, "to have the taint", is_tainted);
+    stage.site.daemon("n1").args.pop();
+    stage.site.restart("n1");
+    stage.until(&node, "to be rid of it", |node| !is_tainted(node));
+    assert_eq!(id(stage), before);
+}
+
 /// With other flags than the one at work: case 127.
 fn start_standby(stage: &mut Stage) {
     let mut args = stage.site.daemon("kube").args.clone();
@@ -315,10 +347,33 @@ fn pods_outlast_whatever_carries_them() {
     commands_take_all_their_input_and_leave_nothing_open(&mut stage);
     a_later_deletion_shortens_the_grace_whoever_reads_nothing(&stage);
     nothing_is_ended_while_the_api_server_hangs(&mut stage);
+    a_pod_notices_no_restart(&mut stage);
     start_standby(&mut stage);
     an_agent_is_away_and_comes_back(&mut stage);
     a_standby_takes_over(&mut stage);
     first_plugin.die();
     pods_begin_anew_after_a_reboot_when_their_devices_are_back(&mut stage);
     a_teardown_leaves_no_task_and_no_node(&stage);
+}
+
+/// Case F7.
+#[test]
+#[ignore = "eight minutes: no token is good for less than ten"]
+fn a_token_is_renewed_after_four_fifths_of_its_time() {
+    let Some(stage) = Stage::new() else { return };
+    let mut short = plain("short", "");
+    let source = json!({ "serviceAccountToken": { "path": "token", "expirationSeconds": 600 } });
+    short["spec"]["volumes"] = json!([{ "name": "own", "projected": { "sources": [source] } }]);
+    short["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "own", "mountPath": "/own" }]);
+    let begun = Instant::now();
+    stage.run(&short);
+    let waits = "old=$(cat /own/token); for i in $(seq 590); do sleep 1; \
+                 [ $old = $(cat /own/token) ] || break; done";
+    stage.exec("short", "main", waits);
+    let took = begun.elapsed();
+    assert!(
+        (Duration::from_secs(480)..Duration::from_secs(580)).contains(&took),
+        "{took:?}"
+    );
 }

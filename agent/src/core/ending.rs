@@ -130,7 +130,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
             // Nobody wanted its end: its framework may begin it anew elsewhere.
-            let text = "a device of it failed, and tasks of this class end with it";
+            let text = "a device of it failed, and it was to end with it";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
             (TaskPhase::Killed, Some(reason), "ended as asked".to_owned())

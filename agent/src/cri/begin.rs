@@ -385,6 +385,7 @@ impl Run {
             .await?;
         self.see_claims(&step.name, supplies.claims, &mut wanted)
             .await?;
+        self.check_cdi(&wanted).await?;
         self.see_processes(step, &mut wanted);
         if let Some(directory) = Path::new(&wanted.log_path).parent() {
             let directory = Path::new(&self.asked.log_directory).join(directory);
@@ -423,6 +424,25 @@ impl Run {
         Err(self.failed(&Failed::Refused(
             "it is never there; see the runtime's log".to_owned(),
         )))
+    }
+
+    /// A runtime without CDI would pass over the names in silence, and the device would half work.
+    async fn check_cdi(&mut self, wanted: &ContainerConfig) -> Result<(), Halt> {
+        let Some(device) = wanted.cdi_devices.first() else {
+            return Ok(());
+        };
+        let about = self
+            .ask(|client| async move { client.about().await })
+            .await?;
+        let about = about.map_err(|failed| self.failed(&failed))?;
+        if about.has_cdi {
+            return Ok(());
+        }
+        Err(Some(at("check its devices")(format!(
+            "{} has hooks or groups, and {} {} has no CDI; use containerd 2, or 1.7 with \
+             enable_cdi = true",
+            device.name, about.name, about.version
+        ))))
     }
 
     async fn start(&mut self, id: &str) -> Result<Start, Halt> {

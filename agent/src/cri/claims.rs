@@ -3,7 +3,8 @@
 
 use mete_proto::node::v1::DriverClaim;
 
-use super::api::{ContainerConfig, Device, KeyValue, Mount};
+use super::api::{ContainerConfig, KeyValue, Mount};
+use super::plan;
 use super::run::{Halt, Run};
 use crate::runtime::Ending;
 
@@ -55,18 +56,13 @@ impl Run {
             let stage = "find the devices of its claims".to_owned();
             Some(Ending::PrepareFailed { stage, text })
         })?;
+        wanted.devices.extend(plan::devices(&edits));
+        wanted.cdi_devices.extend(plan::cdi_devices(&edits));
         let variables = edits.environment.into_iter().map(|(key, value)| KeyValue {
             key,
             value: value.into_bytes(),
         });
         wanted.envs.splice(..0, variables);
-        wanted
-            .devices
-            .extend(edits.nodes.into_iter().map(|node| Device {
-                container_path: node.task.display().to_string(),
-                host_path: node.host.display().to_string(),
-                permissions: node.access,
-            }));
         wanted
             .mounts
             .extend(edits.mounts.into_iter().map(|mount| Mount {

@@ -93,6 +93,8 @@ pub(super) struct About {
     pub(super) is_systemd: bool,
     /// It gives containers scores that this host refuses.
     pub(super) wants_scores: bool,
+    /// It reads CDI specs itself.
+    pub(super) has_cdi: bool,
 }
 
 /// A piece of an image that is being fetched.
@@ -183,7 +185,14 @@ impl Client {
         };
         let config = status.info.get("config").map(String::as_str);
         let lowers = config.is_some_and(|config| config.contains("\"restrictOOMScoreAdj\":false"));
+        let says = |text: &str| config.is_some_and(|config| config.contains(text));
+        let is_old = version.runtime_name == "containerd"
+            && version
+                .runtime_version
+                .trim_start_matches('v')
+                .starts_with("1.");
         Ok(About {
+            has_cdi: says("\"enableCDI\":true") || !(is_old || says("\"enableCDI\":false")),
             wants_scores: lowers && !can_lower_score(),
             name: version.runtime_name,
             version: version.runtime_version,

@@ -183,9 +183,10 @@ impl Run {
         if let Some(begun) = &begun
             && life.next.unwrap_or(0) <= begun.attempt
             && let Ok(status) = self.client.status(&begun.id).await
-            && status.finished_at > 0
+            && (status.finished_at > 0 || *why == Ending::Unknown)
         {
-            // It came as far as a start, which was its end.
+            // It came as far as a start, which was its end. So is one under which the runtime was
+            // killed: it may have run, and is never started again.
             return Ok(self.end_one(step, &status).await);
         }
         let pause = longer(life.pause.unwrap_or_default());

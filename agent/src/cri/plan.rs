@@ -6,22 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use mete_model::container::{GroupNetwork, Propagation, PullImage, Resolver, Restart};
+use mete_model::container::{GroupNetwork, HostPort, Propagation, PullImage, Resolver, Restart};
 use mete_model::{Container, ContainerGroup, GroupSize};
 use mete_proto::convert::{At, read_group, whole, write_group};
 use mete_proto::internal::v1::{ContainerPull, ContainerRestart, ContainerRun, ContainerStep};
 use prost::Message;
 
+use super::api::port_mapping::Protocol;
 use super::api::security_profile::ProfileType;
 use super::api::{
-    Capability, ContainerConfig, ContainerMetadata, Device, DnsConfig, Int64Value, KeyValue,
-    LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext,
+    Capability, CdiDevice, ContainerConfig, ContainerMetadata, Device, DnsConfig, Int64Value,
+    KeyValue, LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext,
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, Mount, NamespaceMode, NamespaceOption,
-    PodSandboxConfig, PodSandboxMetadata, SecurityProfile,
+    PodSandboxConfig, PodSandboxMetadata, PortMapping, SecurityProfile,
 };
 use super::cores::{Cores, also_shares, divide};
 use super::files::seen;
 use super::record::nest;
+use crate::device::Edits;
 use crate::discover::cpu::{format_list, parse_list};
 use crate::isolate::Limits;
 use crate::runtime::launch::GRANT_FILE;
@@ -89,7 +91,10 @@ pub(super) fn plan(
     if let Some((place, rule)) = group.faults().first() {
         return Err(format!("{place} {rule}"));
     }
-    if !launch.edits.slices.is_empty() {
+    if group
+        .all()
+        .any(|it| !launch.edits.of(&it.name).slices.is_empty())
+    {
         return Err("only tasks that are processes can have ways of a cache".to_owned());
     }
     let cores = divide(&launch.cores, launch.limits.cpu_milli, group, &Cores::new())?;
@@ -270,6 +275,7 @@ fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxCo
         },
         log_directory: text(&launch.log_directory),
         dns_config: group.resolver.as_ref().map(asked_for_names),
+        port_mappings: group.ports.iter().map(port).collect(),
         labels: labels_of_run(agent, run),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: String::new(),
@@ -279,6 +285,17 @@ fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxCo
             }),
             sysctls: group.sysctls.clone(),
         }),
+    }
+}
+
+fn port(port: &HostPort) -> PortMapping {
+    PortMapping {
+        protocol: Protocol::from_str_name(&port.protocol)
+            .unwrap_or_default()
+            .into(),
+        container_port: port.port.into(),
+        host_port: port.host_port.into(),
+        host_ip: port.host_address.clone(),
     }
 }
 
@@ -345,6 +362,7 @@ fn config(
     let is_terminal = container.terminal || (is_task && launch.terminal);
     // The end of what is sent is then the end of its input; a terminal has none.
     let ends_with_first = is_task && launch.stdin && !launch.terminal;
+    let edits = launch.edits.of(&container.name);
     Ok(ContainerConfig {
         metadata: Some(ContainerMetadata {
             name: container.name.clone(),
@@ -356,7 +374,9 @@ fn config(
         working_dir: container.working_directory.clone(),
         envs: environment(launch, container),
         mounts: mounts(launch, container)?,
-        devices: devices(launch),
+        devices: devices(edits),
+        cdi_devices: cdi_devices(edits),
+        annotations: edits.annotations.clone(),
         labels: labels_of_run(agent, launch.run.as_str()),
         log_path: log,
         stdin: has_stdin,
@@ -373,11 +393,13 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     // Time is never limited on cores that are nobody else's.
     let limit = container.cpu_limit.filter(|_| cores.is_empty());
+    // v1 refuses more than the whole group has.
+    let limit = limit.map(|own| own.0.min(launch.limits.cpu_limit_milli.unwrap_or(u64::MAX)));
     let weight = container.cpu.0.saturating_mul(1024) / 1000;
     LinuxContainerResources {
         cpu_period: limit.map_or(0, |_| number(PERIOD)),
         cpu_quota: limit.map_or(0, |limit| {
-            number(limit.0.max(10).saturating_mul(PERIOD / 1000))
+            number(limit.max(10).saturating_mul(PERIOD / 1000))
         }),
         cpu_shares: match container.cpu.0 {
             0 => 1024,
@@ -463,7 +485,7 @@ fn user(launch: &Launch, container: &Container) -> LinuxContainerSecurityContext
 }
 
 fn environment(launch: &Launch, container: &Container) -> Vec<KeyValue> {
-    let mut all = launch.edits.environment.clone();
+    let mut all = launch.edits.of(&container.name).environment.clone();
     all.extend(launch.environment.clone());
     all.extend(container.environment.clone());
     if launch.grant.is_some() {
@@ -492,7 +514,7 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
         Ok(())
     };
     let none = Propagation::None;
-    for mount in &launch.edits.mounts {
+    for mount in &launch.edits.of(&container.name).mounts {
         add(text(&mount.host), text(&mount.task), mount.read_only, none)?;
     }
     for mount in container.mounts.iter().filter(|it| it.volume.is_empty()) {
@@ -505,8 +527,17 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
     Ok(mounts)
 }
 
-fn devices(launch: &Launch) -> Vec<Device> {
-    let nodes = launch.edits.nodes.iter().map(|node| Device {
+pub(super) fn cdi_devices(edits: &Edits) -> Vec<CdiDevice> {
+    edits
+        .for_runtime
+        .iter()
+        .cloned()
+        .map(|name| CdiDevice { name })
+        .collect()
+}
+
+pub(super) fn devices(edits: &Edits) -> Vec<Device> {
+    let nodes = edits.nodes.iter().map(|node| Device {
         container_path: text(&node.task),
         host_path: text(&node.host),
         permissions: node.access.clone(),

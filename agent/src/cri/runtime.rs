@@ -174,6 +174,16 @@ fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> 
 }
 
 impl CriRuntime {
+    /// The cores that a container of a run is on, as it is written down; none = the shared ones.
+    pub(crate) fn cores_of(&self, run: &RunName, container: &str) -> mete_model::CpuSet {
+        let asked = self.shared.record(run).asked().unwrap_or_default();
+        let steps = asked.init.iter().chain(&asked.containers);
+        steps
+            .filter(|step| step.name == container)
+            .flat_map(super::plan::cores_of)
+            .collect()
+    }
+
     /// Ready to work; what earlier agent processes have launched is found by [`Runtime::list`]. Its
     /// events go to `events`, its tasks run on `handle`.
     ///
@@ -336,8 +346,10 @@ impl Runtime for CriRuntime {
                     }
                 }
                 self.shared.isolation.know(&nest.leaf, &held);
-                if let Ok(Some(supplies)) = record.supplies() {
-                    self.shared.drivers.hold(run.run.as_str(), &supplies.claims);
+                let (drivers, name) = (&self.shared.drivers, run.run.as_str());
+                match record.supplies() {
+                    Ok(supplies) => drivers.hold(name, &supplies.unwrap_or_default().claims),
+                    Err(_unreadable) => drivers.hold_all(name),
                 }
             }
             found.push(run);

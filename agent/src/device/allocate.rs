@@ -269,7 +269,8 @@ fn add(edits: &mut Edits, reply: ContainerAllocateResponse) {
         environment: reply.envs.into_iter().collect(),
         nodes: nodes.collect(),
         mounts: mounts.collect(),
-        slices: Vec::new(),
+        annotations: reply.annotations.into_iter().collect(),
+        ..Edits::default()
     };
     merge(edits, given);
 }
@@ -283,6 +284,8 @@ pub(super) fn merge(edits: &mut Edits, more: Edits) {
         }
     }
     edits.slices.extend(more.slices);
+    edits.annotations.extend(more.annotations);
+    edits.for_runtime.extend(more.for_runtime);
     for mount in more.mounts {
         if !edits.mounts.contains(&mount) {
             edits.mounts.push(mount);

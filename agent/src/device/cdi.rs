@@ -44,6 +44,7 @@ struct Given {
     device_nodes: Vec<Node>,
     mounts: Vec<Mount>,
     hooks: Vec<serde::de::IgnoredAny>,
+    additional_gids: Vec<u32>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -130,6 +131,12 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
             add(&mut edits, name, spec).map_err(lacking)?;
         }
         add(&mut edits, name, own).map_err(lacking)?;
+        if [spec, own]
+            .iter()
+            .any(|it| !it.hooks.is_empty() || !it.additional_gids.is_empty())
+        {
+            edits.for_runtime.push(name.clone());
+        }
     }
     Ok(edits)
 }
@@ -168,14 +175,6 @@ fn take(spec: Spec, known: &mut BTreeMap<String, (Given, Given)>) {
 }
 
 fn add(edits: &mut Edits, name: &str, given: &Given) -> Result<(), String> {
-    if !given.hooks.is_empty() {
-        let hooks = given.hooks.len();
-        tracing::debug!(
-            device = name,
-            hooks,
-            "hooks of a CDI spec need a container runtime"
-        );
-    }
     let variables = given.env.iter().filter_map(|text| text.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut more = Edits {

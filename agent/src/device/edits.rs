@@ -38,4 +38,17 @@ pub struct Edits {
     pub mounts: Vec<MountEdit>,
     /// Parts of caches that are its alone.
     pub slices: Vec<Slice>,
+    /// What plugins have to tell a container runtime.
+    pub annotations: BTreeMap<String, String>,
+    /// CDI names of devices with hooks or groups, which only a container runtime can give.
+    pub for_runtime: Vec<String>,
+    /// What containers get in place of all this, by their names.
+    pub containers: BTreeMap<String, Self>,
+}
+
+impl Edits {
+    /// What one container gets.
+    pub(crate) fn of(&self, container: &str) -> &Self {
+        self.containers.get(container).unwrap_or(self)
+    }
 }

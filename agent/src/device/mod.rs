@@ -18,6 +18,7 @@ mod listen;
 mod names;
 mod plugin;
 mod registry;
+mod rules;
 pub mod slice;
 mod watcher;
 
@@ -38,6 +39,8 @@ pub use self::edits::{Edits, MountEdit, NodeEdit};
 pub(crate) use self::fixed::lacking;
 pub use self::fixed::{BadPart, Part, placed};
 pub use self::names::{Classes, check_resource, of_plugin};
+pub(crate) use self::registry::{LINK, RESOURCE};
+pub use self::rules::{Attribute, ClassRule};
 pub use self::slice::Slice;
 
 use self::plugin::Line;
@@ -69,6 +72,10 @@ pub struct Settings {
     pub plugins: Plugins,
     /// Classes of what plugins call a resource.
     pub classes: Classes,
+    /// What is known of devices.
+    pub attributes: Vec<Attribute>,
+    /// Classes that follow from it; the first that a device passes is its class.
+    pub rules: Vec<ClassRule>,
     /// What tasks get with the devices of the configuration.
     pub parts: BTreeMap<DeviceId, Vec<Part>>,
     /// What devices of the configuration have in common.
@@ -90,6 +97,8 @@ impl Default for Settings {
         Self {
             plugins: Plugins::default(),
             classes: Classes::default(),
+            attributes: Vec::new(),
+            rules: Vec::new(),
             parts: BTreeMap::new(),
             counters: Counters::NONE,
             end_with: Vec::new(),
@@ -202,6 +211,9 @@ impl Devices {
             all.truncate(MOST_DEVICES);
         }
         let mut all: Vec<Listed> = all.into_iter().map(|(_, listed)| listed).collect();
+        for listed in &mut all {
+            self.0.settings.describe(&mut listed.device);
+        }
         all.sort_by(|a, b| a.device.id.cmp(&b.device.id));
         all
     }
@@ -223,24 +235,24 @@ impl Devices {
     pub fn failed<'a>(&self, devices: impl Iterator<Item = &'a DeviceId>) -> Vec<DeviceId> {
         let registry = self.registry();
         let has_failed = |id: &&DeviceId| {
-            of_plugin(id).is_some()
-                && match registry.standing(id) {
-                    Standing::Failed | Standing::Gone => true,
-                    Standing::Usable(_) | Standing::Away => false,
-                }
+            self.0.lacking.borrow().contains_key(id)
+                || of_plugin(id).is_some()
+                    && match registry.standing(id) {
+                        Standing::Failed | Standing::Gone => true,
+                        Standing::Usable(_) | Standing::Away => false,
+                    }
         };
         devices.filter(has_failed).cloned().collect()
     }
 
-    /// Says whether tasks end when this device of theirs fails.
+    /// Says whether tasks end when a device of this class fails under them.
     #[must_use]
-    pub fn ends_task(&self, device: &DeviceId) -> bool {
-        let settings = &self.0.settings;
-        let class = of_plugin(device).and_then(|(resource, _)| settings.classes.of(resource).ok());
-        class.is_some_and(|class| {
-            let mut all = settings.end_with.iter();
-            all.any(|listed| class.is_within(listed))
-        })
+    pub fn ends_task(&self, class: &ClassPath) -> bool {
+        self.0
+            .settings
+            .end_with
+            .iter()
+            .any(|listed| class.is_within(listed))
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry<Line>> {

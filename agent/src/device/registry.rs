@@ -18,7 +18,7 @@ const FAULT: &str = "fault";
 /// What its plugin calls a device's resource.
 pub(crate) const RESOURCE: &str = "resource";
 /// Devices with the same one lie best together.
-const LINK: &str = "link_group";
+pub(crate) const LINK: &str = "link_group";
 
 /// A device as its plugin describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

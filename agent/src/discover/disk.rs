@@ -1,8 +1,40 @@
-//! The disk that holds the agent's state directory, and with it the work of its tasks.
+//! The disks of the machine, and the one that holds the agent's state directory and with it the
+//! work of its tasks.
 
 use std::path::Path;
 
+use mete_model::Bytes;
+use mete_model::topology::BlockDevice;
+
+use super::files::Files;
 use super::{DiscoverError, Disk};
+
+/// Block devices whose names begin so are files, memory, other disks, or drives for media.
+const NO_DISKS: [&str; 8] = ["loop", "ram", "zram", "dm-", "md", "nbd", "sr", "fd"];
+
+/// Of more nobody is told.
+const MOST: usize = 1_024;
+
+/// The kernel counts in these, whatever the disk does.
+const SECTOR: u64 = 512;
+
+/// All disks, by name.
+pub(super) fn all(files: &Files) -> Vec<BlockDevice> {
+    let disk = |name: String| {
+        let file = |file: &str| format!("sys/block/{name}/{file}");
+        let sectors = files.number::<u64>(&file("size")).filter(|it| *it > 0)?;
+        let nodes = ["device/numa_node", "device/device/numa_node"];
+        Some(BlockDevice {
+            size: Bytes(sectors.saturating_mul(SECTOR)),
+            rotational: files.number(&file("queue/rotational")) == Some(1),
+            node: nodes.iter().find_map(|node| files.number(&file(node))),
+            name,
+        })
+    };
+    let mut names = files.names("sys/block");
+    names.retain(|name| !NO_DISKS.iter().any(|other| name.starts_with(other)));
+    names.into_iter().filter_map(disk).take(MOST).collect()
+}
 
 /// Size and free space of the file system that holds `directory`.
 ///

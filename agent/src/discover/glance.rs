@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use mete_model::topology::BlockDevice;
+
 use super::cpu::{self, ONLINE, optional_list};
 use super::files::Files;
-use super::{Inventory, Memory, PagePool, Roots, kubelet, memory};
+use super::{Inventory, Memory, PagePool, Roots, disk, kubelet, memory};
 
 /// Amounts of memory that differ by less are the same: the kernel's own part of it is not equally
 /// large at each boot, and hypervisors take and give a little all the time.
@@ -22,6 +24,7 @@ pub struct Glance {
     kubelets_cpus: BTreeSet<u32>,
     machine_bytes: u64,
     pages: Vec<PagePool>,
+    disks: Vec<BlockDevice>,
 }
 
 /// Says whether two amounts of memory are the same but for a drift.
@@ -43,6 +46,7 @@ impl Glance {
             cpus: online.iter().filter(usable).copied().collect(),
             machine_bytes: memory::machine_bytes(&files).unwrap_or(0),
             pages: memory::pools(&files),
+            disks: disk::all(&files),
         }
     }
 
@@ -53,6 +57,7 @@ impl Glance {
             && (self.online_cpus, &self.cpus, &self.pages)
                 == (other.online_cpus, &other.cpus, &other.pages)
             && self.kubelets_cpus == other.kubelets_cpus
+            && self.disks == other.disks
     }
 }
 
@@ -66,6 +71,7 @@ impl Inventory {
             kubelets_cpus: self.kubelets_cpus.clone(),
             machine_bytes: self.memory.machine_bytes,
             pages: self.memory.pages.clone(),
+            disks: self.disks.clone(),
         }
     }
 }

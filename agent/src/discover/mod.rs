@@ -20,7 +20,7 @@ pub mod part;
 pub mod pci;
 pub mod separate;
 
-use mete_model::topology::CoreKind;
+use mete_model::topology::{BlockDevice, CoreKind};
 
 use self::files::Files;
 pub use self::glance::Glance;
@@ -141,6 +141,8 @@ pub struct Inventory {
     pub memory: Memory,
     /// Accelerators and network interfaces.
     pub pci: Vec<PciDevice>,
+    /// All disks.
+    pub disks: Vec<BlockDevice>,
     /// Disk of the state directory.
     pub disk: Disk,
     /// Name of the host.
@@ -224,6 +226,7 @@ fn hardware(
         kubelets_cpus: BTreeSet::new(),
         memory: memory::read(files, limited_by)?,
         pci: pci::read(files),
+        disks: disk::all(files),
         disk: Disk {
             total_bytes: 0,
             available_bytes: 0,

@@ -89,8 +89,11 @@ impl Isolation {
             || format!("no cgroup hierarchy with controller {name} is usable"),
             |why| format!("controller {name} is not usable: {why}"),
         );
-        let fix = "run the agent as root, or in a cgroup delegated to its user \
-                   (systemd: Delegate=yes)";
+        let fix = if rustix::process::geteuid().is_root() {
+            "have the kernel's controller mounted writable; a --cgroup-root must hold no process"
+        } else {
+            "run the agent as root, or in a cgroup delegated to its user (systemd: Delegate=yes)"
+        };
         Enforcement {
             kind,
             level: otherwise,

@@ -4,9 +4,9 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::IsolateError;
 use super::devices::Instruction;
 use super::programs;
+use super::{IsolateError, group_above, name_of};
 
 /// What is done to the kernel's cgroup files.
 pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
@@ -196,7 +196,7 @@ pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), Iso
 
 /// Removes the group directory above a leaf when no other leaf is in it.
 pub(super) fn remove_group(files: &dyn CgroupFiles, leaf: &Path) {
-    if let Some(group) = leaf.parent() {
+    if let Some(group) = group_above(leaf) {
         // Another leaf in it makes this fail, and then it must.
         let _kept = files.remove_directory(group);
     }
@@ -216,10 +216,12 @@ pub(super) fn leaves(
         .filter(|group| !others.contains(&group.as_str()) && group != PROBE)
         .flat_map(|group| {
             let at = top.join(&group);
-            let runs = below(&at).into_iter();
-            runs.map(move |run| (format!("{group}/{run}"), at.join(run)))
-                .collect::<Vec<_>>()
+            match group_above(&at) {
+                Some(_) => below(&at).iter().map(|run| at.join(run)).collect(),
+                None => vec![at],
+            }
         })
+        .filter_map(|leaf| Some((name_of(&leaf)?, leaf)))
         .collect()
 }
 

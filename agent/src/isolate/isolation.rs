@@ -50,7 +50,15 @@ impl Isolation {
     #[must_use]
     pub fn probe(procfs: &Path, chosen: Option<&str>, agent: &str, part: PartLimits) -> Self {
         match Hierarchies::read(procfs, chosen) {
-            Ok(found) => Self::open(Arc::new(KernelFiles), found, agent, part),
+            Ok(mut found) => {
+                // Its own group is another one with each login, passes no controller on while a
+                // shell is in it, and is emptied when a service manager stops the agent.
+                let is_free = chosen.is_none() && rustix::process::geteuid().is_root();
+                if let Some(v2) = found.v2.as_mut().filter(|_| is_free) {
+                    v2.base.clone_from(&v2.mount);
+                }
+                Self::open(Arc::new(KernelFiles), found, agent, part)
+            }
             Err(error) => {
                 let self_files = procfs.join("self").display().to_string();
                 Self::none(
@@ -296,10 +304,16 @@ impl Isolation {
         };
         // Nobody is in it yet: whoever has to make room for it does so before its first process.
         let mut book = self.book();
-        let has_own = !limits.cores.is_empty() || !limits.mems.is_empty() || leaf.is_nest;
+        let takes = !limits.cores.is_empty();
+        let follows = !limits.mems.is_empty() || leaf.is_nest;
         book.note(label, Some(leaf.clone()), limits);
-        let shared = if has_own || !book.is_settled {
+        let shared = if takes || !book.is_settled {
             self.share(&mut book).map(drop)
+        } else if let Some(all) = all.filter(|_| follows) {
+            // Nothing changes for the others, however many they are.
+            let common = book.common(&all);
+            self.versions()
+                .try_for_each(|version| version.share(&common, &[&leaf]).map(drop))
         } else {
             Ok(())
         };

@@ -18,6 +18,9 @@ const PERIOD_US: u64 = 100_000;
 /// The kernel refuses a quota below 1 ms, which is 10 mCPU of the period.
 const LEAST_QUOTA_MILLI: u64 = 10;
 
+/// More than any machine has, and less than the kernel refuses.
+const MOST_QUOTA_MILLI: u64 = 1_000_000_000;
+
 /// No process comes into being with less memory, bytes: its stack, tables and first pages are
 /// charged to it (measured on x86-64: the smallest program of a C library fails at 384 KiB).
 pub const LEAST_MEMORY: u64 = 512 << 10;
@@ -136,7 +139,7 @@ pub(super) fn weight(cpu_milli: u64) -> u64 {
 /// CPU time per period, microseconds.
 pub(super) fn quota_us(cpu_milli: u64) -> u64 {
     cpu_milli
-        .max(LEAST_QUOTA_MILLI)
+        .clamp(LEAST_QUOTA_MILLI, MOST_QUOTA_MILLI)
         .saturating_mul(PERIOD_US / 1000)
 }
 
@@ -407,7 +410,7 @@ mod tests {
     fn amounts_beyond_every_machine_do_not_wrap() {
         assert_eq!(shares(u64::MAX), 262_144);
         assert_eq!(weight(u64::MAX), 10_000);
-        assert_eq!(quota_us(u64::MAX), u64::MAX);
+        assert_eq!(quota_us(u64::MAX), 100_000_000_000);
     }
 
     #[test]

@@ -179,10 +179,7 @@ impl Leaf {
     /// The name by which it was made: group and run.
     pub(crate) fn name(&self) -> Option<String> {
         let own = self.owned_v1();
-        let directory = self.v2.as_deref().or(own.first().copied())?;
-        let run = directory.file_name()?.to_str()?;
-        let group = directory.parent()?.file_name()?.to_str()?;
-        Some(format!("{group}/{run}"))
+        name_of(self.v2.as_deref().or(own.first().copied())?)
     }
 
     fn distinct(&self, wanted: impl Fn(&LeafV1) -> bool) -> Vec<&Path> {
@@ -205,6 +202,33 @@ pub struct LeafName<'a> {
     pub group: &'a str,
     /// The run in it.
     pub run: &'a str,
+}
+
+impl LeafName<'_> {
+    /// The run of a group that has no other. Both are one directory, `GROUP.main`: to make and
+    /// remove control groups is much of what a short task costs.
+    pub const ALONE: &'static str = "main";
+
+    /// Its directory, below the one that has all groups.
+    fn below(self, top: &Path) -> PathBuf {
+        let between = if self.run == Self::ALONE { '.' } else { '/' };
+        top.join(format!("{}{between}{}", self.group, self.run))
+    }
+}
+
+/// The directory of a leaf's group, unless the leaf is that itself.
+fn group_above(leaf: &Path) -> Option<&Path> {
+    let is_alone = leaf.extension().is_some_and(|run| run == LeafName::ALONE);
+    leaf.parent().filter(|_| !is_alone)
+}
+
+/// `GROUP/RUN` of a leaf's directory.
+fn name_of(leaf: &Path) -> Option<String> {
+    let (group, run) = match group_above(leaf) {
+        Some(group) => (group.file_name()?, leaf.file_name()?),
+        None => (leaf.file_stem()?, leaf.extension()?),
+    };
+    Some(format!("{}/{}", group.to_str()?, run.to_str()?))
 }
 
 /// The verbs, the same for both versions. Each touches only what its version holds of a leaf.

@@ -16,7 +16,7 @@ use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
     Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, LeafV1,
-    Limits, PartLimits, check_name, devices, nest,
+    Limits, PartLimits, check_name, devices, group_above, nest,
 };
 
 /// How long a freeze may take before the processes are signalled anyway.
@@ -275,11 +275,12 @@ impl V1 {
             }
             return Ok(());
         }
-        let group = top.join(name.group);
-        let directory = group.join(name.run);
-        let made = files::make(&*self.files, &group)?;
-        if cpuset && made {
-            self.fill_cpuset(&group)?;
+        let directory = name.below(top);
+        if let Some(group) = group_above(&directory)
+            && files::make(&*self.files, group)?
+            && cpuset
+        {
+            self.fill_cpuset(group)?;
         }
         // Recorded before it is filled: what fails half way must still be removed.
         for controller in &controllers {
@@ -340,14 +341,16 @@ impl V1 {
         limits: &Limits,
         controllers: &[Controller],
     ) -> Result<Vec<Difference>, IsolateError> {
-        let mut found = Vec::new();
-        if let Some(group) = directory.parent() {
-            found.extend(self.apply(group, &limits::group_v1(limits), controllers)?);
-            if controllers.contains(&Controller::Cpuset) {
-                // Above its own what it is given now.
-                found.extend(self.copy_down(group, "cpuset.mems")?);
-                found.extend(self.copy_down(group, "cpuset.cpus")?);
-            }
+        let group = group_above(directory);
+        let mut found = self.apply(
+            group.unwrap_or(directory),
+            &limits::group_v1(limits),
+            controllers,
+        )?;
+        if let Some(group) = group.filter(|_| controllers.contains(&Controller::Cpuset)) {
+            // Above its own what it is given now.
+            found.extend(self.copy_down(group, "cpuset.mems")?);
+            found.extend(self.copy_down(group, "cpuset.cpus")?);
         }
         let settings = limits::leaf_v1(limits, &self.page_sizes);
         found.extend(self.apply(directory, &settings, controllers)?);
@@ -576,7 +579,7 @@ impl Cgroups for V1 {
         }
         if let Some(memory) = Self::owned(leaf, Controller::Memory) {
             facts.memory_limit_hits = self.limit_hits(memory);
-            facts.group_limit_hits = memory.parent().map_or(0, |group| self.limit_hits(group));
+            facts.group_limit_hits = group_above(memory).map_or(0, |group| self.limit_hits(group));
         }
         if let Some(throttled) = keyed(Controller::Cpu, "cpu.stat", "throttled_time") {
             facts.throttled_ns = throttled;

@@ -13,7 +13,7 @@ use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
     Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, Limits,
-    PartLimits, check_name, devices, nest,
+    PartLimits, check_name, devices, group_above, nest,
 };
 
 /// Those of this tree that mete uses.
@@ -178,7 +178,7 @@ impl V2 {
     }
 
     /// A non-root node that holds processes cannot pass controllers on. If this agent is the only
-    /// one there, it moves into a leaf; others are not ours to move.
+    /// one there, it moves into a leaf; others are ours to move only at the top of a container.
     fn leave_inner_node(&self) -> Result<(), IsolateError> {
         let base = &self.home.base;
         // The root of all has no type, and is the one inner node that may hold processes.
@@ -186,10 +186,17 @@ impl V2 {
             return Ok(());
         }
         let here = files::pids(&files::read(&*self.files, &base.join("cgroup.procs"))?);
+        let leaf = base.join("mete-agent");
         if here == [std::process::id()] {
-            let leaf = base.join("mete-agent");
             files::make(&*self.files, &leaf)?;
             files::write(&*self.files, &leaf.join("cgroup.procs"), "0")?;
+        } else if *base == self.home.mount {
+            files::make(&*self.files, &leaf)?;
+            for pid in here {
+                let _has_ended = self
+                    .files
+                    .write(&leaf.join("cgroup.procs"), &pid.to_string());
+            }
         }
         Ok(())
     }
@@ -301,10 +308,12 @@ impl Cgroups for V2 {
         check_name(name.group)?;
         check_name(name.run)?;
         let above = self.shared().filter(|_| limits.cores.is_empty());
-        let group = above.unwrap_or_else(|| self.top()).join(name.group);
-        let directory = group.join(name.run);
-        if files::make(&*self.files, &group)? && !self.controllers.is_empty() {
-            self.enable(&group)?;
+        let directory = name.below(&above.unwrap_or_else(|| self.top()));
+        if let Some(group) = group_above(&directory)
+            && files::make(&*self.files, group)?
+            && !self.controllers.is_empty()
+        {
+            self.enable(group)?;
         }
         // Recorded before it is filled: what fails half way must still be removed.
         leaf.v2 = Some(directory.clone());
@@ -317,10 +326,8 @@ impl Cgroups for V2 {
         let Some(directory) = &leaf.v2 else {
             return Ok(Vec::new());
         };
-        let mut found = Vec::new();
-        if let Some(group) = directory.parent() {
-            found.extend(self.apply(group, &limits::group_v2(limits))?);
-        }
+        let group = group_above(directory).unwrap_or(directory);
+        let mut found = self.apply(group, &limits::group_v2(limits))?;
         let mut settings = limits::leaf_v2(limits, &self.page_sizes);
         // One container that asks for too much does not take the others with it.
         settings.retain(|setting| !leaf.is_nest || setting.file != "memory.oom.group");
@@ -344,19 +351,22 @@ impl Cgroups for V2 {
     fn share(
         &self,
         common: &CommonCpus,
-        _leaves: &[&Leaf],
+        leaves: &[&Leaf],
     ) -> Result<Vec<Difference>, IsolateError> {
         let Some(shared) = self.shared() else {
             return Ok(Vec::new());
         };
-        // The leaves below have what this directory has.
+        // The leaves below have what this directory has. An earlier agent may have had another one.
+        let elsewhere = leaves.iter().filter_map(|leaf| leaf.v2.as_ref());
+        let elsewhere = elsewhere.filter(|at| !at.starts_with(&shared));
         let mut found = limits::give_cpus(
             &*self.files,
             [
                 (shared.clone(), &common.shared),
                 (self.shims(), &common.shims),
             ]
-            .into_iter(),
+            .into_iter()
+            .chain(elsewhere.map(|at| (at.clone(), &common.shared))),
         )?;
         // Beside the shims it weighs what its CPUs do.
         let cpus = u64::try_from(common.shared.len()).unwrap_or(u64::MAX);
@@ -456,7 +466,7 @@ impl Cgroups for V2 {
             facts.memory_limit_hits =
                 files::keyed(&events, "oom").unwrap_or(facts.memory_limit_hits);
         }
-        let group = leaf.v2.as_deref().and_then(Path::parent);
+        let group = leaf.v2.as_deref().and_then(group_above);
         let events = group.and_then(|at| self.files.read(&at.join("memory.events.local")).ok());
         if let Some(hits) = events.and_then(|text| files::keyed(&text, "oom")) {
             facts.group_limit_hits = hits;

@@ -22,8 +22,6 @@ use crate::isolate::{
 
 /// Where a task's command is looked up unless it says otherwise.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The name of a leaf in its group: a single task is a group of one.
-const LEAF: &str = "main";
 /// By this variable a task finds what it was granted.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
 /// Where the nodes of cards are that reach other machines' memory.
@@ -164,7 +162,7 @@ fn in_directory(
     if isolation.is_some() {
         let name = LeafName {
             group: launch.run.as_str(),
-            run: LEAF,
+            run: LeafName::ALONE,
         };
         *leaf = isolation
             .create(name, &held)

@@ -1,7 +1,7 @@
 //! Who has which cores and devices, as a kubelet tells it to monitoring agents of its node.
 //!
 //! Made from the agent's ledger at each call, so it cannot say anything else. A task that is a
-//! pod's container carries the pod's names as labels; any other task is a pod of its own, in a
+//! pod carries its names as labels; any other task is a pod of its own, in a
 //! namespace that bears its framework's name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::authority;
 use crate::core::LedgerRow;
+use crate::cri::CriRuntime;
 use crate::device::of_plugin;
 use crate::driver::{self, Answer, Question};
 use crate::kubelet::podresources::pod_resources_lister_server::{
@@ -25,23 +26,29 @@ use crate::kubelet::podresources::{
     ContainerResources, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
     ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
 };
+use crate::shell::run_name;
 
-/// Labels by which a task says whose container it is.
-const POD: &str = "io.kubernetes.pod.name";
-const NAMESPACE: &str = "io.kubernetes.pod.namespace";
-const CONTAINER: &str = "io.kubernetes.container.name";
+/// Labels by which a task says which pod it is.
+const POD: &str = "pod";
+const NAMESPACE: &str = "namespace";
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
 pub struct PodResourcesApi {
     questions: mpsc::Sender<Question>,
+    /// Knows which container has which cores.
+    containers: Option<CriRuntime>,
 }
 
 /// Serves at `socket` until the agent ends; the loop answers `questions`.
 ///
 /// # Errors
 /// Somebody else serves there, or the socket cannot be made.
-pub async fn serve(socket: &Path, questions: mpsc::Sender<Question>) -> io::Result<()> {
+pub async fn serve(
+    socket: &Path,
+    questions: mpsc::Sender<Question>,
+    containers: Option<CriRuntime>,
+) -> io::Result<()> {
     if UnixStream::connect(socket).await.is_ok() {
         let text = "a kubelet or another agent serves it";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
@@ -54,15 +61,22 @@ pub async fn serve(socket: &Path, questions: mpsc::Sender<Question>) -> io::Resu
         Ok(()) | Err(_) => {}
     }
     let connections = authority::incoming(UnixListener::bind(socket)?);
-    let api = PodResourcesListerServer::new(PodResourcesApi { questions });
+    let api = PodResourcesListerServer::new(PodResourcesApi {
+        questions,
+        containers,
+    });
     let server = tonic::transport::Server::builder().add_service(api);
     let served = server.serve_with_incoming(connections).await;
     served.map_err(io::Error::other)
 }
 
 /// The same for an agent that goes on without it.
-pub async fn serve_or_say(socket: PathBuf, questions: mpsc::Sender<Question>) {
-    if let Err(error) = serve(&socket, questions).await {
+pub async fn serve_or_say(
+    socket: PathBuf,
+    questions: mpsc::Sender<Question>,
+    containers: CriRuntime,
+) {
+    if let Err(error) = serve(&socket, questions, Some(containers)).await {
         let socket = socket.display();
         tracing::warn!(%socket, %error, "nobody can ask there who has which device");
     }
@@ -84,7 +98,7 @@ impl PodResourcesLister for PodResourcesApi {
         let Answer {
             rows, inventory, ..
         } = self.ask().await?;
-        let pod_resources = pods(&rows, &inventory);
+        let pod_resources = pods(&rows, &inventory, self.containers.as_ref());
         Ok(Response::new(ListPodResourcesResponse { pod_resources }))
     }
 
@@ -108,7 +122,7 @@ impl PodResourcesLister for PodResourcesApi {
         let Answer {
             rows, inventory, ..
         } = self.ask().await?;
-        let mut pods = pods(&rows, &inventory).into_iter();
+        let mut pods = pods(&rows, &inventory, self.containers.as_ref()).into_iter();
         let pod =
             pods.find(|pod| pod.name == wanted.pod_name && pod.namespace == wanted.pod_namespace);
         let GetPodResourcesRequest {
@@ -123,7 +137,11 @@ impl PodResourcesLister for PodResourcesApi {
 }
 
 /// Everything that has begun and is not over, by pod.
-fn pods(rows: &[LedgerRow], inventory: &Inventory) -> Vec<PodResources> {
+fn pods(
+    rows: &[LedgerRow],
+    inventory: &Inventory,
+    runtime: Option<&CriRuntime>,
+) -> Vec<PodResources> {
     let mut pods: BTreeMap<(String, String), Vec<ContainerResources>> = BTreeMap::new();
     let live = rows
         .iter()
@@ -133,16 +151,13 @@ fn pods(rows: &[LedgerRow], inventory: &Inventory) -> Vec<PodResources> {
             let own = row.labels.get(name);
             own.or_else(|| row.spec.labels.get(name)).cloned()
         };
-        let pod = label(POD).unwrap_or_else(|| row.key.run.task.to_string());
-        let namespace = label(NAMESPACE).unwrap_or_else(|| row.framework_name.clone());
-        let container = ContainerResources {
-            name: label(CONTAINER).unwrap_or_else(|| "main".to_owned()),
-            devices: devices(&row.resources.devices, inventory),
-            cpu_ids: cpu_ids(&row.resources.cores),
-            memory: memory(&row.resources),
-            dynamic_resources: Vec::new(),
-        };
-        pods.entry((namespace, pod)).or_default().push(container);
+        let as_task = || (row.framework_name.clone(), row.key.run.task.to_string());
+        let pod = label(NAMESPACE)
+            .zip(label(POD))
+            .filter(|_| row.spec.containers.is_some());
+        pods.entry(pod.unwrap_or_else(as_task))
+            .or_default()
+            .extend(containers(row, inventory, runtime));
     }
     let pod = |((namespace, name), containers)| PodResources {
         name,
@@ -152,6 +167,38 @@ fn pods(rows: &[LedgerRow], inventory: &Inventory) -> Vec<PodResources> {
         memory: Vec::new(),
     };
     pods.into_iter().map(pod).collect()
+}
+
+/// Those that run side by side; a process counts as one. Memory is the group's, and told with the
+/// first.
+fn containers(
+    row: &LedgerRow,
+    inventory: &Inventory,
+    runtime: Option<&CriRuntime>,
+) -> Vec<ContainerResources> {
+    let granted = &row.resources;
+    let mut memory = memory(granted);
+    let mut one = |name: &str, shares: &[DeviceShare], cores: &CpuSet| ContainerResources {
+        name: name.to_owned(),
+        devices: devices(shares, inventory),
+        cpu_ids: cpu_ids(cores),
+        memory: std::mem::take(&mut memory),
+        dynamic_resources: Vec::new(),
+    };
+    let Some(group) = &row.spec.containers else {
+        return vec![one("main", &granted.devices, &granted.cores)];
+    };
+    let mut divided = group.divide_devices(&granted.devices);
+    let runtime = runtime.filter(|_| !granted.cores.is_empty());
+    let all = group.lasting().map(|it| {
+        let cores = runtime.map(|runtime| runtime.cores_of(&run_name(&row.key), &it.name));
+        one(
+            &it.name,
+            &divided.remove(&*it.name).unwrap_or_default(),
+            &cores.unwrap_or_default(),
+        )
+    });
+    all.collect()
 }
 
 fn cpu_ids(cores: &CpuSet) -> Vec<i64> {

@@ -17,6 +17,7 @@ use super::memory::SharedMemory;
 use crate::checkpoint::Entry;
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
+use crate::cri::CriRuntime;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Question;
@@ -47,6 +48,8 @@ pub(super) struct Equipment {
     memory: SharedMemory,
     /// What runs have that are not over.
     held: BTreeMap<RunKey, Vec<DeviceShare>>,
+    /// Those of them that are to end with any of their devices.
+    fragile: BTreeSet<RunKey>,
     /// Of which failed devices the core knows.
     failed: BTreeMap<RunKey, Vec<DeviceId>>,
     /// Runs whose devices are being asked for.
@@ -65,6 +68,7 @@ impl Equipment {
             devices,
             memory,
             held: BTreeMap::new(),
+            fragile: BTreeSet::new(),
             failed: BTreeMap::new(),
             under_way: BTreeMap::new(),
             cleaned: watch::Sender::default(),
@@ -87,6 +91,7 @@ impl Equipment {
         &self,
         directory: Option<PathBuf>,
         asker: mpsc::Sender<Question>,
+        containers: CriRuntime,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let (devices, memory) = (self.devices.clone(), self.memory.clone());
         let telling = tell(devices.clone(), memory, self.to_loop.clone());
@@ -99,7 +104,8 @@ impl Equipment {
                 return;
             };
             let socket = directory.with_file_name("pod-resources");
-            let resources = podresources::serve_or_say(socket.join("kubelet.sock"), asker);
+            let resources =
+                podresources::serve_or_say(socket.join("kubelet.sock"), asker, containers);
             tokio::join!(always, devices.serve(directory), resources);
         })
     }
@@ -108,6 +114,9 @@ impl Equipment {
         let shares = &start.resources.devices;
         if !shares.is_empty() {
             self.held.insert(start.key.clone(), shares.clone());
+            if start.spec.end_with_device {
+                self.fragile.insert(start.key.clone());
+            }
         }
     }
 
@@ -181,6 +190,7 @@ impl Equipment {
 
     /// Nothing of a run is left.
     pub(super) fn forget(&mut self, key: &RunKey) {
+        self.fragile.remove(key);
         self.held.remove(key);
     }
 
@@ -192,8 +202,15 @@ impl Equipment {
         for (key, shares) in &self.held {
             let failed = self.devices.failed(shares.iter().map(|share| &share.id));
             let key = key.clone();
-            if let Some(device) = failed.iter().find(|id| self.devices.ends_task(id)) {
-                tracing::warn!(run = %key, %device, "ending a run with its device");
+            let ends = |it: &&DeviceShare| {
+                self.fragile.contains(&key) || self.devices.ends_task(&it.class)
+            };
+            if let Some(share) = shares
+                .iter()
+                .filter(ends)
+                .find(|it| failed.contains(&it.id))
+            {
+                tracing::warn!(run = %key, device = %share.id, "ending a run with its device");
                 events.push(Event::Kill(KillTask {
                     key,
                     grace: None,
@@ -228,18 +245,41 @@ async fn ask(
         let stage = "wait until its devices are cleaned up";
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
+    let Some(group) = &start.spec.containers else {
+        return edits_of(devices, memory, (&start.key, shares), until).await;
+    };
+    let mut edits = Edits::default();
+    for (name, shares) in group.divide_devices(shares) {
+        let own = edits_of(devices, memory, (&start.key, &shares), until).await?;
+        edits.containers.insert(name.to_owned(), own);
+    }
+    Ok(edits)
+}
+
+/// What a process or one container gets with these of its run's devices.
+async fn edits_of(
+    devices: &Devices,
+    memory: &SharedMemory,
+    (run, shares): (&RunKey, &[DeviceShare]),
+    until: Instant,
+) -> Result<Edits, Ending> {
     let lost = |error: std::io::Error| Ending::PrepareFailed(format!("keep its devices: {error}"));
     let not_ready = |why| match why {
         NotReady::Late(stage) => Ending::LaunchTimeout(stage),
         NotReady::Refused(text) => Ending::PrepareFailed(text),
     };
-    let key = start.key.clone();
+    let key = run.clone();
     let kept = memory.with(move |memory| memory.allocations(&key)).await;
     let kept = kept.map_err(lost)?;
     let given = devices.allocate(shares, kept.clone(), until).await;
     let given = given.map_err(not_ready)?;
-    if given != kept {
-        let record = given_devices(&start.key, given.clone()).to_record();
+    let new: Vec<_> = given
+        .iter()
+        .filter(|it| !kept.contains(it))
+        .cloned()
+        .collect();
+    if !new.is_empty() {
+        let record = given_devices(run, [kept, new].concat()).to_record();
         let written = memory.with(move |memory| memory.keep(&[record])).await;
         written.and_then(|written| written).map_err(lost)?;
     }

@@ -116,6 +116,13 @@ impl Hardware {
         self.has_news |= before != Some(value);
     }
 
+    /// Gives the node a label, unless its configuration has one of that name.
+    pub(super) fn suggest(&mut self, name: &str, value: &str) {
+        if !self.config.labels.contains_key(name) {
+            self.label(name, value.to_owned());
+        }
+    }
+
     /// There may be something to tell.
     pub(super) fn has_news(&self) -> bool {
         self.has_news

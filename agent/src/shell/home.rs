@@ -7,16 +7,20 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::device::dra;
+use crate::discover::Disk;
 use crate::driver::AgentState;
 
 /// What an agent makes there, and what file systems put at their roots.
-const OURS: [&str; 5] = ["lock", "tasks", REGISTERED, IDENTITY, "lost+found"];
+const OURS: [&str; 6] = ["lock", "tasks", DISK, REGISTERED, IDENTITY, "lost+found"];
 
 /// There once a master has welcomed the agent; it holds the agent's id, for people.
 const REGISTERED: &str = "registered";
 
 /// The agent's identity, as in its checkpoint.
 const IDENTITY: &str = "identity";
+
+/// The bytes that were free when the agent last began without tasks.
+const DISK: &str = "disk";
 
 /// What every name of the checkpoint begins with.
 const CHECKPOINT: &str = "checkpoint";
@@ -55,6 +59,20 @@ pub(super) fn identity(directory: &Path) -> Option<Uuid> {
 /// Notes it. One that is cut is noted anew at the next start.
 pub(super) fn note_identity(directory: &Path, identity: Uuid) -> io::Result<()> {
     std::fs::write(directory.join(IDENTITY), format!("{identity}\n"))
+}
+
+/// The disk as it is to be offered. What running tasks have written is a part of their grants, and
+/// must not be missing from the whole as well.
+pub(super) fn disk(directory: &Path, mut disk: Disk, has_tasks: bool) -> Disk {
+    let file = directory.join(DISK);
+    if has_tasks {
+        let noted = std::fs::read_to_string(file).unwrap_or_default();
+        let noted = noted.parse().unwrap_or(0).min(disk.total_bytes);
+        disk.available_bytes = disk.available_bytes.max(noted);
+    } else {
+        let _less_is_offered = std::fs::write(file, disk.available_bytes.to_string());
+    }
+    disk
 }
 
 /// Says whether a master has welcomed this agent in an earlier life.

@@ -269,6 +269,7 @@ mod tests {
     /// Eight CPUs, of which one is offline and four may be used, and 1 GiB.
     fn machine() -> discover::Inventory {
         discover::Inventory {
+            disks: Vec::new(),
             cores: cores(4..8),
             online_cpus: 7,
             present_cpus: (0..8).collect(),

@@ -26,11 +26,35 @@ pub(super) struct Usual {
     pub(super) log_file_bytes: u64,
     /// Log files that are kept.
     pub(super) log_files: u32,
+    /// Most processes and threads.
+    pub(super) pids_limit: u32,
     /// For what is left when the command itself has ended.
     pub(super) rest_grace: Span,
     pub(super) ulimits: Vec<ResourceLimit>,
     /// What every task finds in its environment.
     pub(super) variables: BTreeMap<String, String>,
+}
+
+/// As it is set; else so that a task which forks without end leaves half to all others.
+pub(super) fn pids_limit(set: u32) -> u32 {
+    /// Of a kernel that nobody has tuned.
+    const USUAL: u32 = 32_768;
+    if set > 0 {
+        return set;
+    }
+    let read = |name: &&str| {
+        std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name))
+            .ok()?
+            .trim()
+            .parse::<u32>()
+            .ok()
+    };
+    ["pid_max", "threads-max"]
+        .iter()
+        .filter_map(read)
+        .min()
+        .unwrap_or(USUAL)
+        / 2
 }
 
 /// The name of a run in the file system.
@@ -77,7 +101,6 @@ pub(super) fn launch(
         PathBuf::from(&spec.working_directory)
     };
     let cores: Vec<u32> = start.resources.cores.iter().collect();
-    let memory = start.resources.memory;
     Ok(Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
@@ -89,25 +112,7 @@ pub(super) fn launch(
         log_directory: own.join("log"),
         log_file_bytes: spec.log_file.map_or(usual.log_file_bytes, |bytes| bytes.0),
         log_files: spec.log_files.unwrap_or(usual.log_files).max(1),
-        limits: Limits {
-            cpu_milli: start.resources.cpu.0,
-            cpu_limit_milli: None,
-            memory_bytes: (!memory.is_zero()).then_some(memory.0),
-            pids: None,
-            cores: if usual.cpusets {
-                cores.clone()
-            } else {
-                Vec::new()
-            },
-            also_shares: false,
-            mems: memory_nodes(&start.resources),
-            pages: pages(&start.resources),
-            devices: Vec::new(),
-            disk: (usual.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
-                directory: own.clone(),
-                bytes: start.resources.disk.0,
-            }),
-        },
+        limits: limits(start, usual, &own),
         cores,
         // Below a directory that nobody else may enter.
         tmp: Some(own.join("private/tmp")),
@@ -125,6 +130,35 @@ pub(super) fn launch(
         terminal: spec.terminal,
         run,
     })
+}
+
+/// What the kernel is to hold; `own` is the task's directory.
+fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
+    let (spec, memory) = (&start.spec, start.resources.memory);
+    let cores: Vec<u32> = start.resources.cores.iter().collect();
+    Limits {
+        cpu_milli: start.resources.cpu.0,
+        cpu_limit_milli: spec
+            .cpu_limit
+            .filter(|_| cores.is_empty())
+            .map(|limit| limit.0),
+        memory_bytes: (!memory.is_zero()).then_some(memory.0),
+        pids: Some(
+            spec.pids_limit
+                .unwrap_or(u32::MAX)
+                .min(usual.pids_limit)
+                .into(),
+        ),
+        cores: if usual.cpusets { cores } else { Vec::new() },
+        also_shares: false,
+        mems: memory_nodes(&start.resources),
+        pages: pages(&start.resources),
+        devices: Vec::new(),
+        disk: (usual.disk_limits && !start.resources.disk.is_zero()).then(|| DiskLimit {
+            directory: own.to_owned(),
+            bytes: start.resources.disk.0,
+        }),
+    }
 }
 
 /// What the task was granted, for itself: amounts in the units of its environment, names as the

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::topology::{Core, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Local, NodeMemory, Topology};
 
-use crate::device::Listed;
+use crate::device::{LINK, Listed, RESOURCE};
 use crate::discover::cpu::parse_list;
 use crate::discover::part::Part;
 use crate::discover::{Inventory, NumaNode};
@@ -35,6 +35,8 @@ pub(super) fn topology(
     Some(Topology {
         nodes: nodes(machine, is_here),
         devices: places(machine, devices),
+        links: links(devices),
+        disks: machine.disks.clone(),
         reserved: if is_whole {
             described.difference(named)
         } else {
@@ -108,6 +110,28 @@ fn places(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32
         (!nodes.is_empty()).then(|| (device.id.clone(), nodes))
     };
     devices.iter().filter_map(place).collect()
+}
+
+/// Devices of one kind, one resource and one link group, two by two.
+fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
+    let mut groups: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
+    for Listed { device, .. } in devices {
+        if let Some(link) = device.attributes.get(LINK) {
+            groups
+                .entry((
+                    device.class.as_str().split('/').next(),
+                    device.attributes.get(RESOURCE),
+                    link,
+                ))
+                .or_default()
+                .push(device.id.clone());
+        }
+    }
+    groups
+        .values()
+        .flat_map(|ids| ids.as_chunks().0)
+        .cloned()
+        .collect()
 }
 
 /// `memory` bytes over the NUMA nodes on which this agent has CPUs, as their own memory is; nothing

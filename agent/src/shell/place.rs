@@ -47,14 +47,21 @@ impl Place {
         std::fs::create_dir_all(&home).map_err(state("make the state directory", &home))?;
         home::check(&home).map_err(state("use the state directory", &home))?;
         let lock = lock(&home)?;
-        let machine = discover::discover(&config.roots, &home)?;
+        let mut machine = discover::discover(&config.roots, &home)?;
         let name = name_on(config, &machine)?;
-        inventory::check_reserved(config, &machine)?;
+        match inventory::check_reserved(config, &machine) {
+            // The machine may have shrunk under its tasks, which need their agent.
+            Err(error) if home::was_registered(&home) => {
+                tracing::warn!(%error, "what is left is offered")
+            }
+            checked => checked?,
+        }
         let shared = shared_directory(config);
         let has_tasks = |agent: &str| has_tasks(config, agent);
         let part = part::claim(&shared, &name, &config.part, &machine, &has_tasks)?;
         // After the claim, which has made sure that the name is one of a directory.
         let runs = run_directory(config, &name);
+        machine.disk = home::disk(&home, machine.disk, has_tasks(&name));
         Ok(Self {
             home,
             name,

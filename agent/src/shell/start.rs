@@ -234,7 +234,8 @@ pub async fn run(
     let memory = SharedMemory::new(Memory::new(checkpoint, folded));
     let equipment = Equipment::new(devices, memory, &found);
     let (asker, questions) = mpsc::channel(QUEUE);
-    let devices = equipment.serve(equipment::directory(&config), asker.clone());
+    let (plugins, containers) = (equipment::directory(&config), runtimes.containers.clone());
+    let devices = equipment.serve(plugins, asker.clone(), containers.clone());
     let host = NodeHost::new(
         equipment,
         (runtimes.clone(), events),
@@ -243,7 +244,7 @@ pub async fn run(
         ContactFile::below(&place.runs, place.machine.boot_id.clone()),
     );
     let first = core.restore(recorded, found, rebooted, host.now());
-    let registered = changes.subscribe();
+    let (registered, name) = (changes.subscribe(), place.name.clone());
     let (to_link, from_driver) = mpsc::channel(QUEUE);
     let (to_driver, from_link) = mpsc::channel(QUEUE);
     let wiring = Wiring {
@@ -255,7 +256,6 @@ pub async fn run(
     let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial));
     let linking = link(whose, masters, to_driver, from_driver);
     let sweeping = sweep_for_ever(home.clone(), config.keep_tasks, asker.clone());
-    let (name, containers) = (place.name.clone(), runtimes.containers.clone());
     let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
     let result = tokio::select! {
         result = drive(core, host, first, wiring, config.beacon, shutdown) => {
@@ -290,6 +290,7 @@ fn held(
         cpusets: isolation.serves(Controller::Cpuset).is_some(),
         log_file_bytes: config.log_file_bytes,
         log_files: config.log_files,
+        pids_limit: launch::pids_limit(config.pids_limit),
         rest_grace: config.rest_grace,
         ulimits: config.ulimits.clone(),
         variables: config.variables.clone(),

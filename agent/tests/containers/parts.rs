@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use mete_agent::device::NodeEdit;
 use mete_agent::isolate::{Controller, DiskLimit};
-use mete_agent::runtime::{Launch, Resize, Runtime, RuntimeEvent, Stop};
+use mete_agent::runtime::{Ending, Launch, Resize, Runtime, RuntimeEvent, Stop};
 use mete_model::container::{GroupEnd, Mount, Restart, Source, Volume};
 use mete_model::{Bytes, ContainerGroup};
+use mete_test_host::containers::Release;
 use mete_test_host::{QuotaDisk, lacks};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -48,6 +49,78 @@ fn read(path: &Path) -> String {
         .to_owned()
 }
 
+/// Kills all processes in the control group of a file.
+fn kill_beside(file: &Path) {
+    let pids = read(&file.with_file_name("cgroup.procs"));
+    for pid in pids
+        .lines()
+        .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+    {
+        let _went_with_the_first = kill_process(pid, Signal::KILL);
+    }
+}
+
+/// Case A7, 200 times with `METE_LONG`. Only its first time does a container begin anew at once, so
+/// each kill has a run of its own.
+#[test]
+fn a_container_that_is_killed_begins_anew_on_its_core() {
+    let rounds = if std::env::var_os("METE_LONG").is_some() {
+        100
+    } else {
+        1
+    };
+    both(async |containerd, directory| {
+        for round in 0..rounds {
+            let (mut node, _life) = Node::mortal(directory, containerd);
+            if node.isolation.serves(Controller::Cpuset).is_none() {
+                return lacks("cores of containers: cpusets");
+            }
+            let tells = "awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000";
+            let mut group = ContainerGroup::single(container("main", tells));
+            (group.end, group.containers[0].restart) = (GroupEnd::All, Restart::Always);
+            let task = format!("t{round}");
+            let mut launch = node.launch(&task, group);
+            (launch.cores, launch.limits.cores) = (vec![0], vec![0]);
+            node.runtime.prepare(launch.clone());
+            let file = || control_file(&node, &launch, "main", "cpuset.cpus");
+            wait_for("it runs", || {
+                node.output(&task, "main") == "0\n" && file().is_some()
+            })
+            .await;
+            kill_beside(&file().expect("its cpuset"));
+            wait_for("it runs again", || node.output(&task, "main") == "0\n0\n").await;
+            node.runtime.stop(&launch.run, AT_ONCE);
+            node.end_of(&launch.run).await;
+        }
+    });
+}
+
+#[test]
+fn hooks_of_a_device_are_run_by_a_runtime_with_cdi_and_no_other_takes_it() {
+    both(async |containerd, directory| {
+        let (specs, mark) = (
+            containerd.socket().with_file_name("cdi"),
+            directory.join("hooked"),
+        );
+        let spec = format!(
+            r#"{{"cdiVersion":"0.5.0","kind":"a.com/gpu","devices":[{{"name":"one",
+"containerEdits":{{"hooks":[{{"hookName":"createRuntime","path":"/bin/touch",
+"args":["touch",{mark:?}]}}]}}}}]}}"#
+        );
+        std::fs::create_dir_all(&specs).expect("writable");
+        std::fs::write(specs.join("a.json"), spec).expect("writable");
+        let mut node = Node::open(directory, containerd);
+        let mut launch = node.launch("t", ContainerGroup::single(container("main", "true")));
+        launch.edits.for_runtime = vec!["a.com/gpu=one".to_owned()];
+        node.runtime.prepare(launch.clone());
+        let ending = node.end_of(&launch.run).await.ending;
+        match containerd.release() {
+            Release::Built => assert_eq!((ending, mark.exists()), (Ending::Code(0), true)),
+            Release::Packaged => assert!(format!("{ending:?}").contains("no CDI"), "{ending:?}"),
+        }
+    });
+}
+
 /// Cases A7, A9 and C9.
 #[test]
 fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_during_a_resize() {
@@ -82,13 +155,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
         std::fs::write(&cpus, "0").expect("root may");
         assert!(!node.isolation.reconcile().repaired.is_empty());
         assert_eq!(read(&cpus), "1");
-        let pids = read(&cpus.with_file_name("cgroup.procs"));
-        for pid in pids
-            .lines()
-            .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
-        {
-            let _went_with_the_first = kill_process(pid, Signal::KILL);
-        }
+        kill_beside(&cpus);
         wait_for("it runs again", || node.output("t", "main") == "1\n1\n").await;
 
         group.containers[0].memory = Bytes(64 << 20);

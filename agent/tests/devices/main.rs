@@ -302,7 +302,10 @@ async fn a_task_ends_with_its_device_only_where_its_class_says_so_and_never_with
         .for_each(|plugin| plugin.has(vec![device("0", false, &[])]));
     node.lists("!a.com/gpu/0 !a.com/nic/0").await;
     assert_eq!(node.devices.failed(ids.iter()), ids);
-    let ends = ids.each_ref().map(|id| node.devices.ends_task(id));
+    let ends = ["nic/a.com", "gpu/a.com"].map(|it| {
+        node.devices
+            .ends_task(&ClassPath::new(it).expect("a class"))
+    });
     assert_eq!(ends, [false, true]);
     for plugin in plugins {
         plugin.die();

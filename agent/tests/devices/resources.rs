@@ -33,7 +33,7 @@ async fn client(socket: &Path, world: &World) -> PodResourcesListerClient<Channe
         }
     });
     let own = socket.to_owned();
-    tokio::spawn(async move { podresources::serve(&own, asker).await });
+    tokio::spawn(async move { podresources::serve(&own, asker, None).await });
     until("the socket", || socket.exists().then_some(())).await;
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
     let endpoint = endpoint.expect("a path").timeout(Duration::from_secs(10));

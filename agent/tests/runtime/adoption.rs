@@ -284,6 +284,6 @@ fn control_files(leaves: &[Leaf]) -> BTreeMap<PathBuf, String> {
         let v1 = leaf.v1.values().filter(|leaf| leaf.owned);
         leaf.v2.iter().chain(v1.map(|leaf| &leaf.directory))
     });
-    // The run's own directory, its task group's, and the agent's.
-    settings_in(own.flat_map(|leaf| leaf.ancestors().take(3)))
+    // The run's own directory, and the agent's.
+    settings_in(own.flat_map(|leaf| leaf.ancestors().take(2)))
 }

@@ -294,12 +294,12 @@ impl Job {
         }
     }
 
-    /// Those of an elastic gang that were not there at its end were not needed.
+    /// Executors, or members of an elastic gang, that were not there at the end were not needed.
     fn did_without_some(&self) -> bool {
         let cancelled = |element: &&Element| element.state == State::Cancelled;
         let mut cancelled = self.elements.iter().filter(cancelled);
         let was_away = |element: &Element| element.attempts == element.requeues;
-        self.is_elastic() && self.counts.completed > 0 && cancelled.all(was_away)
+        (self.is_elastic() || self.spawns()) && self.counts.completed > 0 && cancelled.all(was_away)
     }
 
     /// The highest exit code, and a signal if any element ended by one.
@@ -345,6 +345,11 @@ impl Job {
         } else {
             0
         };
+        let needless = if self.spawns() && self.did_without_some() {
+            self.counts.cancelled
+        } else {
+            0
+        };
         let elements = u32::try_from(self.elements.len()).unwrap_or(u32::MAX);
         wire::JobRow {
             job: self.name.clone(),
@@ -354,12 +359,12 @@ impl Job {
             submitted_ms: self.submitted.0,
             started_ms: ms(self.started),
             ended_ms: ms(self.ended),
-            elements: elements.saturating_sub(unused),
+            elements: elements.saturating_sub(unused).saturating_sub(needless),
             pending: self.counts.pending.saturating_sub(unused),
             running: self.counts.running,
             completed: self.counts.completed,
             failed: self.counts.failed,
-            cancelled: self.counts.cancelled,
+            cancelled: self.counts.cancelled.saturating_sub(needless),
             exit_code,
             exit_signal,
             reason: reason.unwrap_or_default().to_owned(),

@@ -116,7 +116,7 @@ pub(crate) fn read(
     }
     for job in jobs
         .iter_mut()
-        .filter(|job| !job.spec.in_session.is_empty())
+        .filter(|job| job.is_in_session() && job.spec.reuse == 0)
     {
         let text = texts.remove(&job.number).unwrap_or_default();
         let whole = Input::read(&text).ok();

@@ -14,6 +14,7 @@ mod lost;
 mod ready;
 mod reclaim;
 mod recover;
+mod reuse;
 mod select;
 mod sessions;
 mod verdict;
@@ -225,6 +226,9 @@ impl Queue {
         let mut job = Self::check(spec, key, self.next_number, now)?;
         job.input = input;
         self.resolve(&mut job)?;
+        if job.spec.reuse > 0 {
+            self.submit_executors(&mut job, now)?;
+        }
         let number = job.number;
         self.next_number = self.next_number.saturating_add(1);
         // Its record alone, in one step: elements that are not stored wait.

@@ -35,6 +35,16 @@ const INTERPRETERS: [(&str, &str, bool); 12] = [
 /// # Errors
 /// Why the job's script cannot be.
 pub(crate) fn command(spec: &JobSpec) -> Result<Vec<String>, String> {
+    if spec.session.is_some_and(|session| session.spawns) {
+        // Files of output are each element's, so their shell is inside.
+        let each = command(&JobSpec {
+            session: None,
+            ..spec.clone()
+        })?;
+        let before = format!("exec {EXECUTOR} --spawn -- \"$@\"");
+        let shell = ["/bin/sh", "-c", &before, "mete"].map(str::to_owned);
+        return Ok(shell.into_iter().chain(each).collect());
+    }
     let inner = if spec.script.is_empty() {
         spec.command.clone()
     } else {

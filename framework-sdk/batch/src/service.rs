@@ -365,10 +365,14 @@ impl BatchService for Api {
             let resolved = self.shared.read(|queue| queue.resolve(&mut job));
             resolved.map_err(|refused| status(&refused))?;
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
+            let grants = match job.spec.reuse {
+                0 => job.wanted(),
+                most => job.wanted().min(most),
+            };
             return Ok(Response::new(wire::SubmitResponse {
                 job: String::new(),
                 elements,
-                claim: (!job.is_in_session()).then(|| demand::written(&job, job.wanted())),
+                claim: (!job.is_in_session()).then(|| demand::written(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),
             }));
         }

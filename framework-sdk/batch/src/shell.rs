@@ -428,6 +428,7 @@ impl Shell {
                 let updates = std::mem::take(&mut self.unacknowledged);
                 self.session.acknowledge_all(updates);
                 self.feed();
+                self.shared.tell();
             }
             // The master takes nothing at the moment, whatever it is.
             Some(Error::Unavailable(_)) => return Ok(()),

@@ -52,6 +52,8 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     let command = script::command(&job.spec).unwrap_or_default();
     let mut spec = TaskSpec::command(&job.spec.name, command)
         .working_directory(&job.spec.working_directory)
+        .cpu_limit_milli(job.spec.cpu_limit_milli)
+        .pids_limit(job.spec.pids_limit)
         .env("METE_JOB", &job.name);
     for (name, value) in &job.spec.environment {
         spec = spec.env(name, value);
@@ -61,6 +63,9 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     }
     if job.spec.time_limit_ms > 0 {
         spec = spec.time_limit(Duration::from_millis(job.spec.time_limit_ms));
+    }
+    if job.spec.ends.as_ref().is_some_and(|it| it.end_with_device) {
+        spec = spec.end_with_device();
     }
     if job.spec.gang {
         spec = spec.replace_after(WAIT_FOR_NODE);

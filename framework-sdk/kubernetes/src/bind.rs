@@ -20,7 +20,7 @@ use crate::places::Obstacle;
 use crate::reboot::{REBOOTED, ended_attempt};
 use crate::shared::{Shared, locked};
 use crate::tell::write_with;
-use crate::{demand, pod};
+use crate::{advertised, demand, pod};
 
 /// A grant that others take first is tried again so often.
 const TRIES: u32 = 4;
@@ -168,6 +168,7 @@ fn names_of(granted: &Resources) -> Option<String> {
 /// As [`bind`].
 pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
     let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
     for _ in 0..TRIES {
@@ -217,10 +218,7 @@ async fn begin(
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let facts = shared.facts(node);
     let facts = facts.ok_or_else(|| format!("{}: the node is not known", Code::Busy))?;
-    let mut task = pod::task_of(pod, &facts).map_err(|obstacles| {
-        let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
-        format!("{}: {}", Code::Unsupported, all.join("; "))
-    })?;
+    let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::manifests::RIGHTS;
 
 /// The oldest minor release of Kubernetes 1 that the framework is made for.
-const OLDEST: u32 = 33;
+const OLDEST: u32 = 34;
 
 /// One thing that was looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]

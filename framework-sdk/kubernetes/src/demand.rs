@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use mete_sdk::model::ClaimId;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::text::is_word;
@@ -17,6 +17,7 @@ use crate::book::is_waiting;
 use crate::dra::{demand_of, has_claims};
 use crate::lives::is_to_admit;
 use crate::node::PREFIX;
+use crate::pod::unsupported;
 use crate::shared::{Shared, locked, rest};
 
 /// The scheduler that asks us, if a pod names none.
@@ -27,6 +28,9 @@ const TOGETHER: Duration = Duration::from_millis(50);
 
 /// After a failure.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// In front of `zone` and `region`.
+const TOPOLOGY: &str = "topology.kubernetes.io/";
 
 /// All names of ours begin so.
 const NAME: &str = "pods-";
@@ -99,13 +103,20 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
         let kept = before
             .remove(&uid)
             .filter(|(old, _)| Arc::ptr_eq(old, &pod));
-        // ResourceClaims change while their pods do not.
-        let lasts = kept.is_some() || !has_claims(shared, &pod);
+        // ResourceClaims and the zones of agents change while pods do not.
+        let is_zoned = || {
+            pod.spec
+                .iter()
+                .flat_map(required)
+                .any(|it| it.0.starts_with(TOPOLOGY))
+        };
+        let lasts = kept.is_some() || !(has_claims(shared, &pod) || is_zoned());
         let claim = match kept {
             Some((_, claim)) => claim,
-            // What is no shape has its obstacle told by the extender.
+            // What can never run has its obstacle told by the extender.
             None => demand_of(shared, &pod)
                 .ok()
+                .filter(|_| unsupported(&pod).is_none())
                 .map(|shape| claim(shared, &pod, &shape)),
         };
         if let Some((id, claim)) = &claim {
@@ -154,7 +165,7 @@ pub(crate) fn claim(shared: &Shared, pod: &Pod, shape: &Shape) -> (String, Claim
         .as_ref()
         .and_then(|spec| spec.priority)
         .unwrap_or(0);
-    let wishes = wishes(pod);
+    let wishes = wishes(pod, |label| shared.places().has_label(label));
     let mut claim = Claim::from_shape(shape.clone())
         .role(role)
         .priority(priority)
@@ -182,16 +193,21 @@ pub(crate) fn claim(shared: &Shared, pod: &Pod, shape: &Shape) -> (String, Claim
 
 /// What a pod says of its node, as far as it concerns labels and taints of mete; the scheduler
 /// knows the rest. `true` = a taint that it tolerates.
-fn wishes(pod: &Pod) -> Vec<(bool, String)> {
+fn wishes(pod: &Pod, agents_have: impl Fn(&str) -> bool) -> Vec<(bool, String)> {
     let mut wishes = vec![(false, RUNTIME.to_owned())];
     let Some(spec) = &pod.spec else { return wishes };
-    for (label, value) in spec.node_selector.iter().flatten() {
-        let label = match label.as_str() {
-            "kubernetes.io/hostname" => Some("node"),
+    for (label, values) in required(spec) {
+        let label = match label {
+            "kubernetes.io/hostname" | "metadata.name" => Some("node"),
+            // Others may have put such a one on the nodes.
+            label if label.starts_with(TOPOLOGY) => {
+                label.strip_prefix(TOPOLOGY).filter(|it| agents_have(it))
+            }
             label => label.strip_prefix(PREFIX),
         };
-        let label = label.filter(|label| is_word(label, 63) && is_word(value, 63));
-        wishes.extend(label.map(|label| (false, format!("{label}={value}"))));
+        let are_words = values.iter().all(|value| is_word(value, 63));
+        let label = label.filter(|label| is_word(label, 63) && are_words);
+        wishes.extend(label.map(|label| (false, format!("{label}={}", values.join("|")))));
     }
     for toleration in spec.tolerations.iter().flatten() {
         match toleration.key.as_deref() {
@@ -205,6 +221,24 @@ fn wishes(pod: &Pod) -> Vec<(bool, String)> {
     wishes.sort();
     wishes.dedup();
     wishes
+}
+
+/// Labels of which its node must have one of these values: by its selector, and by an affinity
+/// without alternatives, as the pods of a DaemonSet have it.
+fn required(spec: &PodSpec) -> impl Iterator<Item = (&str, &[String])> {
+    let selected = spec.node_selector.iter().flatten();
+    let selected = selected.map(|(label, value)| (label.as_str(), std::slice::from_ref(value)));
+    let affinity = spec.affinity.iter().flat_map(|it| &it.node_affinity);
+    let affinity = affinity.flat_map(|it| &it.required_during_scheduling_ignored_during_execution);
+    let terms = affinity
+        .map(|it| &it.node_selector_terms)
+        .filter(|terms| terms.len() == 1)
+        .flatten();
+    let tests = terms
+        .flat_map(|it| it.match_fields.iter().chain(&it.match_expressions))
+        .flatten();
+    let tests = tests.filter(|test| test.operator == "In");
+    selected.chain(tests.filter_map(|test| Some((test.key.as_str(), test.values.as_deref()?))))
 }
 
 /// FNV-1a: the same in every release.
@@ -223,16 +257,29 @@ mod tests {
     fn what_a_pod_says_of_nodes_of_ours_goes_with_its_claim() {
         let pod = json!({ "metadata": {}, "spec": {
             "containers": [],
-            "nodeSelector": { "kubernetes.io/hostname": "n1", "mete/rack": "r7", "disk": "ssd" },
+            "nodeSelector": {
+                "mete/rack": "r7", "disk": "ssd",
+                "topology.kubernetes.io/zone": "a", "topology.kubernetes.io/region": "north",
+            },
+            "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": {
+                "nodeSelectorTerms": [{ "matchFields": [
+                    { "key": "metadata.name", "operator": "In", "values": ["n1"] },
+                ]}],
+            }}},
             "tolerations": [
                 { "key": "mete/old" }, { "key": "node.kubernetes.io/not-ready" },
                 { "operator": "Exists" },
             ],
         }});
         let pod: Pod = serde_json::from_value(pod).expect("a pod");
-        let (taints, places): (Vec<_>, Vec<_>) = wishes(&pod).into_iter().partition(|(is, _)| *is);
+        let (taints, places): (Vec<_>, Vec<_>) = wishes(&pod, |it| it == "zone")
+            .into_iter()
+            .partition(|(is, _)| *is);
         let texts = |list: Vec<(bool, String)>| list.into_iter().map(|it| it.1).collect::<Vec<_>>();
         assert_eq!(texts(taints), ["*", "old"]);
-        assert_eq!(texts(places), ["container-runtime", "node=n1", "rack=r7"]);
+        assert_eq!(
+            texts(places),
+            ["container-runtime", "node=n1", "rack=r7", "zone=a"]
+        );
     }
 }

@@ -19,15 +19,14 @@ const AGAIN: Duration = Duration::from_secs(1);
 pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let pods = notice.runs.iter();
-        let mut left: Vec<Arc<Pod>> = pods
-            .filter_map(|run| shared.pod(run.task.as_str()))
-            .collect();
+        let mut left = notice.runs;
         while !left.is_empty() && tokio::time::Instant::now() < notice.deadline {
             let mut refused = Vec::new();
-            for pod in left {
-                if !evict(&shared, &pod).await {
-                    refused.push(pod);
+            for run in left {
+                match shared.pod(run.task.as_str()) {
+                    Some(pod) if evict(&shared, &pod).await => {}
+                    // The watch may not know it yet.
+                    Some(_) | None => refused.push(run),
                 }
             }
             left = refused;

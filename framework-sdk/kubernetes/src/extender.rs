@@ -17,7 +17,7 @@ use crate::bind::{Asked, bind};
 use crate::dra::own_shape;
 use crate::error::Error;
 use crate::shared::Shared;
-use crate::why;
+use crate::{advertised, pod, why};
 
 /// A pod, and the names of some ten thousand nodes.
 const MOST_BYTES: usize = 8 << 20;
@@ -86,7 +86,11 @@ async fn filter(State(shared): State<Arc<Shared>>, Json(asked): Json<Question>) 
             .clone_into(&mut answer.error);
         return Json(answer);
     };
-    let shape = own_shape(&shared, &asked.pod);
+    if let Some(node) = names.iter().find(|name| shared.is_ours(name)) {
+        advertised::learn(&shared, &asked.pod, node).await;
+    }
+    let shape = own_shape(&shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
+    let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.is_fresh();
     let places = shared.places();
     for name in names {
@@ -97,8 +101,9 @@ async fn filter(State(shared): State<Arc<Shared>>, Json(asked): Json<Question>) 
         let shape = match &shape {
             Ok(shape) => shape,
             Err(why) => {
-                let why = format!("INVALID: {why}");
-                answer.failed_and_unresolvable_nodes.insert(name, why);
+                answer
+                    .failed_and_unresolvable_nodes
+                    .insert(name, why.clone());
                 continue;
             }
         };

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease as LeaseObject;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use serde::Deserialize as _;
 use serde_json::json;
 
 use crate::nodes::MANAGER;
@@ -38,6 +40,8 @@ pub(crate) struct Lease {
     uid: String,
     heard: Option<Instant>,
     renewed: Option<Instant>,
+    /// Of the object as it was written last.
+    version: Option<String>,
     /// That it has run out.
     is_told: bool,
 }
@@ -64,11 +68,12 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let due = shared.leases().clone().into_iter();
         let due = due.filter(|(_, lease)| lease.is_due());
         let renewed = due.map(|(name, lease)| async move {
-            match renew(&shared.client, &name, &lease.uid).await {
-                Ok(()) => {
+            match renew(&shared.client, &name, &lease).await {
+                Ok(written) => {
                     if let Some(lease) = shared.leases().get_mut(&name) {
                         lease.renewed = Some(Instant::now());
                         lease.is_told = false;
+                        lease.version = written.metadata.resource_version;
                     }
                 }
                 Err(error) => tracing::warn!(%error, node = name, "a lease is not renewed"),
@@ -80,7 +85,8 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-async fn renew(client: &Client, name: &str, uid: &str) -> kube::Result<()> {
+async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseObject> {
+    let uid = &last.uid;
     let leases: Api<LeaseObject> = Api::namespaced(client.clone(), LEASES);
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
@@ -94,7 +100,17 @@ async fn renew(client: &Client, name: &str, uid: &str) -> kube::Result<()> {
             "renewTime": format!("{:.6}", Timestamp::now()),
         },
     });
+    // To apply costs the API server several times as much, and so does a list of whose each field
+    // is.
+    if last.version.is_some()
+        && let Ok(mut whole) = LeaseObject::deserialize(&lease)
+    {
+        whole.metadata.resource_version.clone_from(&last.version);
+        whole.metadata.managed_fields = Some(vec![ManagedFieldsEntry::default()]);
+        if let Ok(written) = leases.replace(name, &PostParams::default(), &whole).await {
+            return Ok(written);
+        }
+    }
     let params = PatchParams::apply(MANAGER).force();
-    leases.patch(name, &params, &Patch::Apply(&lease)).await?;
-    Ok(())
+    leases.patch(name, &params, &Patch::Apply(&lease)).await
 }

@@ -27,6 +27,7 @@
 
 #![forbid(unsafe_code)]
 
+mod advertised;
 mod bind;
 mod book;
 mod certificates;

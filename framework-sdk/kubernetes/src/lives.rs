@@ -15,6 +15,7 @@ use serde_json::json;
 
 use crate::bind::{ATTEMPT, NAMESPACE, POD, commit, leave, show_grant};
 use crate::book::{is_over, name_of, node_of, place_of};
+use crate::pod::{collide, host_ports};
 use crate::resize::resize;
 use crate::shared::Shared;
 use crate::supply::{due, supply};
@@ -276,13 +277,42 @@ fn is_for_good(why: &str) -> bool {
     matches!(why.split(':').next(), Some("UNSUPPORTED" | "INVALID"))
 }
 
+/// A port of its node that a pod wants, and another has or has wanted before.
+fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
+    let own = pod
+        .spec
+        .as_ref()
+        .map(host_ports)
+        .filter(|own| !own.is_empty())?;
+    let turn = |pod: &Pod| {
+        (
+            !has_run(pod),
+            pod.metadata.creation_timestamp.clone(),
+            pod.metadata.uid.clone(),
+        )
+    };
+    let book = shared.book();
+    let beside = book
+        .pods()
+        .values()
+        .filter(|it| node_of(it) == node_of(pod) && !is_over(it));
+    let before = beside.filter(|it| it.metadata.uid != pod.metadata.uid && turn(it) < turn(pod));
+    let mut taken = before.flat_map(|it| &it.spec).flat_map(host_ports);
+    taken
+        .find(|it| own.iter().any(|own| collide(own, it)))
+        .map(|it| it.host_port)
+}
+
 /// Somebody else has put the pod there: it gets its grant now, or fails.
 async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
-    let Err(why) = commit(shared, pod, node).await else {
+    let granted = match taken_port(shared, pod) {
+        Some(port) => Err(format!("CONFLICT: another pod has port {port} of {node}")),
+        None => commit(shared, pod, node).await.map(drop),
+    };
+    let Err(why) = granted else {
         shared.not_refused(uid);
-
         return Ok(());
     };
     let code = why.split(':').next().unwrap_or_default();
@@ -307,6 +337,7 @@ async fn admit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<(), String
         "CPU_SHORT" | "CORES_SHORT" => "OutOfcpu",
         "MEMORY_SHORT" => "OutOfmemory",
         "DISK_SHORT" => "OutOfephemeral-storage",
+        "CONFLICT" => "NodePorts",
         _ => "UnexpectedAdmissionError",
     };
     let status = json!({ "phase": "Failed", "reason": reason, "message": why });

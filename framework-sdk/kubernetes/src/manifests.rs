@@ -19,7 +19,11 @@ pub(crate) const RIGHTS: &[(&str, &str, &[&str])] = &[
     ("", "pods/status", &["patch"]),
     ("", "pods/binding", &["create"]),
     ("", "pods/eviction", &["create"]),
-    ("coordination.k8s.io", "leases", &["get", "create", "patch"]),
+    (
+        "coordination.k8s.io",
+        "leases",
+        &["get", "create", "patch", "update"],
+    ),
     ("", "resourcequotas", &["get", "create", "patch"]),
     // What pods are given: files, variables, logins, tokens.
     ("", "configmaps", &["get"]),

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::jiff::Timestamp;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::device::WHOLE;
@@ -38,27 +39,33 @@ pub(crate) struct Common {
 /// The object as it is made first.
 pub(crate) fn created(name: &str, place: &Place) -> Value {
     let mut node = applied(name, place);
+    let provider = format!("mete://{}", place.agent.agent);
+    node["spec"] = json!({ "taints": taints(place), "providerID": provider });
+    node
+}
+
+/// Those that its agent has.
+pub(crate) fn taints(place: &Place) -> Vec<Taint> {
     let taints = place.agent.labels.iter().filter_map(|(label, value)| {
         let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
-        is_label(&key, value).then(|| json!({ "key": key, "value": value, "effect": "NoSchedule" }))
+        is_label(&key, value).then(|| Taint {
+            key,
+            value: Some(value.clone()).filter(|it| !it.is_empty()),
+            effect: "NoSchedule".to_owned(),
+            ..Taint::default()
+        })
     });
-    let taints: Vec<Value> = taints.collect();
-    node["spec"] =
-        json!({ "taints": taints, "providerID": format!("mete://{}", place.agent.agent) });
-    node
+    taints.collect()
 }
 
 /// Labels and annotations.
 pub(crate) fn applied(name: &str, place: &Place) -> Value {
     let agent = &place.agent;
-    let given = |label: &str, or: &str| {
-        agent
-            .labels
-            .get(label)
-            .map_or(or, String::as_str)
-            .to_owned()
-    };
-    let arch = match std::env::consts::ARCH {
+    let arch = match agent
+        .labels
+        .get("arch")
+        .map_or(std::env::consts::ARCH, String::as_str)
+    {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
@@ -84,7 +91,7 @@ pub(crate) fn applied(name: &str, place: &Place) -> Value {
         (AGENT.to_owned(), agent.agent.to_string()),
         ("kubernetes.io/hostname".to_owned(), name.to_owned()),
         ("kubernetes.io/os".to_owned(), "linux".to_owned()),
-        ("kubernetes.io/arch".to_owned(), given("arch", arch)),
+        ("kubernetes.io/arch".to_owned(), arch.to_owned()),
         ("node-role.kubernetes.io/mete".to_owned(), String::new()),
     ]);
     json!({

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Service, Taint};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
@@ -22,7 +22,7 @@ use crate::facts::facts;
 use crate::front::Front;
 use crate::leases::{LATE, RENEW};
 use crate::lives::only;
-use crate::node::{AGENT, Common, amounts, applied, created, second, status};
+use crate::node::{AGENT, Common, PREFIX, amounts, applied, created, second, status, taints};
 use crate::places::Place;
 use crate::serving::Serving;
 use crate::shared::{Shared, rest};
@@ -49,6 +49,8 @@ struct Kept {
     place: Option<Place>,
     object: Value,
     amounts: Value,
+    /// Those of its taints that are ours.
+    taints: Vec<Taint>,
     /// Since when it has been ready without a break.
     since: String,
     /// Its status, and any part of it.
@@ -101,9 +103,9 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Common {
         match version.and_then(|version| Ok((version, ours?))) {
             Ok((version, ours)) => {
                 for node in ours {
-                    let name = node.metadata.name.unwrap_or_default();
+                    let name = node.metadata.name.clone().unwrap_or_default();
                     shared.own(&name, true);
-                    kept.insert(name, Kept::found(node.metadata.uid.unwrap_or_default()));
+                    kept.insert(name, Kept::found(node));
                 }
                 let plain = version.git_version.split(['+', '-']).next();
                 let release = env!("CARGO_PKG_VERSION");
@@ -152,9 +154,10 @@ async fn serving(shared: &Shared) -> Option<Serving> {
 }
 
 impl Kept {
-    fn found(uid: String) -> Self {
+    fn found(node: Node) -> Self {
         Self {
-            uid,
+            taints: taints_of(&node).0,
+            uid: node.metadata.uid.unwrap_or_default(),
             place: None,
             object: Value::Null,
             amounts: Value::Null,
@@ -226,7 +229,7 @@ async fn one(
     let mut kept = match kept {
         Some(kept) => kept,
         None => match create(shared, &name, &place).await {
-            Ok(uid) => Kept::found(uid),
+            Ok(node) => Kept::found(node),
             Err(why) => {
                 tracing::warn!(node = name, why, "there is no node for an agent");
                 return None;
@@ -271,7 +274,7 @@ async fn one(
     Some((name, kept))
 }
 
-async fn create(shared: &Shared, name: &str, place: &Place) -> Result<String, String> {
+async fn create(shared: &Shared, name: &str, place: &Place) -> Result<Node, String> {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
     let params = PostParams {
@@ -295,7 +298,28 @@ async fn create(shared: &Shared, name: &str, place: &Place) -> Result<String, St
         shared.own(name, false);
         return Err("a node of this name is there already, and it is not ours".to_owned());
     }
-    Ok(made.metadata.uid.unwrap_or_default())
+    Ok(made)
+}
+
+/// Ours, and those of others.
+fn taints_of(node: &Node) -> (Vec<Taint>, Vec<Taint>) {
+    let all = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    all.cloned()
+        .partition(|taint| taint.key.starts_with(PREFIX))
+}
+
+/// Taints are one field for all who write them: it is read, and written unless it has changed.
+async fn write_taints(nodes: &Api<Node>, name: &str, ours: &[Taint]) -> kube::Result<()> {
+    let node = nodes.get(name).await?;
+    let (version, all) = (
+        &node.metadata.resource_version,
+        [ours, &taints_of(&node).1].concat(),
+    );
+    let patch = json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": all } });
+    nodes
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+        .map(drop)
 }
 
 async fn write(
@@ -310,6 +334,11 @@ async fn write(
     let last = kept.written.map(|at| at.elapsed());
     if last.is_some() && kept.touched.is_some_and(|at| at.elapsed() < WRITE.0) {
         return Ok(());
+    }
+    let taints = taints(place);
+    if taints != kept.taints {
+        write_taints(&nodes, name, &taints).await?;
+        kept.taints = taints;
     }
     let (object, amounts) = (applied(name, place), amounts(place, held, common));
     if object != kept.object {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
-use mete_sdk::model::{AgentId, DeviceShare, Miss, OfferId, fit_on};
+use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, Shape, Spot};
 
 /// Longest name of a node.
@@ -151,6 +151,19 @@ impl Places {
     /// All nodes by name.
     pub(crate) fn nodes(&self) -> &BTreeMap<String, Place> {
         &self.nodes
+    }
+
+    /// Says whether any agent has a device of this class, in whatever state.
+    pub(crate) fn has_class(&self, class: &ClassPath) -> bool {
+        let mut all = self.nodes.values().flat_map(|it| &it.agent.devices);
+        all.any(|device| device.class.is_within(class))
+    }
+
+    /// Says whether any agent has this label.
+    pub(crate) fn has_label(&self, label: &str) -> bool {
+        self.nodes
+            .values()
+            .any(|it| it.agent.labels.contains_key(label))
     }
 
     /// Says whether a pod of this shape can be there now.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource as _};
-use mete_sdk::model::GroupSize;
+use mete_sdk::model::{ClassPath, GroupSize};
 use mete_sdk::node::groups::GroupState;
 use mete_sdk::{FreeView, RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
 use tokio::sync::{Notify, watch};
@@ -75,6 +75,8 @@ pub(crate) struct Shared {
     paused: Mutex<BTreeSet<String>>,
     /// The claims of pods that wait.
     pub(crate) claims: Mutex<demand::Known>,
+    /// Extended resources that others have given to nodes.
+    pub(crate) advertised: Mutex<BTreeSet<ClassPath>>,
     /// Grants on their way.
     pub(crate) granting: Mutex<BTreeMap<RunId, Granting>>,
     doors: [tokio::sync::Mutex<()>; DOORS],
@@ -130,6 +132,7 @@ impl Shared {
             reports: Mutex::default(),
             ours: Mutex::default(),
             granting: Mutex::default(),
+            advertised: Mutex::default(),
             sizes: Mutex::default(),
             paused: Mutex::default(),
             claims: Mutex::default(),
@@ -258,12 +261,14 @@ impl Shared {
     }
 
     /// Says whether what has changed of a pod may wait for more; the pod is looked at again when it
-    /// has waited for so long.
+    /// has waited for so long. Among many that begin at once each takes longer, and waits longer:
+    /// up to five times.
     pub(crate) fn is_early(self: &Arc<Self>, uid: &str, longest: Duration) -> bool {
         let mut early = locked(&self.early);
         if let Some(until) = early.get(uid) {
             return Instant::now() < *until;
         }
+        let longest = longest * u32::try_from(1 + early.len() / 8).map_or(5, |it| it.min(5));
         early.insert(uid.to_owned(), Instant::now() + longest);
         let (shared, uid) = (Arc::clone(self), uid.to_owned());
         tokio::spawn(async move {

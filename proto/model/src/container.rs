@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::quantity::{Bytes, MilliCpu};
 
+mod devices;
 mod life;
 mod volume;
 
@@ -56,6 +57,31 @@ pub struct ContainerGroup {
     /// Which of the container runtime's handlers runs it, by the name that its settings on the node
     /// give that one; empty = the usual one.
     pub handler: String,
+    /// With a network of its own: ports of the node that lead to it.
+    pub ports: Vec<HostPort>,
+}
+
+/// A port of a node that leads to a port of a group. The broker does not count them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HostPort {
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+    /// The group's.
+    pub port: u16,
+    /// The node's.
+    pub host_port: u16,
+    /// Empty = all addresses of the node.
+    pub host_address: String,
+}
+
+impl HostPort {
+    fn can_be(&self) -> bool {
+        let address = &self.host_address;
+        ["TCP", "UDP", "SCTP"].contains(&self.protocol.as_str())
+            && self.port > 0
+            && self.host_port > 0
+            && (address.is_empty() || address.parse::<core::net::IpAddr>().is_ok())
+    }
 }
 
 /// When a group ends, and what becomes of one that cannot begin.
@@ -153,6 +179,8 @@ pub struct Container {
     /// Its own of the group's huge pages, by size. Where any container names some, each has only
     /// those that it names.
     pub pages: crate::Pages,
+    /// Its own of the group's devices. Those that no container names are everybody's.
+    pub devices: Vec<crate::DeviceWant>,
 }
 
 /// When an image is pulled.
@@ -221,6 +249,12 @@ impl ContainerGroup {
             for (field, rule) in container.faults() {
                 add(format!("{list}[{index}].{field}"), rule);
             }
+            if container.devices.len() > 16 {
+                add(
+                    format!("{list}[{index}].devices"),
+                    "are of more than 16 classes",
+                );
+            }
             if !names.insert(container.name.as_str()) {
                 let rule = "is the name of another container of the group";
                 add(format!("{list}[{index}].name"), rule);
@@ -236,6 +270,12 @@ impl ContainerGroup {
         if self.end == GroupEnd::First && task.is_some_and(|task| task.restart != Restart::Never) {
             let rule = "is for the others: with the first container the task ends";
             add("containers[0].restart".into(), rule);
+        }
+        if self.ports.len() > 1024 || !self.ports.iter().all(HostPort::can_be) {
+            add(
+                "ports".into(),
+                "must be at most 1024, of TCP, UDP or SCTP, 1 to 65535, at IP addresses",
+            );
         }
         for (place, rule) in self.faults_of_volumes() {
             add(place, rule);

@@ -15,7 +15,7 @@ use std::fmt;
 use crate::counters::Drawing;
 use crate::cpu_set::CpuSet;
 use crate::demand::{DeviceWant, Shape};
-use crate::device::{ClassPath, DeviceShare, WHOLE};
+use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::reason::Code;
 use crate::resources::Resources;
@@ -193,7 +193,7 @@ pub fn fit_on(
         want: count,
         have: free.cores.len(),
     })?;
-    let devices = pick_devices(shape, free, |_anywhere| true)?;
+    let devices = pick_devices(shape, free, links(topology), |_anywhere| true)?;
     let local = places::pages_anywhere(shape, free)?;
     Ok(task(shape, free, cores, devices, local))
 }
@@ -271,6 +271,7 @@ fn task(
 fn pick_devices(
     shape: &Shape,
     free: &Resources,
+    links: &[[DeviceId; 2]],
     is_near: impl Fn(&DeviceShare) -> bool,
 ) -> Result<Vec<DeviceShare>, Miss> {
     let mut picked = Vec::new();
@@ -282,7 +283,12 @@ fn pick_devices(
         wants.sort_by_key(|want| (Reverse(depth(want)), Reverse(least(want))));
     }
     for want in wants {
-        pick_of_class(want, &free.devices, (&is_near, &mut drawing), &mut picked)?;
+        pick_of_class(
+            want,
+            (&free.devices, links),
+            (&is_near, &mut drawing),
+            &mut picked,
+        )?;
     }
     picked.sort();
     Ok(picked)
@@ -295,6 +301,31 @@ fn in_order(wants: &[DeviceWant]) -> Vec<&DeviceWant> {
     wants
 }
 
+fn links(topology: Option<&Topology>) -> &[[DeviceId; 2]] {
+    topology.map_or(&[], |topology| &topology.links)
+}
+
+/// As many whole pairs as are needed, then devices without their partner, and last the pairs that
+/// would be split.
+fn by_links<'a>(
+    mut single: Vec<&'a DeviceShare>,
+    links: &[[DeviceId; 2]],
+    needed: usize,
+) -> Vec<&'a DeviceShare> {
+    let mut paired = Vec::new();
+    for pair in links {
+        if pair
+            .iter()
+            .all(|id| single.iter().any(|device| device.id == *id))
+        {
+            paired.extend(single.extract_if(.., |device| pair.contains(&device.id)));
+        }
+    }
+    single.extend(paired.split_off(paired.len().min(needed & !1)));
+    single.splice(..0, paired);
+    single
+}
+
 fn depth(want: &DeviceWant) -> usize {
     want.class.as_str().split('/').count()
 }
@@ -302,7 +333,7 @@ fn depth(want: &DeviceWant) -> usize {
 /// Appends to `picked` what satisfies `want`; a device already picked for another want is passed.
 fn pick_of_class(
     want: &DeviceWant,
-    free: &[DeviceShare],
+    (free, links): (&[DeviceShare], &[[DeviceId; 2]]),
     (is_near, drawing): (impl Fn(&DeviceShare) -> bool, &mut Drawing<'_>),
     picked: &mut Vec<DeviceShare>,
 ) -> Result<(), Miss> {
@@ -313,7 +344,8 @@ fn pick_of_class(
             && !picked.iter().any(|taken| taken.id == device.id)
     };
     let needed = usize::try_from(want.count).unwrap_or(usize::MAX);
-    let chosen = drawing.choose(free.iter().filter(suits).collect(), needed);
+    let suited = by_links(free.iter().filter(suits).collect(), links, needed);
+    let chosen = drawing.choose(suited, needed);
     if chosen.len() < needed {
         return Err(Miss::Devices {
             class: want.class.clone(),
@@ -348,7 +380,8 @@ pub fn carve_on(
 ) -> (Resources, u32) {
     let has_places = !shape.pages.is_empty() || topology.is_some() && minds_places(shape);
     // What one task takes may be in the way of other devices.
-    let has_choice = !free.counters.is_empty() && !shape.devices.is_empty();
+    let are_alone = free.counters.is_empty() && links(topology).is_empty();
+    let has_choice = !are_alone && !shape.devices.is_empty();
     if !has_places && !has_choice {
         return carve_at_once(shape, free, topology, most);
     }

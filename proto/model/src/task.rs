@@ -194,6 +194,15 @@ pub struct TaskSpec {
     /// Input and output are a terminal.
     #[serde(default)]
     pub terminal: bool,
+    /// Most CPU time for each time. Never holds for cores of its own.
+    #[serde(default)]
+    pub cpu_limit: Option<crate::MilliCpu>,
+    /// Most processes and threads at a time; `None` = its node's limit, which it cannot raise.
+    #[serde(default)]
+    pub pids_limit: Option<u32>,
+    /// It is ended when a device of it fails; else it goes on, and its framework is told.
+    #[serde(default)]
+    pub end_with_device: bool,
 }
 
 /// SIGTERM to SIGKILL, when neither spec nor kill says otherwise.

@@ -145,6 +145,25 @@ pub struct Topology {
     pub reserved: CpuSet,
     /// CPUs that the machine has and that are not online.
     pub offline: CpuSet,
+    /// Pairs of devices that work best together, by the advice of their plugin.
+    #[serde(default)]
+    pub links: Vec<[DeviceId; 2]>,
+    /// Its disks, by name.
+    #[serde(default)]
+    pub disks: Vec<BlockDevice>,
+}
+
+/// A disk of a machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BlockDevice {
+    /// The kernel's name, such as `nvme0n1`.
+    pub name: String,
+    /// All of it, whatever is on it.
+    pub size: Bytes,
+    /// The kernel takes it for one with platters.
+    pub rotational: bool,
+    /// NUMA node; `None` where the kernel names none.
+    pub node: Option<u32>,
 }
 
 impl Topology {

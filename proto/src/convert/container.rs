@@ -1,10 +1,11 @@
 //! Containers of a task.
 
 use mete_model::container::{
-    GroupEnd, GroupNetwork, LastWord, PullImage, Resolver, Restart, Shared,
+    GroupEnd, GroupNetwork, HostPort, LastWord, PullImage, Resolver, Restart, Shared,
 };
 use mete_model::{Bytes, Container, ContainerGroup, MilliCpu};
 
+use super::device::{read_want, write_want};
 use super::faults::{At, Faults};
 use super::quantity::{read_amount, read_cpu};
 use super::task::{has_no_nul, read_directory, read_environment, read_user};
@@ -70,12 +71,32 @@ pub fn read_group(
         awaits_supplies: group.awaits_supplies,
         memory_limit: memory_limit?,
         handler: group.handler,
+        ports: group.ports.into_iter().map(read_port).collect(),
     };
     let broken = group.faults();
     for (place, rule) in &broken {
         faults.add(at.field(place), rule);
     }
     broken.is_empty().then_some(group)
+}
+
+/// A number that is too large becomes 0, which the group refuses.
+fn read_port(port: wire::HostPort) -> HostPort {
+    HostPort {
+        protocol: port.protocol,
+        port: port.port.try_into().unwrap_or(0),
+        host_port: port.host_port.try_into().unwrap_or(0),
+        host_address: port.host_address,
+    }
+}
+
+fn write_port(port: &HostPort) -> wire::HostPort {
+    wire::HostPort {
+        protocol: port.protocol.clone(),
+        port: port.port.into(),
+        host_port: port.host_port.into(),
+        host_address: port.host_address.clone(),
+    }
 }
 
 /// Zero is the default; a value of a newer release must not be read as it.
@@ -127,13 +148,8 @@ fn read_pull(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> Op
     }
 }
 
-fn read_container(
-    container: wire::Container,
-    at: At<'_>,
-    faults: &mut Faults,
-) -> Option<Container> {
-    let pull = read_pull(&container, at, faults);
-    let restart = match container.restart() {
+fn read_restart(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> Option<Restart> {
+    match container.restart() {
         wire::Restart::Never => Some(Restart::Never),
         wire::Restart::OnFailure => Some(Restart::OnFailure),
         wire::Restart::Always => Some(Restart::Always),
@@ -143,7 +159,16 @@ fn read_container(
             at.field("restart"),
             faults,
         ),
-    };
+    }
+}
+
+fn read_container(
+    container: wire::Container,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Container> {
+    let pull = read_pull(&container, at, faults);
+    let restart = read_restart(&container, at, faults);
     let words = are_words(&container, at, faults);
     let environment = read_environment(container.environment, at.field("environment"), faults);
     let directory = at.field("working_directory");
@@ -194,6 +219,12 @@ fn read_container(
         stdin_once: container.stdin_once,
         oom_score: container.oom_score,
         pages: read_pages(&container.pages, at.field("pages"), faults)?,
+        devices: read_list(
+            container.devices,
+            at.field("devices"),
+            faults,
+            |want, at, faults| read_want(&want, at, faults),
+        )?,
     })
 }
 
@@ -231,6 +262,7 @@ pub fn write_group(group: &ContainerGroup) -> wire::ContainerGroup {
         awaits_supplies: group.awaits_supplies,
         memory_limit_bytes: group.memory_limit.map(|limit| limit.0),
         handler: group.handler.clone(),
+        ports: group.ports.iter().map(write_port).collect(),
     }
 }
 
@@ -271,5 +303,6 @@ pub fn write_container(container: &Container) -> wire::Container {
         stdin_once: container.stdin_once,
         oom_score: container.oom_score,
         pages: write_pages(&container.pages),
+        devices: container.devices.iter().map(write_want).collect(),
     }
 }

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::container::{read_group, write_group};
 use super::faults::{At, Faults};
-use super::quantity::{read_amount, read_count, read_span, write_span};
+use super::quantity::{read_amount, read_count, read_cpu, read_span, write_span};
 use super::text::read_labels;
 use crate::types::v1 as wire;
 
@@ -62,6 +62,7 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
     let log_files = read_count(spec.log_files, 0, MOST_LOG_FILES, files, faults);
     let fake = read_fake(spec.fake.unwrap_or_default(), at.field("fake"), faults);
     let partition = read_partition(spec.on_unreachable, spec.stop_if_silent_ms, at, faults);
+    let cpu_limit = read_cpu(spec.cpu_limit_milli, at.field("cpu_limit_milli"), faults);
     Some(TaskSpec {
         command: command?,
         environment: environment?,
@@ -76,8 +77,11 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
         fake: fake?,
         partition: partition?,
         containers: containers?,
+        cpu_limit: Some(cpu_limit?).filter(|limit| !limit.is_zero()),
+        pids_limit: Some(spec.pids_limit).filter(|limit| *limit > 0),
         stdin: spec.stdin,
         terminal: spec.terminal,
+        end_with_device: spec.end_with_device,
     })
 }
 
@@ -226,7 +230,10 @@ pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
         on_unreachable: write_unreachable(&spec.partition),
         stop_if_silent_ms: write_span(spec.partition.stop_if_silent),
         containers: spec.containers.as_deref().map(write_group),
+        cpu_limit_milli: spec.cpu_limit.map_or(0, |limit| limit.0),
+        pids_limit: spec.pids_limit.unwrap_or(0),
         stdin: spec.stdin,
         terminal: spec.terminal,
+        end_with_device: spec.end_with_device,
     }
 }

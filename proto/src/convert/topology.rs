@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::text::BadText;
-use mete_model::topology::{Core, CoreKind, Node};
+use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Layout, Local, NodeMemory, Pages, Topology};
 
 use super::device::MOST_DEVICES;
 use super::faults::{At, Faults};
 use super::quantity::{read_amount, read_bytes};
+use super::text::read_text;
 use crate::types::v1 as wire;
 
 /// NUMA nodes of one machine; the kernel's own limit.
@@ -145,6 +146,8 @@ pub fn read_topology(
         (topology.cores.len(), MOST_CORES, "cores"),
         (topology.nodes.len(), MOST_NODES, "nodes"),
         (topology.devices.len(), MOST_DEVICES, "devices"),
+        (topology.links.len(), MOST_DEVICES, "links"),
+        (topology.disks.len(), MOST_DEVICES, "disks"),
     ];
     for (count, most, name) in lists {
         if is_too_long(count, most, at.field(name), faults) {
@@ -171,13 +174,31 @@ pub fn read_topology(
         }
         devices.insert(id, device.nodes);
     }
+    let mut id = |id: &str| parsed(DeviceId::new(id), at.field("links"), faults);
+    let links = topology.links.iter();
+    let links: Option<_> = links
+        .map(|it| Some([id(&it.one)?, id(&it.other)?]))
+        .collect();
+    let disk = |disk| read_disk(disk, at.field("disks"), faults);
+    let disks: Option<_> = topology.disks.into_iter().map(disk).collect();
     Some(Some(Arc::new(Topology {
+        links: links?,
+        disks: disks?,
         cores: cores?,
         nodes: nodes?,
         devices,
         reserved: parsed(topology.reserved.parse(), at.field("reserved"), faults)?,
         offline: parsed(topology.offline.parse(), at.field("offline"), faults)?,
     })))
+}
+
+fn read_disk(disk: wire::BlockDevice, at: At<'_>, faults: &mut Faults) -> Option<BlockDevice> {
+    Some(BlockDevice {
+        name: read_text(disk.name, 255, at.field("name"), faults)?,
+        size: Bytes(disk.size_bytes),
+        rotational: disk.rotational,
+        node: disk.node,
+    })
 }
 
 fn read_core(core: &wire::Core, at: At<'_>, faults: &mut Faults) -> Option<Core> {
@@ -246,7 +267,19 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         id: id.as_str().to_owned(),
         nodes: nodes.clone(),
     };
+    let link = |[one, other]: &[DeviceId; 2]| wire::DeviceLink {
+        one: one.to_string(),
+        other: other.to_string(),
+    };
+    let disk = |disk: &BlockDevice| wire::BlockDevice {
+        name: disk.name.clone(),
+        size_bytes: disk.size.0,
+        rotational: disk.rotational,
+        node: disk.node,
+    };
     wire::Topology {
+        links: topology.links.iter().map(link).collect(),
+        disks: topology.disks.iter().map(disk).collect(),
         cores: topology.cores.iter().map(core).collect(),
         nodes: topology.nodes.iter().map(node).collect(),
         devices: topology.devices.iter().map(device).collect(),

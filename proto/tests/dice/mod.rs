@@ -302,6 +302,11 @@ impl Dice {
             containers: None,
             stdin: false,
             terminal: false,
+            cpu_limit: self
+                .apart()
+                .maybe(|dice| MilliCpu(1 + dice.upto(LARGEST - 1))),
+            pids_limit: self.apart().maybe(|dice| dice.small(1, 4096)),
+            end_with_device: self.apart().yes(),
         }
     }
 
@@ -377,6 +382,14 @@ impl Dice {
             memory_limit: self.maybe(|dice| Bytes(dice.upto(LARGEST))),
             // No roll of the dice either.
             handler: String::new(),
+            ports: self
+                .apart()
+                .list(2, |dice| mete_model::container::HostPort {
+                    protocol: dice.of(&["TCP", "UDP"]).to_owned(),
+                    port: 80,
+                    host_port: 8080,
+                    host_address: dice.of(&["", "127.0.0.1"]).to_owned(),
+                }),
         }
     }
 
@@ -435,6 +448,7 @@ impl Dice {
             terminal: self.yes(),
             stdin_once: self.yes(),
             oom_score: self.small(0, 1000),
+            devices: self.apart().shape().devices,
             pages: self.apart().pages(),
         }
     }
@@ -621,6 +635,17 @@ impl Dice {
                 .list(2, |dice| dice.small(0, 255))
                 .into_iter()
                 .collect(),
+            links: self.apart().list(1, |_| {
+                ["a", "b"].map(|id| DeviceId::new(id).expect("an id"))
+            }),
+            disks: self
+                .apart()
+                .list(2, |dice| mete_model::topology::BlockDevice {
+                    name: "sda".to_owned(),
+                    size: Bytes(dice.upto(LARGEST)),
+                    rotational: dice.yes(),
+                    node: dice.maybe(|dice| dice.small(0, 7)),
+                }),
             offline: self
                 .list(2, |dice| dice.small(0, 255))
                 .into_iter()

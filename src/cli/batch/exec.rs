@@ -28,6 +28,13 @@ pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
 /// The one element that is meant: of several none is picked at random.
 async fn place(client: &Client, job: &str) -> Outcome<Source> {
     let (row, _, elements) = show::get(client, job).await?;
+    if !row.in_session.is_empty() {
+        let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
+        return Err(error.next(
+            format!("mete batch exec {} -- …", row.in_session),
+            "at one of these",
+        ));
+    }
     let mut running = elements
         .iter()
         .filter(|element| element.state() == JobState::Running && element.run.is_some());

@@ -4,6 +4,7 @@
 //! to the batch framework, and what was not heard there yet. A stream that is lost stops no task.
 
 mod desk;
+mod process;
 mod program;
 
 use std::time::Duration;
@@ -33,8 +34,7 @@ const TERMINATED: u8 = 143;
 
 /// Why a task is over.
 struct End {
-    outcome: Ended,
-    output: String,
+    result: TaskResult,
     /// The program goes on.
     lives: bool,
     /// Nothing more is to be done.
@@ -57,7 +57,14 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
         };
         // It is there while it loads: a framework that begins anew waits for all executors.
         let (desk, mut orders) = Desk::open(client, own);
-        let given_up = keeper.work(&desk, &mut orders).await.err();
+        let given_up = if keeper.flags.spawn {
+            let failed = spawn_each(&keeper.flags.command, &desk, &mut orders)
+                .await
+                .err();
+            failed.map(|it| CliError::new(Code::ExecFailed, format!("end what a task left: {it}")))
+        } else {
+            keeper.work(&desk, &mut orders).await.err()
+        };
         desk.settle().await;
         if let Some(program) = keeper.program.take() {
             program.leave().await;
@@ -80,6 +87,29 @@ fn own_run() -> Outcome<Assigned> {
         CliError::new(Code::Usage, text).of_ours()
     })?;
     Ok(Assigned { task, attempt })
+}
+
+/// Has a process for each task.
+async fn spawn_each(
+    command: &[String],
+    desk: &Desk,
+    orders: &mut mpsc::Receiver<Order>,
+) -> std::io::Result<()> {
+    process::adopt_orphans()?;
+    loop {
+        let task = match orders.recv().await {
+            Some(Order::Run(task)) => task,
+            Some(Order::Abandon(_)) => continue,
+            Some(Order::Leave) | None => return Ok(()),
+        };
+        let end = one(process::run(command, &task), &task, orders).await;
+        // Its next try may begin as soon as the result is heard.
+        process::sweep().await?;
+        desk.result(end.result);
+        if end.leaves {
+            return Ok(());
+        }
+    }
 }
 
 /// Keeps the program running.
@@ -131,13 +161,12 @@ impl Keeper {
                     continue;
                 }
             };
-            let started_ms = words::now().0;
-            let end = one(program, &task, orders).await;
+            let end = one(program.ask(&task), &task, orders).await;
             if end.lives {
                 self.done += 1;
             }
             // One that was ended at somebody's word has not failed.
-            if end.lives || end.outcome == Ended::Abandoned {
+            if end.lives || end.result.outcome() == Ended::Abandoned {
                 self.starts = 0;
             }
             let is_worn = self.flags.recycle > 0 && self.done >= self.flags.recycle;
@@ -147,14 +176,7 @@ impl Keeper {
                     program.leave().await;
                 }
             }
-            desk.result(TaskResult {
-                number: 0,
-                work: task.work,
-                outcome: end.outcome.into(),
-                output: end.output,
-                started_ms,
-                ended_ms: words::now().0,
-            });
+            desk.result(end.result);
             if end.leaves {
                 return Ok(());
             }
@@ -163,17 +185,26 @@ impl Keeper {
 }
 
 /// One task. What it is answered ends it, or its time, or somebody's word.
-async fn one(program: &mut Program, task: &RunTask, orders: &mut mpsc::Receiver<Order>) -> End {
+async fn one(
+    answer: impl Future<Output = Answer>,
+    task: &RunTask,
+    orders: &mut mpsc::Receiver<Order>,
+) -> End {
     let limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
     let until = Instant::now() + if limit.is_zero() { far } else { limit };
     let mut leaves = false;
-    let mut answer = std::pin::pin!(program.ask(task));
+    let (started_ms, mut exit) = (words::now().0, 0);
+    let mut answer = std::pin::pin!(answer);
     loop {
         let (outcome, output, lives) = tokio::select! {
             answer = &mut answer => match answer {
                 Answer::Done(output) => (Ended::Ok, output, true),
                 Answer::Failed(why) => (Ended::Failed, why, true),
+                Answer::Exited(number, why) => {
+                    exit = number;
+                    (Ended::Failed, why, true)
+                }
                 Answer::Lost(why) => (Ended::Crashed, why, false),
             },
             () = tokio::time::sleep_until(until) => {
@@ -191,9 +222,17 @@ async fn one(program: &mut Program, task: &RunTask, orders: &mut mpsc::Receiver<
                 }
             },
         };
-        return End {
-            outcome,
+        let result = TaskResult {
+            number: 0,
+            work: task.work.clone(),
+            outcome: outcome.into(),
             output,
+            started_ms,
+            ended_ms: words::now().0,
+            exit,
+        };
+        return End {
+            result,
             lives,
             leaves,
         };

@@ -1,6 +1,7 @@
 //! The job file: TOML, every key known or refused by name.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::path::Path;
 
 use mete_model::{Align, Bytes, Code, Level, MilliCpu, Span};
@@ -60,6 +61,7 @@ struct Task {
     min: Option<Spanned<u32>>,
     array: Option<Spanned<String>>,
     throttle: Option<Spanned<u32>>,
+    reuse: Option<NonZeroU32>,
     cpus: Option<Spanned<Amount>>,
     pinned: Option<Spanned<bool>>,
     whole_cores: bool,
@@ -79,6 +81,8 @@ struct Task {
 struct Limits {
     time: Option<Spanned<String>>,
     retries: Option<u32>,
+    cpus: Option<Spanned<Amount>>,
+    pids: Option<NonZeroU32>,
     stop_time: Option<Spanned<String>>,
     no_reclaim: Option<Spanned<bool>>,
 }
@@ -192,6 +196,9 @@ impl Reader<'_> {
             shape: Some(self.shape(&file.task)?),
             retries: file.limits.retries.unwrap_or(0),
             time_limit_ms: time,
+            reuse: file.task.reuse.map_or(0, u32::from),
+            cpu_limit_milli: self.cpu_limit(&file.limits)?,
+            pids_limit: file.limits.pids.map_or(0, u32::from),
             ..JobSpec::default()
         };
         let rules = (&file.when, &file.ends, &file.files, &file.places);
@@ -211,6 +218,15 @@ impl Reader<'_> {
         }
         let name = named.get_ref().rsplit('/').next().unwrap_or_default();
         Ok((text, Some(name.to_owned())))
+    }
+
+    fn cpu_limit(&self, limits: &Limits) -> Outcome<u64> {
+        let Some(cpus) = &limits.cpus else {
+            return Ok(0);
+        };
+        let read = values::some_cpus(&cpus.get_ref().text());
+        read.map(|limit| limit.0)
+            .map_err(|fault| self.wrong(cpus, format!("limits.cpus: {fault}")))
     }
 
     /// As `--gang-min`: nothing at all would be the same as all of them.

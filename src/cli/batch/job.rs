@@ -119,6 +119,11 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
         shape.counted.retain(|want| want.kind != licence.kind);
         shape.counted.push(licence);
     }
+    spec.cpu_limit_milli = flags
+        .cpu_limit
+        .map_or(spec.cpu_limit_milli, |limit| limit.0);
+    spec.pids_limit = flags.pids_limit.unwrap_or(spec.pids_limit);
+    spec.reuse = flags.reuse.unwrap_or(spec.reuse);
     spec.stdin |= flags.stdin;
     spec.terminal |= flags.tty;
     spec.throttle = flags.throttle.unwrap_or(spec.throttle);

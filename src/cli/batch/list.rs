@@ -101,7 +101,7 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     match (waiting.next(), waiting.next()) {
         (None, _) => return Ok(Waits::new()),
         (Some(only), None) => {
-            filter.labels = BTreeMap::from([(LABEL.to_owned(), only.job.clone())]);
+            filter.labels = BTreeMap::from([(LABEL.to_owned(), why::claimant(only).to_owned())]);
         }
         (Some(_), Some(_)) => {}
     }
@@ -109,10 +109,11 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let mut waits: Waits = claims.into_iter().filter_map(reason).collect();
     for job in jobs.iter().filter(|job| job.state() == JobState::Pending) {
         // Submitted or put back this moment: its claim or its first decision is still to come.
-        waits.entry(job.job.clone()).or_insert_with(|| {
+        let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
             let detail = "its claim has not been looked at yet";
             (Code::NotDecided.to_string(), detail.to_owned())
         });
+        waits.insert(job.job.clone(), reason);
     }
     Ok(waits)
 }

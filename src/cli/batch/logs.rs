@@ -17,6 +17,25 @@ use crate::cli::support::print::note;
 /// Logs that are read at a time; those of further elements wait for their turn.
 pub const MOST_READ: usize = 128;
 
+/// Elements that reuse grants write into the logs of their executors.
+async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {
+    note(&format!("-- its elements share the logs of {job} --"));
+    Box::pin(logs(
+        client,
+        Logs {
+            job,
+            exit_code: false,
+            ..flags
+        },
+    ))
+    .await?;
+    if !flags.exit_code {
+        return Ok(0);
+    }
+    let (row, _, _) = show::get(client, &flags.job).await?;
+    Ok(super::ending::of_row(&row).code)
+}
+
 /// Shows them.
 ///
 /// # Errors
@@ -24,6 +43,9 @@ pub const MOST_READ: usize = 128;
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     flags.job = element_name(&flags.job);
     let (row, spec, elements) = show::get(client, &flags.job).await?;
+    if spec.reuse > 0 {
+        return of_executors(client, flags, row.in_session).await;
+    }
     if !row.in_session.is_empty() {
         return session::answers(client, &flags, &row).await;
     }

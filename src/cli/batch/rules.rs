@@ -54,6 +54,7 @@ fn apply_ends(ends: &rules::Ends, spec: &mut JobSpec) {
         all.success_codes = codes.map(|code| u32::from(*code)).collect();
     }
     all.no_requeue |= ends.no_requeue;
+    all.end_with_device |= ends.end_with_device;
     spec.ends = (all != Ends::default()).then_some(all);
 }
 

@@ -40,6 +40,11 @@ const SECOND_CHANCE: Duration = Duration::from_secs(2);
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job::spec(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
+    if spec.reuse > 0 {
+        let sentence = "elements that reuse a grant have no output of their own to follow";
+        return Err(CliError::new(mete_model::Code::Usage, sentence)
+            .next("mete submit --wait", "with --out for a file of each"));
+    }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
     let ours = |error: CliError| error.exit(exit::OURS);
     let tried = client.globals.dry_run;

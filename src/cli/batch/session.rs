@@ -69,6 +69,7 @@ fn spec(flags: StartSession) -> Outcome<JobSpec> {
         task_timeout_ms: flags.task_timeout.map_or(0, |limit| limit.0),
         abort_on_failure: flags.abort_on_failure,
         closing: false,
+        spawns: false,
     });
     Ok(spec)
 }
@@ -86,6 +87,11 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         ("what each element needs", flags.needs != others),
         ("--array", flags.array.is_some()),
         ("--gang", flags.gang.is_some()),
+        ("--reuse", flags.reuse.is_some()),
+        (
+            "limits",
+            flags.cpu_limit.is_some() || flags.pids_limit.is_some(),
+        ),
         ("--time", flags.time.is_some()),
         ("--image", flags.image.is_some()),
     ];

@@ -110,11 +110,18 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     let first = match why::held_back(row) {
         Some(held) => held,
         None => {
-            let answer = why::ask(client, Subject::Job, &row.job, false).await;
+            let answer = why::ask(client, Subject::Job, why::claimant(row), false).await;
             answer.ok()?.reasons.into_iter().next()?
         }
     };
     Some(format!("{}: {}", first.code, first.detail))
+}
+
+fn ceilings(spec: &JobSpec) -> String {
+    let (cpu, pids) = (spec.cpu_limit_milli, spec.pids_limit);
+    let cpu = (cpu > 0).then(|| format!("{} cpu", mete_model::MilliCpu(cpu)));
+    let pids = (pids > 0).then(|| format!("{pids} processes, or the node's limit"));
+    cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
 }
 
 fn text(
@@ -146,7 +153,12 @@ fn text(
         ("role", row.role.clone()),
         ("command", row.command.join(" ")),
         ("directory", spec.working_directory.clone()),
-        ("each asks", job::shape_text(&spec.shape)),
+        if row.in_session.is_empty() {
+            ("each asks", job::shape_text(&spec.shape))
+        } else {
+            ("runs in", row.in_session.clone())
+        },
+        ("at most", ceilings(spec)),
         ("array", spec.array.clone()),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", waited),

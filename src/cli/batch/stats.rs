@@ -61,7 +61,12 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
         "past": past.iter().map(show::past_facts).collect::<Vec<Value>>(),
         "rows": rows.collect::<Vec<Value>>(),
     });
-    let text = if measured == 0 {
+    let text = if !row.in_session.is_empty() {
+        format!(
+            "its executors are measured: mete batch stats {}",
+            row.in_session
+        )
+    } else if measured == 0 {
         format!(
             "{}: nothing of it has ended yet, so nothing is measured",
             row.job

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::topology::{Core, CoreKind, Node};
+use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 use serde_json::{Value, json};
 
@@ -109,7 +109,22 @@ fn drawn(seen: &Seen, states: &States) -> String {
             text += &below(seen, node.unwrap_or(0));
         }
     }
-    text + &without_cpus(seen) + &legend(seen, states)
+    text += &without_cpus(seen);
+    text.extend(topology.disks.iter().map(disk_line));
+    text + &legend(seen, states)
+}
+
+fn disk_line(disk: &BlockDevice) -> String {
+    let medium = if disk.rotational {
+        "rotational"
+    } else {
+        "solid state"
+    };
+    let node = disk
+        .node
+        .map(|node| format!(", NUMA {node}"))
+        .unwrap_or_default();
+    format!("disk {} {}, {medium}{node}\n", disk.name, disk.size)
 }
 
 /// Cores as signs, one for each thread; caches with a bar between them.
@@ -302,6 +317,14 @@ fn facts(seen: &Seen, states: &States) -> Value {
             "distances": node.distances,
         })
     };
+    let disk = |disk: &BlockDevice| {
+        json!({
+            "name": disk.name,
+            "size_bytes": disk.size.0,
+            "rotational": disk.rotational,
+            "numa": disk.node,
+        })
+    };
     let owner = |(task, cpus): &(String, CpuSet)| json!({ "task": task, "cpus": cpus.to_string() });
     let mut facts = json!({
         "name": seen.name,
@@ -311,6 +334,7 @@ fn facts(seen: &Seen, states: &States) -> Value {
         "nodes": topology.nodes.iter().map(node).collect::<Vec<_>>(),
         "hugepages": seen.total.local.iter().filter_map(pool).collect::<Vec<_>>(),
         "devices": seen.total.devices.iter().map(device).collect::<Vec<_>>(),
+        "disks": topology.disks.iter().map(disk).collect::<Vec<_>>(),
         "owners": seen.owners.iter().map(owner).collect::<Vec<_>>(),
     });
     for (_, name, cpus) in states.all() {

@@ -54,7 +54,11 @@ const OBJECTS: &[(&str, &str)] = &[
         "node_topology",
         "name:text memory_bytes:int free_memory_bytes:int cores:core[] nodes:numa_node[] \
          hugepages:page_pool[] devices:placed_device[] owners:cpu_owner[] granted:text shared:text \
-         isolated:text reserved:text offline:text",
+         isolated:text reserved:text offline:text disks:block_device[]",
+    ),
+    (
+        "block_device",
+        "name:text size_bytes:int rotational:bool numa:int?",
     ),
     (
         "core",

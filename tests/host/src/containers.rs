@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -94,7 +95,7 @@ impl Containerd {
         Some(containerd)
     }
 
-    /// Packs images and has them taken in.
+    /// Packs images and has them taken in. Whoever pulls them all the same finds them at a mirror.
     ///
     /// # Panics
     /// One lacks a file, or is not taken.
@@ -102,6 +103,13 @@ impl Containerd {
         let archive = image::pack(&self.directory.join("more"), images);
         let names: Vec<&str> = images.iter().map(|image| &*image.name).collect();
         self.take_in(&archive, &names);
+        let mirror = registry::serve(self.directory.join("more/archive"));
+        for registry in names.iter().filter_map(|name| name.split('/').next()) {
+            let at = self.directory.join("registries").join(registry);
+            std::fs::create_dir_all(&at).expect("writable");
+            let hosts = format!("server = \"http://{mirror}\"\n[host.\"http://{mirror}\"]\n");
+            std::fs::write(at.join("hosts.toml"), hosts).expect("writable");
+        }
     }
 
     fn take_in(&self, archive: &Path, names: &[&str]) {
@@ -258,8 +266,11 @@ disabled_plugins = [
 address = "{at}/containerd.sock"
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{PAUSE}"
+  cdi_spec_dirs = ["{at}/cdi"]
 restrict_oom_score_adj = true
 tolerate_missing_hugetlb_controller = true
+[plugins."io.containerd.grpc.v1.cri".registry]
+  config_path = "{at}/registries"
 [plugins."io.containerd.nri.v1.nri"]
 disable = true
 [plugins."io.containerd.grpc.v1.cri".cni]
@@ -268,17 +279,41 @@ conf_dir = "{at}/cni"
 "#
         );
         std::fs::write(self.directory.join("config.toml"), text).expect("writable");
+        self.write_network("", "");
+    }
+
+    /// Gives sandboxes a way to all addresses, and ports of the host. For an island.
+    pub fn connect(&self) {
+        self.write_network(
+            r#"{"dst":"0.0.0.0/0"}"#,
+            r#",{"type":"portmap","capabilities":{"portMappings":true}}"#,
+        );
+    }
+
+    fn write_network(&self, routes: &str, plugins: &str) {
+        let at = self.directory.display();
         let cni = self.directory.join("cni");
         std::fs::create_dir_all(&cni).expect("writable");
-        // Beside other tests at the same time: each process has addresses of its own.
-        let own = std::process::id();
-        let network = format!("10.{}.{}.0/24", 64 + own % 64, own / 64 % 256);
+        let network = free_network();
         let text = format!(
             r#"{{"cniVersion":"0.4.0","name":"mete-test","plugins":[{{"type":"ptp","ipam":
-                {{"type":"host-local","dataDir":"{at}/addresses","subnet":"{network}"}}}}]}}"#
+                {{"type":"host-local","dataDir":"{at}/addresses","subnet":"{network}",
+"routes":[{routes}]}}}}{plugins}]}}"#
         );
         std::fs::write(cni.join("network.conflist"), text).expect("writable");
     }
+}
+
+/// Addresses for one containerd: probes of a test beside it would else reach its sandboxes.
+fn free_network() -> String {
+    static MADE: AtomicU32 = AtomicU32::new(0);
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let all = (0..1 << 14).map(|_| std::process::id() * 37 + MADE.fetch_add(1, Ordering::Relaxed));
+    // 10.96 and above are for services and islands.
+    let mut all = all.map(|own| (32 + own % 64, own / 64 % 256));
+    let free = all.find(|(b, c)| !routes.contains(&format!("{c:02X}{b:02X}0A\t")));
+    free.map(|(b, c)| format!("10.{b}.{c}.0/24"))
+        .expect("one is free")
 }
 
 impl Containerd {
@@ -290,7 +325,7 @@ impl Containerd {
     #[must_use]
     pub fn serve_image(&self, layer: &str) -> String {
         pack(&self.directory, layer);
-        registry::serve(self.directory.join(layer).join("archive"))
+        registry::serve(self.directory.join(layer).join("archive")) + "/busybox:1"
     }
 }
 

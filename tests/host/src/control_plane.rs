@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::net::{IpAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
+use crate::island::NAMES;
 use crate::{built, skip};
 
 /// For the API server to be ready; two cores may be busy with other tests.
@@ -25,7 +26,10 @@ const PATIENCE: Duration = Duration::from_secs(90);
 pub struct ControlPlane {
     programs: PathBuf,
     directory: PathBuf,
+    address: IpAddr,
     port: u16,
+    /// etcd's.
+    store: u16,
     /// In the order in which they were started.
     processes: Vec<(&'static str, Child)>,
 }
@@ -38,18 +42,28 @@ impl ControlPlane {
     /// It is not ready in time; or the programs are missing, with `METE_ALL=1`.
     #[must_use]
     pub fn start(directory: &Path) -> Option<Self> {
+        Self::start_at(directory, Ipv4Addr::LOCALHOST.into())
+    }
+
+    /// The same at this address. Unless it is loopback, the service `kubernetes` leads there.
+    ///
+    /// # Panics
+    /// As [`ControlPlane::start`].
+    #[must_use]
+    pub fn start_at(directory: &Path, address: IpAddr) -> Option<Self> {
         let programs = programs()?;
         std::fs::create_dir_all(directory).expect("a directory for the control plane");
         let mut plane = Self {
             programs,
             directory: directory.to_owned(),
+            address,
             port: free_port(),
+            store: free_port(),
             processes: Vec::new(),
         };
         plane.certify();
-        let store = free_port();
-        plane.begin_etcd(store);
-        plane.begin_api_server(store);
+        plane.begin_etcd(plane.store);
+        plane.begin_api_server(plane.store);
         plane.wait("the API server to be ready", &["get", "--raw", "/readyz"]);
         plane.begin_controllers();
         // Without it no pod is taken.
@@ -88,6 +102,8 @@ impl ControlPlane {
  "anonymous":{{"enabled":false}},"webhook":{{"enabled":false}},
  "x509":{{"clientCAFile":"{}"}}}},"authorization":{{"mode":"AlwaysAllow"}},
 "cgroupDriver":"cgroupfs","failCgroupV1":false,"failSwapOn":false,"podLogsDir":"{}",
+"clusterDNS":["{NAMES}"],"clusterDomain":"cluster.local","imageGCHighThresholdPercent":100,
+"imagePullCredentialsVerificationPolicy":"NeverVerify",
 "containerRuntimeEndpoint":"unix://{}"}}"#,
             authority.display(),
             logs.display(),
@@ -123,6 +139,24 @@ impl ControlPlane {
         {
             kill_process(Pid::from_child(server), signal).expect("it runs");
         }
+    }
+
+    /// Kills the API server, and waits for the next one.
+    ///
+    /// # Panics
+    /// That is not ready in time.
+    pub fn restart_api_server(&mut self) {
+        for (_, mut server) in self
+            .processes
+            .extract_if(.., |(name, _)| *name == "kube-apiserver")
+        {
+            server
+                .kill()
+                .and_then(|()| server.wait())
+                .expect("it is ours");
+        }
+        self.begin_api_server(self.store);
+        self.wait("the API server to be back", &["get", "--raw", "/readyz"]);
     }
 
     /// One of the programs of `tests/kubernetes`.
@@ -211,12 +245,22 @@ impl ControlPlane {
     }
 
     fn begin(&mut self, program: &'static str, flags: &[(&str, String)]) {
+        self.begin_other(program, &self.program(program), flags);
+    }
+
+    /// Starts a program that ends with the control plane.
+    pub(crate) fn begin_other(
+        &mut self,
+        program: &'static str,
+        path: &Path,
+        flags: &[(&str, String)],
+    ) {
         let log = self.directory.join(format!("{program}.log"));
         let log = File::create(log).expect("a log file");
         let flags = flags
             .iter()
             .map(|(name, value)| format!("--{name}={value}"));
-        let process = Command::new(self.programs.join(program))
+        let process = Command::new(path)
             .args(flags)
             .current_dir(&self.directory)
             .stdin(Stdio::null())
@@ -249,11 +293,16 @@ impl ControlPlane {
         let flags = [
             ("etcd-servers", format!("http://127.0.0.1:{store}")),
             ("secure-port", self.port.to_string()),
+            ("bind-address", self.address.to_string()),
+            ("advertise-address", self.address.to_string()),
         ];
+        let endpoints = if self.address.is_loopback() {
+            "none"
+        } else {
+            "lease"
+        };
         let same = [
-            ("bind-address", "127.0.0.1"),
-            ("advertise-address", "127.0.0.1"),
-            ("endpoint-reconciler-type", "none"),
+            ("endpoint-reconciler-type", endpoints),
             ("tls-cert-file", "server.crt"),
             ("tls-private-key-file", "server.key"),
             ("client-ca-file", "ca.crt"),
@@ -273,6 +322,7 @@ impl ControlPlane {
             ("requestheader-allowed-names", "proxy"),
             ("requestheader-username-headers", "X-Remote-User"),
             ("requestheader-group-headers", "X-Remote-Group"),
+            ("requestheader-extra-headers-prefix", "X-Remote-Extra-"),
             ("allow-privileged", "true"),
             ("profiling", "false"),
         ];
@@ -326,7 +376,9 @@ impl ControlPlane {
             self.write(&format!("{file}.crt"), &signed.pem());
             self.write(&format!("{file}.key"), &own.serialize_pem());
         };
-        let server = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
+        let address = self.address.to_string();
+        let server = [&address, "localhost", "10.96.0.1", "kubernetes.default.svc"];
+        let server = server.map(str::to_owned).into();
         issue("server", server, ExtendedKeyUsagePurpose::ServerAuth);
         issue("admin", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth);
         issue("proxy", Vec::new(), ExtendedKeyUsagePurpose::ClientAuth);
@@ -336,7 +388,7 @@ impl ControlPlane {
         let (at, port) = (self.directory.display(), self.port);
         let kubeconfig = format!(
             r#"{{"apiVersion":"v1","kind":"Config","current-context":"test",
-"clusters":[{{"name":"test","cluster":{{"server":"https://127.0.0.1:{port}",
+"clusters":[{{"name":"test","cluster":{{"server":"https://{address}:{port}",
 "certificate-authority":"{at}/ca.crt"}}}}],
 "users":[{{"name":"admin","user":{{"client-certificate":"{at}/admin.crt",
 "client-key":"{at}/admin.key"}}}}],

@@ -5,6 +5,7 @@
 
 pub mod containers;
 pub mod control_plane;
+pub mod island;
 pub mod suite;
 pub mod tree;
 

@@ -1,5 +1,5 @@
 //! The images that the end-to-end suite of Kubernetes asks for, packed from its own programs and
-//! from what this machine has. Those with servers of others in them are left out.
+//! from what this machine has.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -17,12 +17,13 @@ const GROUPS: &str = "root:x:0:\nnogroup:x:65534:\nuser-defined-in-image:x:1000:
     group-defined-in-image:x:50000:user-defined-in-image\n";
 
 /// The suite knows busybox's shell by its words, and has it pass on variables of any name. Where it
-/// is built to forget those, another one does that.
+/// is built to forget those, another one does that. It also prefers its own `nc`, without UDP.
 const SHELL: &str = r#"#!/bin/bash
 shell=busybox
 while read -r -d '' variable; do
   [[ $variable =~ ^[A-Za-z_][A-Za-z_0-9]*= ]] || shell=bash
 done < /proc/self/environ
+[[ $* == *"nc -u"* ]] && shell=bash
 exec -a "$0" /bin/$shell "$@"
 "#;
 
@@ -30,14 +31,15 @@ exec -a "$0" /bin/$shell "$@"
 const PAUSE: &str = "trap 'exit 0' TERM INT; while :; do sleep 3600 & wait; done";
 
 /// Fills directories below `at`; gives the images that are made of them. `programs` holds
-/// `agnhost` and `nonewprivs`, as built from the suite's release.
+/// those of `tests/conformance`.
 ///
 /// # Panics
 /// A program is missing.
 #[must_use]
-pub fn images(programs: &Path, at: &Path) -> Vec<Image> {
+pub fn images(programs: &Path, etcd: &Path, at: &Path) -> Vec<Image> {
     let (tools, agnhost) = (at.join("tools"), at.join("agnhost"));
-    for root in [&tools, &agnhost] {
+    let servers = at.join("servers");
+    for root in [&tools, &agnhost, &servers] {
         fill(root);
     }
     // Allowed to be more than who starts it.
@@ -45,6 +47,16 @@ pub fn images(programs: &Path, at: &Path) -> Vec<Image> {
     put(&programs.join("agnhost"), &agnhost, "agnhost", 0o755);
     symlink("agnhost", agnhost.join("agnhost-2")).expect("writable");
     std::fs::create_dir_all(agnhost.join("uploads")).expect("writable");
+    // Files that its web server is asked for.
+    std::fs::write(agnhost.join("localhost.crt"), "there").expect("writable");
+    std::fs::write(agnhost.join("data.json"), r#"{"image": "nautilus.jpg"}"#).expect("writable");
+    put(
+        &programs.join("sample-apiserver"),
+        &servers,
+        "bin/sample-apiserver",
+        0o755,
+    );
+    put(etcd, &servers, "usr/local/bin/etcd", 0o755);
     let image = |name: String, root: &PathBuf, entry: &[&str], command: &[&str]| {
         let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
         Image {
@@ -59,20 +71,32 @@ pub fn images(programs: &Path, at: &Path) -> Vec<Image> {
     let mut images = vec![
         image(of_suite("busybox:1.37.0-2"), &tools, &[], &["sh"]),
         image(of_suite("nonewprivs:1.4"), &tools, &[], &["nnp"]),
+        image(
+            of_suite("sample-apiserver:1.29.2"),
+            &servers,
+            &["sample-apiserver"],
+            &[],
+        ),
+        image(
+            "registry.k8s.io/etcd:3.7.0-0".to_owned(),
+            &servers,
+            &[],
+            &[],
+        ),
         image(pause, &tools, &["/bin/sh", "-c", PAUSE], &[]),
     ];
     for name in ["agnhost:2.66.1", "agnhost:2.55"] {
         images.push(image(of_suite(name), &agnhost, &["/agnhost"], &["pause"]));
     }
-    // Of nginx the suite wants no more than something that answers on port 80.
+    // Of these the suite wants no more than something that answers on port 80.
     let server = ["/agnhost", "test-webserver"];
-    for name in ["nginx:1.27.0-2", "nginx:1.28.0-2"] {
+    for name in ["nginx:1.27.0-2", "nginx:1.28.0-2", "nautilus:1.8"] {
         images.push(image(of_suite(name), &agnhost, &server, &[]));
     }
     images
 }
 
-/// All tools of busybox, a shell that passes on every variable, and a client for HTTP.
+/// All tools of busybox, a shell that passes on every variable, and clients for HTTP and UDP.
 fn fill(root: &Path) {
     for folder in ["bin", "etc", "proc", "sys", "dev", "run", "var", "tmp"] {
         std::fs::create_dir_all(root.join(folder)).expect("writable");
@@ -82,7 +106,7 @@ fn fill(root: &Path) {
     put(Path::new("/bin/busybox"), root, "bin/busybox", 0o755);
     let listed = Command::new("/bin/busybox").arg("--list").output();
     let listed = String::from_utf8(listed.expect("it is there").stdout).expect("names");
-    let others = ["busybox", "sh", "bash", "curl"];
+    let others = ["busybox", "sh", "bash", "curl", "nc"];
     for tool in listed.lines().filter(|tool| !others.contains(tool)) {
         symlink("busybox", root.join("bin").join(tool)).expect("writable");
     }
@@ -90,6 +114,7 @@ fn fill(root: &Path) {
     std::fs::write(root.join("bin/sh"), SHELL).expect("writable");
     let program = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(root.join("bin/sh"), program).expect("its own");
+    put_whole(Path::new("/bin/nc.openbsd"), root, "bin/nc");
     if Path::new("/usr/bin/curl").exists() {
         put_whole(Path::new("/usr/bin/curl"), root, "bin/curl");
     }
@@ -99,6 +124,7 @@ fn fill(root: &Path) {
 
 fn put(from: &Path, root: &Path, to: &str, mode: u32) {
     let to = root.join(to);
+    std::fs::create_dir_all(to.parent().expect("below the root")).expect("writable");
     let copied = std::fs::copy(from, &to);
     copied.unwrap_or_else(|error| panic!("{}: {error}", from.display()));
     std::fs::set_permissions(&to, std::fs::Permissions::from_mode(mode)).expect("its own");
@@ -113,10 +139,6 @@ fn put_whole(program: &Path, root: &Path, to: &str) {
         .split_whitespace()
         .filter(|word| word.starts_with('/'));
     for path in paths {
-        let inside = path.trim_start_matches('/');
-        if let Some(folder) = root.join(inside).parent() {
-            std::fs::create_dir_all(folder).expect("writable");
-        }
-        put(Path::new(path), root, inside, 0o755);
+        put(Path::new(path), root, path.trim_start_matches('/'), 0o755);
     }
 }

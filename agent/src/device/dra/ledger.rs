@@ -5,8 +5,8 @@
 //! devices: the scheduler may have given both away already.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use mete_proto::internal::v1::{IssuedClaim, IssuedClaims};
 use mete_proto::node::v1::DriverClaim;
@@ -95,7 +95,19 @@ pub(super) struct Ledger(BTreeMap<Key, Entry>);
 
 impl Ledger {
     /// As it was written down; nobody holds anything yet.
-    pub(super) fn of(kept: IssuedClaims) -> Self {
+    pub(super) fn read(bytes: &[u8]) -> io::Result<Self> {
+        let mut kept = IssuedClaims::decode(bytes)?;
+        if kept
+            .checksum
+            .take()
+            .is_some_and(|sum| sum != crc32c::crc32c(&kept.encode_to_vec()))
+        {
+            return Err(io::Error::other("its checksum is wrong"));
+        }
+        Ok(Self::of(kept))
+    }
+
+    fn of(kept: IssuedClaims) -> Self {
         let entries = kept.claims.into_iter().map(|claim| {
             let stage = match claim.reply.map(Prepared::decode) {
                 _ if claim.left => Stage::Left,
@@ -132,9 +144,12 @@ impl Ledger {
             },
             left: entry.stage == Stage::Left,
         });
-        IssuedClaims {
+        let mut all = IssuedClaims {
             claims: claims.collect(),
-        }
+            checksum: None,
+        };
+        all.checksum = Some(crc32c::crc32c(&all.encode_to_vec()));
+        all
     }
 
     pub(super) fn hold(&mut self, run: &str, claims: &[DriverClaim]) {
@@ -142,6 +157,16 @@ impl Ledger {
             let entry = self.0.entry(Key::of(claim)).or_default();
             entry.runs.insert(run.to_owned(), claim.devices.clone());
             entry.shares = claim.shares;
+        }
+    }
+
+    pub(super) fn hold_all(&mut self, run: &str) {
+        for entry in self
+            .0
+            .values_mut()
+            .filter(|it| matches!(it.stage, Stage::Prepared(_)))
+        {
+            entry.runs.insert(run.to_owned(), entry.devices.clone());
         }
     }
 
@@ -375,6 +400,23 @@ mod tests {
             ["Unprepare broken c", "Unprepare good c"]
         );
         assert!(ledger.0.is_empty(), "{ledger:?}");
+    }
+
+    #[test]
+    fn damage_is_noticed_and_unprepares_nothing_under_a_run() {
+        let mut ledger = Ledger::default();
+        ledger.hold("r", &[claim("d", "c", "0")]);
+        turn(&mut ledger);
+        let mut bytes = ledger.to_wire().encode_to_vec();
+        let mut later = Ledger::read(&bytes).expect("whole");
+        later.hold_all("r");
+        later.sweep();
+        assert_eq!(turn(&mut later), [""; 0]);
+        later.release("r");
+        assert_eq!(turn(&mut later), ["Unprepare d c"]);
+        // The name of the driver.
+        bytes[4] ^= 1;
+        assert!(Ledger::read(&bytes).is_err());
     }
 
     #[test]

@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mete_proto::internal::v1::IssuedClaims;
 use mete_proto::node::v1::{DeviceHealth, DriverClaim};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -64,9 +63,9 @@ impl Drivers {
     /// Keeps the ledger in a state directory, and takes over what an earlier agent has left there.
     pub(crate) fn remember(&self, home: &Path) {
         let path = home.join(FILE);
-        let read = std::fs::read(&path).and_then(|bytes| Ok(IssuedClaims::decode(&*bytes)?));
+        let read = std::fs::read(&path).and_then(|bytes| Ledger::read(&bytes));
         match read {
-            Ok(kept) => drop(self.0.ledger.send_replace(Ledger::of(kept))),
+            Ok(kept) => drop(self.0.ledger.send_replace(kept)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 path = %path.display(), %error,
@@ -82,6 +81,11 @@ impl Drivers {
         if !claims.is_empty() {
             self.0.ledger.send_modify(|all| all.hold(run, claims));
         }
+    }
+
+    /// Nobody knows which claims a run has: none of those that are prepared goes before it.
+    pub(crate) fn hold_all(&self, run: &str) {
+        self.0.ledger.send_modify(|all| all.hold_all(run));
     }
 
     /// Waits until the claims of a run are prepared, or something else than `known` is in the way.

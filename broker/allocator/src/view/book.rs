@@ -263,7 +263,13 @@ impl View {
                 .map_or(0, |(_, amount)| *amount);
             let have = self.free.get(number).saturating_sub(taken.get(number));
             if have < want {
-                return Some((kind.to_string(), want, have));
+                // Devices are charged in thousandths, and told of whole.
+                let one = if matches!(kind, Kind::Device(_)) {
+                    u64::from(WHOLE)
+                } else {
+                    1
+                };
+                return Some((kind.to_string(), want.div_ceil(one), have.checked_div(one)?));
             }
         }
         let cores = self.free_cores.saturating_sub(u128::from(taken_cores));

@@ -68,6 +68,15 @@ impl Queue {
             Alteration::Requeue => self.run_again(selector, dry_run, now),
             Alteration::Change(changes) => {
                 self.change(selector, changes, dry_run)?;
+                let spec = &self.named(selector)?.spec;
+                if spec.reuse > 0 && changes.priority.is_some() {
+                    // The claim is that of its executors.
+                    let theirs = wire::Changes {
+                        priority: changes.priority,
+                        ..wire::Changes::default()
+                    };
+                    self.change(&spec.in_session.clone(), &theirs, dry_run)?;
+                }
                 Ok(Vec::new())
             }
         }
@@ -84,6 +93,12 @@ impl Queue {
         let Some(job) = self.jobs.get(&number) else {
             return Ok(Vec::new());
         };
+        let session = self.named(&job.spec.in_session);
+        let is_closed = |it: &Job| it.is_over() || (job.is_over() && job.spec.reuse > 0);
+        if job.is_in_session() && session.ok().is_none_or(is_closed) {
+            let detail = format!("the executors of '{selector}' are gone; submit it anew");
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
+        }
         if job.spec.gang {
             positions = (0..job.elements.len()).collect();
         }

@@ -23,10 +23,11 @@ use crate::job::Job;
 const STARTS: u32 = 10_000;
 
 /// Executors at a time.
-const MOST_EXECUTORS: u32 = 1_000;
+pub(super) const MOST_EXECUTORS: u32 = 1_000;
 
-/// Sessions that are open.
+/// Sessions that are open: those of users, and those of arrays.
 const MOST_SESSIONS: usize = 100;
+const MOST_REUSING: usize = 1_000;
 
 /// Bytes of a job's answers.
 const MOST_ANSWERS: usize = 16 << 20;
@@ -79,6 +80,8 @@ struct Session {
     jobs: BTreeSet<u64>,
     /// Executors in a row that failed without having done a task.
     failures: u32,
+    /// How the last of them did.
+    failure: Option<(Code, String)>,
     /// It is being ended.
     stops: bool,
 }
@@ -103,6 +106,7 @@ fn refused(code: Code, detail: String) -> Refused {
 
 /// Says what is wrong with a session, and how many executors it may start.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
+    super::reuse::check(&job.spec)?;
     let Some(session) = &job.spec.session else {
         return Ok(());
     };
@@ -137,9 +141,16 @@ impl Queue {
         spec: &mut wire::JobSpec,
         input: &Input,
     ) -> Result<(), Refused> {
-        if spec.session.is_some() && self.sessions.open.len() >= MOST_SESSIONS {
-            let detail = format!("{MOST_SESSIONS} sessions are open; stop some");
-            return Err(refused(Code::Busy, detail));
+        if let Some(new) = spec.session {
+            let (most, what) = if new.spawns {
+                (MOST_REUSING, "arrays reuse grants")
+            } else {
+                (MOST_SESSIONS, "sessions are open")
+            };
+            let open = self.sessions.open.keys().filter_map(|it| self.jobs.get(it));
+            if open.filter(|it| it.spawns() == new.spawns).count() >= most {
+                return Err(refused(Code::Busy, format!("{most} {what}; stop some")));
+            }
         }
         if spec.session.is_some() && spec.array.is_empty() {
             spec.array = format!("0-{}", STARTS.saturating_sub(1));
@@ -267,9 +278,11 @@ impl Queue {
             let name = job.name.clone();
             if job.is_over() {
                 self.end_tasks(number, now);
+                // That is to be stored and told.
+                next = Some(now);
                 continue;
             }
-            let Some(settings) = job.spec.session else {
+            let Some(mut settings) = job.spec.session else {
                 continue;
             };
             let (open, running) = (self.open_tasks(number), job.counts().running);
@@ -278,9 +291,13 @@ impl Queue {
                     .jobs
                     .retain(|job| self.jobs.get(job).is_some_and(|it| !it.is_over()));
                 let is_done = settings.closing && session.jobs.is_empty();
-                if is_done || session.failures >= MOST_FAILURES {
+                if is_done && settings.spawns && running > 0 {
+                    // They leave by themselves, and so end well.
+                    settings.idle_ms = 1;
+                } else if is_done || session.failures >= MOST_FAILURES {
                     if !std::mem::replace(&mut session.stops, true) {
                         self.stop_session(&name, now);
+                        next = Some(now);
                     }
                     continue;
                 }
@@ -339,15 +356,20 @@ impl Queue {
         let Some(open) = self.sessions.open.remove(&session) else {
             return;
         };
-        let name = self.jobs.get(&session).map(|job| job.name.clone());
-        let name = name.unwrap_or_default();
-        let text = if open.failures >= MOST_FAILURES {
-            format!("the executors of {name} fail: see mete logs {name}")
-        } else {
-            format!("its session {name} is over")
+        let job = self.jobs.get(&session);
+        let name = job.map_or("", |job| &job.name);
+        let has_failed = open.failures >= MOST_FAILURES;
+        let cancelled = |text| (State::Cancelled, Code::Dependency, text);
+        let (state, code, text) = match open.failure.filter(|_| job.is_some_and(Job::spawns)) {
+            // In grants of their own they would have failed alike.
+            Some((code, text)) if has_failed => (State::Failed, code, text),
+            None if has_failed => cancelled(format!(
+                "the executors of {name} fail: see mete logs {name}"
+            )),
+            Some(_) | None => cancelled(format!("its session {name} is over")),
         };
         for job in open.jobs {
-            self.end_waiting(job, State::Cancelled, (Code::Dependency, &text), now);
+            self.end_waiting(job, state, (code, &text), now);
         }
     }
 

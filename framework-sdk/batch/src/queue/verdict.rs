@@ -42,7 +42,8 @@ pub(super) fn judge(
     }
     let has_tries = u32::from(tries.failures) < tries.retries;
     // Each executor is another place: also what took too long is tried there.
-    if end.phase == TaskPhase::Failed && !spec.in_session.is_empty() && has_tries {
+    let has_program = !spec.in_session.is_empty() && spec.reuse == 0;
+    if end.phase == TaskPhase::Failed && has_program && has_tries {
         return Next::Again { free: false };
     }
     let Some(ends) = &spec.ends else {

@@ -139,6 +139,10 @@ impl Queue {
         let Some(job) = self.jobs.get(&job) else {
             return Ok(Vec::new());
         };
+        if job.is_in_session() {
+            let detail = format!("'{selector}' runs inside executors, which pass on no signals");
+            return Err(Refused::new(mete_sdk::Code::Unsupported, detail));
+        }
         let elements = positions.into_iter().filter_map(|at| {
             let element = job.elements.get(at)?;
             let present = element.present.as_deref()?;

@@ -279,6 +279,7 @@ fn an_end_means_what_the_user_says() {
     for (code, then) in [(0, Completed), (3, Completed), (75, Pending), (1, Failed)] {
         let mut queue = Queue::new();
         let ends = wire::Ends {
+            end_with_device: false,
             success_codes: vec![3],
             retry_on: vec!["75".to_owned(), "SIGKILL".to_owned()],
             no_requeue: true,

@@ -15,6 +15,7 @@ use mete_sdk::{Code, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
+use crate::advertised;
 use crate::book::place_of;
 use crate::pod::{Obstacle, resource_of, shape_of};
 use crate::shared::Shared;
@@ -101,26 +102,49 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
     let resource = resource_of(&want.class);
     let classes = shared.dra.get().map(|known| known.classes.state());
     let mut specs = classes.iter().flatten().flat_map(|class| &class.spec);
-    let is_an_agents = || {
-        let places = shared.places();
-        let mut all = places.nodes().values().flat_map(|it| &it.agent.devices);
-        all.any(|device| device.class == want.class)
-    };
     resource.starts_with(IMPLICIT)
         || (specs.any(|it| it.extended_resource_name.as_ref() == Some(&resource))
-            && !is_an_agents())
+            && !shared.places().has_class(&want.class))
+}
+
+/// Those of a pod.
+fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
+    let mut wants = shape_of(pod).unwrap_or_default().devices;
+    wants.retain(|want| is_bridged(shared, want));
+    wants
+}
+
+/// The class of agents' devices behind one of them, if there is one.
+fn class_behind(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
+    let resource = resource_of(&want.class);
+    let class = shared.dra.get()?.classes.find(|class| {
+        let said = class
+            .spec
+            .as_ref()
+            .and_then(|it| it.extended_resource_name.as_ref());
+        said == Some(&resource) || resource.strip_prefix(IMPLICIT) == Some(&class.name_any())
+    })?;
+    ClassPath::new(class.annotations().get(CLASS)?).ok()
 }
 
 /// Says whether a pod has claims, or gets one when it is scheduled.
 pub(crate) fn has_claims(shared: &Shared, pod: &Pod) -> bool {
-    let bridges = |shape: Shape| shape.devices.iter().any(|want| is_bridged(shared, want));
-    !named(pod).is_empty() || shape_of(pod).is_ok_and(bridges)
+    !named(pod).is_empty() || !bridged(shared, pod).is_empty()
+}
+
+/// The scheduler has made the claim for its extended resources.
+fn is_made(pod: &Pod) -> bool {
+    pod.status
+        .as_ref()
+        .is_some_and(|it| it.extended_resource_claim_status.is_some())
 }
 
 /// What a pod needs beside the devices that the scheduler chooses.
 pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let mut shape = shape_of(pod)?;
-    shape.devices.retain(|want| !is_bridged(shared, want));
+    shape
+        .devices
+        .retain(|want| !is_bridged(shared, want) && !advertised::is_one(shared, want));
     if shape.is_zero() {
         shape.cpu = MilliCpu(1);
     }
@@ -131,6 +155,13 @@ pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
 pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let names: BTreeSet<String> = named(pod).into_iter().filter_map(|it| it.name).collect();
     let mut shape = own_shape(shared, pod)?;
+    if !is_made(pod) {
+        let wants = bridged(shared, pod).into_iter();
+        add(
+            wants.filter_map(|it| Some((class_behind(shared, &it)?, it.count.into()))),
+            &mut shape,
+        );
+    }
     for claim in names.iter().filter_map(|name| watched(shared, pod, name)) {
         // What another pod has by the same claim, nobody else can give back.
         if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
@@ -144,7 +175,9 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
 /// last, which is the least that it will do with.
 fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
     if let Some(exact) = &request.exactly {
-        return Some((&exact.device_class_name, exact.count.unwrap_or(1)));
+        // Nobody leaves for what would be refused.
+        let takes = exact.admin_access != Some(true);
+        return takes.then_some((&exact.device_class_name, exact.count.unwrap_or(1)));
     }
     let mut all = request.first_available.iter().flatten();
     let one = all.rfind(|one| chosen.is_none_or(|name| name == one.name))?;
@@ -176,6 +209,10 @@ fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
         let class = class.filter(|class| device.class.is_within(class));
         wants.push((class.unwrap_or(device.class), 1));
     }
+    add(wants, shape);
+}
+
+fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
     for (class, count) in wants {
         let (count, milli) = (u32::try_from(count).unwrap_or(u32::MAX), WHOLE);
         match shape.devices.iter_mut().find(|want| want.class == class) {
@@ -214,6 +251,14 @@ async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<Clai
     Ok(all)
 }
 
+async fn read_or_say(
+    shared: &Shared,
+    pod: &Pod,
+) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, String> {
+    let say = |why: &String| shared.say(pod, ("FailedPrepareDynamicResources", why), true);
+    read(shared, pod).await.inspect_err(say)
+}
+
 /// What a pod is to be granted on a node.
 #[derive(Debug)]
 pub(crate) struct Chosen {
@@ -232,12 +277,8 @@ pub(crate) struct Chosen {
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, String> {
     let shape = own_shape(shared, pod).map_err(|error| format!("{}: {error}", Code::Invalid))?;
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
-    let claims = read(shared, pod).await;
-    let say = |why: &String| shared.say(pod, ("FailedPrepareDynamicResources", why), true);
-    let claims = claims.inspect_err(say)?;
-    let status = pod.status.as_ref();
-    let is_made = status.is_some_and(|it| it.extended_resource_claim_status.is_some());
-    if !is_made && shape_of(pod).is_ok_and(|asked| asked.devices != shape.devices) {
+    let claims = read_or_say(shared, pod).await?;
+    if !is_made(pod) && !bridged(shared, pod).is_empty() {
         let why = "only the scheduler gives out extended resources of a DeviceClass";
         return Err(format!("{}: {why}", Code::Unsupported));
     }
@@ -280,7 +321,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
 /// A claim cannot be read, or is not the pod's.
 pub(crate) async fn for_drivers(shared: &Shared, pod: &Pod) -> Result<Vec<DriverClaim>, String> {
     let mut all = Vec::new();
-    for (claim, uses) in read(shared, pod).await? {
+    for (claim, uses) in read_or_say(shared, pod).await? {
         let mut devices: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for result in results(&claim).filter(|result| result.driver != DRIVER) {
             let name = format!("{}/{}", result.pool, result.device);

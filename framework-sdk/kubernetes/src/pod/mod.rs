@@ -35,6 +35,7 @@ pub(crate) use self::credential::{algorithm_of, certificates_of};
 pub(crate) use self::device::resource_of;
 pub(crate) use self::gather::AUTHORITY;
 pub use self::gather::{GatherError, Gatherer, renew_after};
+pub(crate) use self::network::{collide, host_ports};
 pub use self::news::{News, news_of};
 pub use self::objects::{Objects, TokenWanted, Wants, wants_of};
 pub(crate) use self::pinning::note;
@@ -44,6 +45,7 @@ pub(crate) use self::status::RESTARTS;
 pub use self::status::{Told, status_of};
 pub use self::supplies::{Missing, supplies_of};
 pub use self::task::task_of;
+pub(crate) use self::task::{refusal, unsupported};
 
 /// What is known of the node that a pod runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Names: what a pod is called, whom it knows, whom it asks.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use mete_sdk::model::container::Resolver;
+use mete_sdk::model::container::{HostPort, Resolver};
 
 use super::NodeFacts;
 
@@ -80,6 +80,39 @@ pub(super) fn hosts(spec: &PodSpec, name: &Hostname) -> String {
         true => String::new(),
         false => lines.join("\n") + "\n",
     }
+}
+
+/// Ports of its node that lead to it. On the node's network it has them by itself.
+pub(super) fn ports(spec: &PodSpec) -> Vec<HostPort> {
+    if spec.host_network == Some(true) {
+        return Vec::new();
+    }
+    host_ports(spec)
+}
+
+/// Says whether two cannot be on one node.
+pub(crate) fn collide(one: &HostPort, other: &HostPort) -> bool {
+    let is_any = |it: &HostPort| matches!(it.host_address.as_str(), "" | "0.0.0.0");
+    (one.host_port, &one.protocol) == (other.host_port, &other.protocol)
+        && (is_any(one) || is_any(other) || one.host_address == other.host_address)
+}
+
+/// Ports of its node that a pod takes, in whichever network it is.
+pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
+    let steps = spec.init_containers.iter().flatten();
+    let all = steps
+        .filter(|it| super::resources::stays(it))
+        .chain(&spec.containers);
+    let all = all.flat_map(|it| &it.ports).flatten();
+    let led = all.filter_map(|port| {
+        Some(HostPort {
+            protocol: port.protocol.as_deref().unwrap_or("TCP").to_owned(),
+            port: port.container_port.try_into().ok()?,
+            host_port: port.host_port.filter(|it| *it > 0)?.try_into().ok()?,
+            host_address: port.host_ip.clone().unwrap_or_default(),
+        })
+    });
+    led.collect()
 }
 
 /// Whom the pod asks for names; `None` = whom the node asks.

@@ -238,28 +238,35 @@ pub(super) fn shape_with(spec: &PodSpec, own: &OwnCores) -> Result<Shape, Obstac
         ..Shape::default()
     };
 
-    let others = asked
-        .iter()
-        .filter(|(name, count)| **count > 0 && ![CPU, MEMORY, DISK].contains(&name.as_str()));
-    for (name, count) in others {
-        let missing = |why: String| Obstacle::new("spec.containers[].resources", why);
-        if name.starts_with(PAGES) {
-            page_size(name).ok_or_else(|| missing(format!("{name} names no size of pages")))?;
-        } else {
-            shape.devices.push(DeviceWant {
-                class: class_of(name).map_err(missing)?,
-                count: u32::try_from(*count).unwrap_or(u32::MAX),
-                milli: WHOLE,
-            });
-        }
-    }
-    shape.devices.sort();
+    shape.devices = devices_of(&asked)?;
     shape.pages = pages_of(&asked);
     if shape.is_zero() {
         // A claim has to ask for something; this is less than anybody would miss.
         shape.cpu = MilliCpu(1);
     }
     Ok(shape)
+}
+
+/// The devices among these amounts.
+pub(super) fn devices_of(amounts: &Amounts) -> Result<Vec<DeviceWant>, Obstacle> {
+    let others = amounts
+        .iter()
+        .filter(|(name, count)| **count > 0 && ![CPU, MEMORY, DISK].contains(&name.as_str()));
+    let mut devices = Vec::new();
+    for (name, count) in others {
+        let missing = |why: String| Obstacle::new("spec.containers[].resources", why);
+        if name.starts_with(PAGES) {
+            page_size(name).ok_or_else(|| missing(format!("{name} names no size of pages")))?;
+        } else {
+            devices.push(DeviceWant {
+                class: class_of(name).map_err(missing)?,
+                count: u32::try_from(*count).unwrap_or(u32::MAX),
+                milli: WHOLE,
+            });
+        }
+    }
+    devices.sort();
+    Ok(devices)
 }
 
 /// The huge pages among these amounts.

@@ -25,6 +25,9 @@ pub(crate) const RESTARTS: &str = "mete/restarts";
 /// A condition of pods under which a device has ever failed.
 const DEVICES: &str = "mete/DevicesHealthy";
 
+/// A condition of pods that have to leave.
+const DISRUPTED: &str = "DisruptionTarget";
+
 /// How container runtimes write that a signal was the end.
 const BY_SIGNAL: i32 = 128;
 
@@ -421,6 +424,17 @@ fn conditions(pod: &Pod, spec: &PodSpec, told: &Told<'_>, all: Statuses<'_>) -> 
         ("Ready", unready.or(gated)),
     ] {
         set(&mut conditions, kind, fault, (told, pod));
+    }
+    // By this a Job knows that the end is not the pod's fault. The Eviction API sets it by itself.
+    let is_evicted = told
+        .update
+        .is_some_and(|it| it.reason == Some(Code::Evicted));
+    if is_evicted
+        && !conditions
+            .iter()
+            .any(|it| it.type_ == DISRUPTED && it.status == "True")
+    {
+        set(&mut conditions, DISRUPTED, None, (told, pod));
     }
     if let Some(update) = told
         .update

@@ -8,7 +8,7 @@ use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Re
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::own_cores;
-use super::resources::{Of, Qos, of_container, of_pod, pages_of, qos_of, stays};
+use super::resources::{Of, Qos, devices_of, of_container, of_pod, pages_of, qos_of, stays};
 use super::{NodeFacts, Obstacle, life, network, security, volumes};
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
@@ -52,6 +52,17 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
         ("namespace".to_owned(), namespace),
     ]);
     Ok(task)
+}
+
+/// Why no node of ours can run a pod, beginning with a code; `None` = one with room could.
+pub(crate) fn unsupported(pod: &Pod) -> Option<String> {
+    task_of(pod, &NodeFacts::default()).err().map(refusal)
+}
+
+/// Obstacles in one sentence that begins with a code.
+pub(crate) fn refusal(obstacles: Obstacles) -> String {
+    let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
+    format!("{}: {}", mete_sdk::Code::Unsupported, all.join("; "))
 }
 
 /// What a pod as a whole asks for that is not there.
@@ -159,6 +170,7 @@ pub(super) fn group(
             .and_then(|whole| whole.fs_group)
             .and_then(|group| u32::try_from(group).ok()),
         awaits_supplies: true,
+        ports: network::ports(spec),
         memory_limit: Some(memory_limit(spec)),
         // Of its class, which is an object of its own.
         handler: String::new(),
@@ -229,6 +241,8 @@ pub(super) fn container(
         memory: Bytes(of(&limits, "memory")),
         cores: 0,
         pages: pages_of(&asked),
+        // What is at fault is told of the whole pod.
+        devices: devices_of(&asked).unwrap_or_default(),
         mounts: volumes::mounts(at, one, obstacles),
         restart: Restart::Never,
         security: rights,

@@ -96,7 +96,7 @@ impl<'a> Search<'a> {
             let nodes = nodes.filter(|nodes| place.is_part && !nodes.is_empty());
             nodes.is_none_or(|nodes| nodes.iter().any(|node| place.nodes.contains(node)))
         };
-        let devices = pick_devices(shape, free, is_near)?;
+        let devices = pick_devices(shape, free, &self.topology.links, is_near)?;
         let local = self.memory(place, &cores)?;
         Ok(task(shape, free, cores, devices, local))
     }

@@ -24,6 +24,8 @@ pub(super) enum Answer {
     Done(String),
     /// Why not, by the program's own word.
     Failed(String),
+    /// A process has failed: its exit code, or its signal below zero; and that in words.
+    Exited(i32, String),
     /// The program can do no more.
     Lost(String),
 }

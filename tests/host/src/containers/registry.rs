@@ -1,4 +1,4 @@
-//! A registry with one image, as far as a container runtime asks for it.
+//! A registry with the images of one archive, as far as a container runtime asks for it.
 
 use std::io::{BufRead, BufReader, Result, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::time::Duration;
 const PIECE: usize = 192 << 10;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Serves the first image of an unpacked archive until this process ends; gives its name.
+/// Serves an unpacked archive until this process ends; gives its `host:port`.
 pub(super) fn serve(archive: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("it listens").port();
@@ -19,7 +19,7 @@ pub(super) fn serve(archive: PathBuf) -> String {
             std::thread::spawn(move || answer(client, &archive));
         }
     });
-    format!("localhost:{port}/busybox:1")
+    format!("localhost:{port}")
 }
 
 fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {
@@ -31,16 +31,14 @@ fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {
         .is_some_and(|line| !line.is_empty())
     {}
     let (method, path) = request.split_once(' ').unwrap_or_default();
-    let path = path.split(' ').next().unwrap_or_default();
+    let path = path.split([' ', '?']).next().unwrap_or_default();
     let asked = path.rsplit('/').next().unwrap_or_default();
     let index = std::fs::read_to_string(archive.join("index.json"))?;
-    let first = index
-        .split("sha256:")
-        .nth(1)
-        .and_then(|rest| rest.get(..64));
+    let name = path.trim_start_matches("/v2").replace("/manifests/", ":") + "\"";
+    let named = index.split("sha256:").find(|image| image.contains(&name));
     let digest = match asked.strip_prefix("sha256:") {
         Some(digest) => digest,
-        None => first.unwrap_or_default(),
+        None => named.and_then(|image| image.get(..64)).unwrap_or_default(),
     };
     let Ok(content) = std::fs::read(archive.join("blobs/sha256").join(digest)) else {
         let status = if path == "/v2/" {

@@ -6,11 +6,13 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
 
+use super::super::reuse::steers;
 use super::super::select::run_of;
-use super::super::{Queue, Refused};
+use super::super::{Queue, Refused, Start};
 use super::{Executor, LONGEST_ANSWER, MOST_ANSWERS, Order, refused};
 use crate::element::{Present, State};
 use crate::job::Job;
+use crate::plan::Plan;
 
 impl Queue {
     /// Executors ran before this queue was read: each is to say what it works on.
@@ -135,7 +137,8 @@ impl Queue {
             && executor.work.as_ref() == Some(&run)
         {
             (executor.work, executor.since) = (None, now);
-            if result.outcome() == wire::Outcome::Ok
+            if (result.outcome() == wire::Outcome::Ok
+                || self.jobs.get(&number).is_some_and(Job::spawns))
                 && let Some(session) = self.sessions.open.get_mut(&number)
             {
                 session.failures = 0;
@@ -155,6 +158,7 @@ impl Queue {
         let index = job.indices.get(at).copied().unwrap_or(0);
         let mut end = ended(&run, result);
         if result.outcome() == wire::Outcome::Ok
+            && job.spec.reuse == 0
             && let Err(why) = self.keep_answer(number, (index, run.attempt), &result.output)
         {
             end.phase = TaskPhase::Failed;
@@ -223,15 +227,14 @@ impl Queue {
         let Some(session) = self.sessions.open.get_mut(&number) else {
             return;
         };
-        let executor = session.executors.remove(&at);
-        if end.phase == TaskPhase::Failed {
-            session.failures = session.failures.saturating_add(1);
-        }
-        let Some(work) = executor.and_then(|executor| executor.work) else {
-            return;
-        };
+        let work = session.executors.remove(&at).and_then(|it| it.work);
         // What uses too much memory takes its executor with it, and is to blame.
-        let is_to_blame = end.reason == Some(Code::OutOfMemory);
+        let is_to_blame = work.is_some() && end.reason == Some(Code::OutOfMemory);
+        if end.phase == TaskPhase::Failed && !is_to_blame {
+            session.failures = session.failures.saturating_add(1);
+            session.failure = end.reason.map(|code| (code, end.message.clone()));
+        }
+        let Some(work) = work else { return };
         let evicted = end.reason.filter(|reason| *reason == Code::Evicted);
         let phase = match (is_to_blame, evicted) {
             (true, _) => TaskPhase::Failed,
@@ -292,17 +295,14 @@ impl Queue {
                 let Some(job) = self.next_job(session, &waits) else {
                     break;
                 };
+                let node = place.node.clone();
                 let Some(start) = self.start(job, at_work(place, 0, now)) else {
                     break;
                 };
                 self.launched(&start.run, now);
-                let input = self
-                    .jobs
-                    .get(&job)
-                    .and_then(|job| job.input.line(start.rank));
-                let input = input.unwrap_or_default().to_owned();
-                let settings = self.jobs.get(&session).and_then(|job| job.spec.session);
-                let limit = settings.map_or(0, |settings| settings.task_timeout_ms);
+                let (input, limit) = self
+                    .task_of((session, job), &start, &node)
+                    .unwrap_or_default();
                 if let Some((_, _, executor)) = self.executor(&executor) {
                     (executor.work, executor.since) = (Some(start.run.clone()), now);
                 }
@@ -311,6 +311,29 @@ impl Queue {
             }
         }
         std::mem::take(&mut self.sessions.orders)
+    }
+
+    /// The input of a task, and how long it may take in milliseconds.
+    fn task_of(
+        &self,
+        (session, job): (u64, u64),
+        start: &Start,
+        node: &str,
+    ) -> Option<(String, u64)> {
+        let job = self.jobs.get(&job)?;
+        if job.spec.reuse == 0 {
+            let limit = self.jobs.get(&session)?.spec.session?.task_timeout_ms;
+            return Some((job.input.line(start.rank)?.to_owned(), limit));
+        }
+        let mut own = Plan::of(job)
+            .launch(start, node, Timestamp::default())
+            .environment;
+        own.insert("METE_JOB".to_owned(), job.name.clone());
+        let kept_back = job.spec.environment.iter().filter(|(name, _)| steers(name));
+        for (name, value) in kept_back {
+            own.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        Some((serde_json::to_string(&own).ok()?, job.spec.time_limit_ms))
     }
 
     /// One that is there and has nothing to do, if all have said what they do.
@@ -360,13 +383,23 @@ fn at_work(place: Present, attempt: u32, now: Timestamp) -> Present {
 /// The end of a try as the broker would tell it of a run.
 fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     use wire::Outcome;
+    let number = u8::try_from(result.exit.unsigned_abs())
+        .unwrap_or(u8::MAX)
+        .max(1);
     let (phase, reason, exit) = match result.outcome() {
         Outcome::Ok => (TaskPhase::Finished, None, Some(Exit::Code(0))),
         Outcome::Timeout => (TaskPhase::Failed, Some(Code::TimeLimit), None),
         Outcome::Abandoned => (TaskPhase::Killed, Some(Code::KilledByFramework), None),
-        Outcome::Failed | Outcome::Crashed | Outcome::Unspecified => {
-            (TaskPhase::Failed, Some(Code::ExitCode), Some(Exit::Code(1)))
-        }
+        Outcome::Failed if result.exit < 0 => (
+            TaskPhase::Failed,
+            Some(Code::Signal),
+            Some(Exit::Signal(number)),
+        ),
+        Outcome::Failed | Outcome::Crashed | Outcome::Unspecified => (
+            TaskPhase::Failed,
+            Some(Code::ExitCode),
+            Some(Exit::Code(number)),
+        ),
     };
     let message = if phase == TaskPhase::Finished {
         String::new()

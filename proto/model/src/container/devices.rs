@@ -1,0 +1,106 @@
+//! Which of a group's devices are whose among its containers.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::{Container, ContainerGroup, Restart};
+use crate::{DeviceShare, DeviceWant};
+
+/// Devices by the names of containers.
+type Divided<'a> = BTreeMap<&'a str, Vec<DeviceShare>>;
+
+impl ContainerGroup {
+    /// The devices of each container, by its name: its own, and those that are nobody's own. Those
+    /// that run side by side have different ones if enough were granted. Always the same for one
+    /// grant.
+    #[must_use]
+    pub fn divide_devices(&self, granted: &[DeviceShare]) -> BTreeMap<&str, Vec<DeviceShare>> {
+        let mut all = Divided::new();
+        give(self.lasting(), granted, Vec::new(), &mut all);
+        // A step ends before the containers begin, but meets the steps that stay.
+        let (stay, end): (Vec<_>, Vec<_>) = self
+            .init
+            .iter()
+            .partition(|it| it.restart == Restart::Always);
+        let busy: Vec<DeviceShare> = stay
+            .iter()
+            .filter_map(|it| all.get(&*it.name))
+            .flatten()
+            .cloned()
+            .collect();
+        for step in end {
+            give([step], granted, busy.clone(), &mut all);
+        }
+        let mut common = granted.to_vec();
+        common.retain(|device| all.values().all(|own| !own.contains(device)));
+        for container in self.all() {
+            all.entry(&container.name)
+                .or_default()
+                .extend_from_slice(&common);
+        }
+        all
+    }
+}
+
+fn give<'a>(
+    containers: impl IntoIterator<Item = &'a Container>,
+    granted: &[DeviceShare],
+    mut busy: Vec<DeviceShare>,
+    all: &mut Divided<'a>,
+) {
+    let wants = |it: &'a Container| it.devices.iter().map(|want| (&*it.name, want));
+    let mut wants: Vec<(&str, &DeviceWant)> = containers.into_iter().flat_map(wants).collect();
+    // Who takes any of a class comes after those who want a kind of it.
+    wants.sort_by_key(|(_, want)| Reverse(want.class.as_str().len()));
+    for (name, want) in wants {
+        let mut own = granted.to_vec();
+        own.retain(|device| device.class.is_within(&want.class));
+        own.sort_by_key(|device| busy.contains(device));
+        own.truncate(usize::try_from(want.count).unwrap_or(usize::MAX));
+        busy.extend_from_slice(&own);
+        all.entry(name).or_default().extend(own);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::WHOLE;
+    use crate::{ClassPath, DeviceId};
+
+    #[test]
+    fn containers_side_by_side_have_different_devices_and_all_have_the_rest() {
+        let class = |text| ClassPath::new(text).expect("a class");
+        let one = |name: &str, of, count| Container {
+            name: name.to_owned(),
+            devices: vec![DeviceWant {
+                class: class(of),
+                count,
+                milli: WHOLE,
+            }],
+            ..Container::default()
+        };
+        let group = ContainerGroup {
+            init: vec![one("step", "gpu", 3)],
+            containers: vec![
+                one("any", "gpu", 1),
+                one("kind", "gpu/large", 1),
+                one("none", "fpga", 1),
+            ],
+            ..ContainerGroup::default()
+        };
+        let granted = [("a", "gpu/large"), ("b", "gpu"), ("c", "gpu"), ("n", "nic")];
+        let granted = granted.map(|(id, of)| DeviceShare {
+            id: DeviceId::new(id).expect("an id"),
+            class: class(of),
+            milli: WHOLE,
+        });
+        let ids = |own: Vec<DeviceShare>| own.iter().map(|it| it.id.as_str()).collect();
+        let all: Vec<String> = group
+            .divide_devices(&granted)
+            .into_values()
+            .map(ids)
+            .collect();
+        assert_eq!(all, ["bn", "an", "n", "abcn"]);
+    }
+}

@@ -1,0 +1,104 @@
+//! A network that ends at this machine, with what a cluster of Kubernetes has beside its nodes:
+//! addresses of services by the stock kube-proxy, and their names.
+//!
+//! kube-proxy writes rules for all packets, so it must not run in the machine's own network. The
+//! process is started in an empty one, by `unshare --net`.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::process::Command;
+
+use crate::control_plane::ControlPlane;
+
+/// Where control plane and node are reached.
+pub const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
+
+/// The address of the service that knows names.
+pub const NAMES: &str = "10.96.0.10";
+
+/// Gives the network of this process [`ADDRESS`], and a default route that leads nowhere.
+///
+/// # Panics
+/// The network is not empty, or cannot be changed.
+pub fn settle() {
+    let ip = |words: &str| {
+        let done = Command::new("ip").args(words.split(' ')).output();
+        let done = done.expect("cargo xtask setup gets ip");
+        assert!(done.status.success(), "ip {words}: {done:?}");
+        done.stdout
+    };
+    assert!(
+        ip("-oneline address").is_empty(),
+        "this network is in use; run it under `unshare --net`"
+    );
+    ip("link set lo up");
+    ip("link add eth0 up type veth peer name shore");
+    ip("link set shore up");
+    ip(&format!("address add {ADDRESS}/24 dev eth0"));
+    ip("route add default dev eth0");
+}
+
+/// Starts `kube_proxy` for this node, and a name server that reads the directory `names`.
+///
+/// # Panics
+/// One cannot be started.
+pub fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, names: &Path) {
+    let flags = [
+        ("kubeconfig", plane.kubeconfig().display().to_string()),
+        ("hostname-override", node.to_owned()),
+        ("bind-address", ADDRESS.to_string()),
+        ("proxy-mode", "nftables".to_owned()),
+        // Both are the whole machine's.
+        ("conntrack-max-per-core", "0".to_owned()),
+        ("oom-score-adj", "0".to_owned()),
+    ];
+    plane.begin_other("kube-proxy", kube_proxy, &flags);
+    std::fs::create_dir_all(names).expect("writable");
+    let settings = names.with_extension("conf");
+    let text = format!(
+        "keep-in-foreground\npid-file\nuser=root\nno-resolv\nno-hosts\nlocal=/#/\nhostsdir={}\n",
+        names.display()
+    );
+    std::fs::write(&settings, text).expect("writable");
+    let flags = [("conf-file", settings.display().to_string())];
+    plane.begin_other("dnsmasq", Path::new("/usr/sbin/dnsmasq"), &flags);
+}
+
+/// The objects that lead [`NAMES`] to that server. Nodes look for them when they begin.
+#[must_use]
+pub fn name_service() -> String {
+    format!(
+        "apiVersion: v1
+kind: Service
+metadata: {{name: kube-dns, namespace: kube-system}}
+spec: {{clusterIP: {NAMES}, ports: [{{name: dns, port: 53, protocol: UDP}}]}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata:
+  {{name: kube-dns, namespace: kube-system, labels: {{kubernetes.io/service-name: kube-dns}}}}
+addressType: IPv4
+endpoints: [{{addresses: [{ADDRESS}]}}]
+ports: [{{name: dns, port: 53, protocol: UDP}}]
+"
+    )
+}
+
+/// Writes the name of each service into the directory `names`, until the API server ends.
+///
+/// # Panics
+/// It cannot be written.
+pub fn follow_services(plane: &ControlPlane, names: &Path) {
+    use std::io::{BufRead as _, BufReader};
+    let line = "-o=jsonpath={.spec.clusterIP} {.metadata.name}.{.metadata.namespace}\
+        .svc.cluster.local{'\\n'}";
+    let mut watch = plane.begin_kubectl(&["get", "services", "-A", "--watch", line]);
+    let (lines, names) = (watch.stdout.take().expect("a pipe"), names.to_owned());
+    std::thread::spawn(move || {
+        for line in BufReader::new(lines).lines().map_while(Result::ok) {
+            let name = line.rsplit(' ').next().unwrap_or_default();
+            std::fs::write(names.join(name), format!("{line}\n")).expect("writable");
+        }
+        watch.wait()
+    });
+}

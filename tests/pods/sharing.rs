@@ -1,0 +1,152 @@
+//! What pods share: devices among their containers, and their node with an owner who comes back.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::outages::plugin;
+use crate::scripted::device;
+use crate::stage::{Stage, condition, container, pod};
+use crate::support::{holds, until};
+use crate::{done, get, is_running, pods, tasks};
+
+const GRACE: Duration = Duration::from_secs(6);
+
+fn each_container_has_its_own_device(stage: &Stage) {
+    let plugin = plugin(stage);
+    plugin.has(["0", "1"].map(|id| device(id, true, &[])).to_vec());
+    let gpu = || json!({ "limits": { "a.com/gpu": 1 } });
+    let all = [("a", gpu()), ("b", gpu()), ("side", json!({}))];
+    stage.run(&pod(
+        "two",
+        &all.map(|(name, wants)| container(name, "", wants)),
+    ));
+    let cards = ["a", "b", "side"].map(|name| stage.exec("two", name, "echo $CARDS"));
+    assert_eq!(cards, ["0", "1", ""]);
+    if let Some(client) = mete_test_host::kubernetes("podresources") {
+        let socket = stage.site.path("pod-resources/kubelet.sock");
+        let said = Command::new(client).arg(socket).output().expect("it runs");
+        let said: Value = serde_json::from_slice(&said.stdout).expect("JSON");
+        let told = &said["pods"][0];
+        assert_eq!(
+            [&told["namespace"], &told["name"]],
+            ["default", "two"],
+            "{said}"
+        );
+        assert_eq!(told["containers"][1]["devices"][0]["device_ids"][0], "1");
+    }
+    stage.delete("two");
+}
+
+fn what_no_node_can_run_says_why_and_is_no_demand(stage: &Stage) {
+    let mut never = pod("never", &[container("main", "", json!({}))]);
+    never["spec"]["hostUsers"] = false.into();
+    stage.plane.apply(&never.to_string());
+    stage.until("pod/never", "to be refused", |pod| {
+        condition(pod, "PodScheduled")
+            .to_string()
+            .contains("1 UNSUPPORTED: spec.hostUsers")
+    });
+    let why = stage.site.mete(&["why", "pod", "default/never"]);
+    assert!(why.to_string().contains("hostUsers"), "{why}");
+    let claims = stage
+        .site
+        .mete(&["framework", "show", "kubernetes", "-o=json"])
+        .done();
+    assert!(!claims.contains("pods-default"), "{claims}");
+    stage.delete("never");
+}
+
+/// Four pods borrow half a CPU each of the two that batch owns.
+fn pods_borrow_the_node(stage: &mut Stage) {
+    stage.site.start_batch();
+    let grace = format!("--grace={}s", GRACE.as_secs());
+    stage
+        .site
+        .mete(&["quota", "set", "batch", "--guarantee=cpu=2", &grace])
+        .done();
+    for name in ["p0", "p1", "p2", "p3"] {
+        let half = json!({ "requests": { "cpu": "500m" } });
+        let mut one = pod(name, &[container("main", "", half)]);
+        one["metadata"]["labels"] = json!({ "app": "lent" });
+        stage.run(&one);
+    }
+}
+
+/// A scheduler that has not heard the answer asks again.
+fn a_bind_may_be_repeated(stage: &mut Stage) {
+    let args = &stage.site.daemon("kube").args;
+    let extender = args.iter().skip_while(|it| *it != "--listen").nth(1);
+    let url = format!("http://{}/bind", extender.expect("an address"));
+    let pod = get(&stage.plane, &["pod/p0"]).expect("it runs");
+    let (uid, node) = (&pod["metadata"]["uid"], &pod["spec"]["nodeName"]);
+    let bind = json!({ "PodName": "p0", "PodNamespace": "default", "PodUID": uid, "Node": node });
+    let said = Command::new("busybox")
+        .args([
+            "wget",
+            "-qO-",
+            "-Yoff",
+            "--header=Content-Type: application/json",
+        ])
+        .args(["--post-data", &bind.to_string(), &url])
+        .output();
+    assert_eq!(said.expect("it runs").stdout, br#"{"Error":""}"#);
+    assert_eq!(tasks(&stage.site), 4);
+}
+
+/// The owner takes so many CPUs back; gives how long that took, and the pods that are there then.
+fn take_back(stage: &Stage, cpus: &str) -> (Duration, Vec<Value>) {
+    let begun = Instant::now();
+    stage
+        .site
+        .mete(&["run", "--cpus", cpus, "--", "true"])
+        .done();
+    (begun.elapsed(), pods(&stage.plane, "lent").expect("pods"))
+}
+
+fn as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(stage: &Stage) {
+    take_back(stage, "1");
+    // Whom the broker has to end at the deadline stays behind as failed.
+    until("two to have left by themselves", || {
+        let left = pods(&stage.plane, "lent")?;
+        holds(left.len() == 2 && left.iter().all(is_running), || {
+            json!(left).to_string()
+        })
+    });
+    done(
+        &stage.plane,
+        &[
+            "create",
+            "pdb",
+            "all",
+            "--selector=app=lent",
+            "--min-available=2",
+        ],
+    );
+    let (took, left) = take_back(stage, "1.5");
+    assert!(took >= GRACE, "{took:?}: {left:?}");
+    until("one to be known as evicted", || {
+        let left = pods(&stage.plane, "lent")?;
+        let is_evicted = |pod: &Value| {
+            pod["status"]["reason"] == "Evicted"
+                && condition(pod, "DisruptionTarget")["status"] == "True"
+        };
+        holds(
+            left.iter().any(is_evicted) && left.iter().any(is_running),
+            || json!(left).to_string(),
+        )
+    });
+}
+
+#[test]
+fn pods_have_what_they_ask_for_until_its_owner_does() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    each_container_has_its_own_device(&stage);
+    what_no_node_can_run_says_why_and_is_no_demand(&stage);
+    pods_borrow_the_node(&mut stage);
+    a_bind_may_be_repeated(&mut stage);
+    as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(&stage);
+}
