@@ -8,14 +8,16 @@ usage: cargo xtask <command>
   ci [--all] [--only STEP]... [--skip STEP]...
                         every check; what this machine cannot run is skipped loudly
                         --all    a skip is a failure
-                        steps: fmt tidy docs audit api clippy lean tests simulate rustdoc
-  conformance [--subset | --focus REGEX] [--procs N] [--kubelet]
-                        the end-to-end suite of Kubernetes at a node of mete; a spec that has
-                        passed before must pass
+                        steps: fmt tidy docs audit api clippy lean tests conformance simulate
+                        rustdoc
+  conformance [--subset | --focus REGEX] [--procs N] [--mete | --kubelet]
+                        the end-to-end suite of Kubernetes at a node of mete, then at a
+                        kubelet; what passes there, or has passed before, must pass
                         --subset   those of tests/conformance/subset
                         --focus    those whose names match
-                        --procs    so many side by side; 4 unless it is said
-                        --kubelet  at a kubelet instead, to compare with
+                        --procs    so many side by side; 8 unless it is said
+                        --mete     at the node of mete only
+                        --kubelet  at the kubelet only
   tidy                  the rules of the house: floors, names, sizes, words
   docs                  links and pages of the documentation
   audit                 licences, sources and advisory exceptions of the dependencies
@@ -49,7 +51,26 @@ pub(crate) struct ConformanceOptions {
     pub(crate) focus: Option<String>,
     pub(crate) subset: bool,
     pub(crate) procs: u32,
-    pub(crate) kubelet: bool,
+    pub(crate) sides: &'static [Side],
+}
+
+/// Specs that run side by side, unless it is said. They wait more than they work.
+pub(crate) const PROCS: u32 = 8;
+
+/// Whose node the suite meets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Mete,
+    Kubelet,
+}
+
+impl Side {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Mete => "mete",
+            Self::Kubelet => "kubelet",
+        }
+    }
 }
 
 /// Reads the words after `cargo xtask`.
@@ -102,14 +123,15 @@ fn parse_conformance(words: &[String]) -> Result<ConformanceOptions, String> {
     let mut options = ConformanceOptions {
         focus: None,
         subset: false,
-        procs: 4,
-        kubelet: false,
+        procs: PROCS,
+        sides: &[Side::Mete, Side::Kubelet],
     };
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         match word.as_str() {
             "--subset" => options.subset = true,
-            "--kubelet" => options.kubelet = true,
+            "--kubelet" => options.sides = &[Side::Kubelet],
+            "--mete" => options.sides = &[Side::Mete],
             "--focus" => {
                 let pattern = rest.next().ok_or("--focus needs a pattern")?;
                 options.focus = Some(pattern.clone());
@@ -190,7 +212,7 @@ mod tests {
             focus: Some("Pods".to_owned()),
             subset: false,
             procs: 2,
-            kubelet: true,
+            sides: &[Side::Kubelet],
         };
         assert_eq!(command, Ok(Command::Conformance(wanted)));
         for wrong in ["--subset --focus a", "--procs 0", "--procs", "--all"] {

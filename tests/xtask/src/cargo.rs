@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use std::ffi::OsString;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 /// A cargo that does not inherit what `cargo run` told this tool about itself.
 ///
@@ -33,6 +33,37 @@ fn clean(mut command: Command, root: &Path, args: &[&str]) -> Command {
         }
     }
     command
+}
+
+/// Builds the test whose file this is, from the root; gives its program.
+///
+/// # Errors
+/// It cannot be built.
+pub(crate) fn test_program(root: &Path, file: &str) -> Result<PathBuf, String> {
+    let source = root.join(file);
+    let named = if source.ends_with("main.rs") {
+        source.parent()
+    } else {
+        Some(&*source)
+    };
+    let name = named
+        .and_then(Path::file_stem)
+        .unwrap_or_default()
+        .to_string_lossy();
+    let json = "--message-format=json-render-diagnostics";
+    let mut cargo = command(
+        root,
+        &["test", "--workspace", "--no-run", json, "--test", &name],
+    );
+    let built = cargo
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|e| format!("start cargo: {e}"))?;
+    let told = serde_json::Deserializer::from_slice(&built.stdout).into_iter::<Value>();
+    told.map_while(Result::ok)
+        .filter(|it| built.status.success() && it["target"]["src_path"].as_str() == source.to_str())
+        .find_map(|it| it["executable"].as_str().map(PathBuf::from))
+        .ok_or_else(|| format!("{file} could not be built"))
 }
 
 /// The packages of the workspace with their direct dependencies; needs no network.

@@ -16,7 +16,7 @@ struct Need {
     required: bool,
 }
 
-const NEEDS: [Need; 11] = [
+const NEEDS: [Need; 14] = [
     Need {
         program: "cc",
         package: "gcc libc6-dev",
@@ -57,6 +57,24 @@ const NEEDS: [Need; 11] = [
         program: "busybox",
         package: "busybox-static",
         why: "is in the image of those tests",
+        required: false,
+    },
+    Need {
+        program: "dnsmasq",
+        package: "dnsmasq-base",
+        why: "knows the names of services in the suite of Kubernetes",
+        required: false,
+    },
+    Need {
+        program: "nc.openbsd",
+        package: "netcat-openbsd",
+        why: "speaks UDP in the images of that suite",
+        required: false,
+    },
+    Need {
+        program: "iptables",
+        package: "iptables",
+        why: "leads ports of the host to pods in that suite",
         required: false,
     },
     Need {
@@ -104,6 +122,7 @@ pub(crate) fn run(root: &Path) -> Result<bool, String> {
     tools::install_buf(root)?;
     tools::build_go(root)?;
     tools::build_containerd(root)?;
+    tools::build_crictl(root)?;
     kubernetes::build(root)?;
     complete &= fetch(root)?;
     println!(
@@ -196,7 +215,11 @@ fn is_there(program: &str) -> bool {
 
 /// Installing needs Debian's tool and the right to use it; we never ask for a password.
 fn can_install() -> bool {
-    is_there("apt-get") && user_id().is_some_and(|id| id == 0)
+    is_there("apt-get") && is_root()
+}
+
+pub(crate) fn is_root() -> bool {
+    user_id() == Some(0)
 }
 
 fn user_id() -> Option<u32> {

@@ -104,6 +104,20 @@ pub(crate) fn build_containerd(root: &Path) -> Result<bool, String> {
     ))
 }
 
+/// Builds the container runtime's own client, below `target/go`.
+///
+/// # Errors
+/// Go is there and could not be started.
+pub(crate) fn build_crictl(root: &Path) -> Result<bool, String> {
+    let program = ["-ldflags=-s -w", "sigs.k8s.io/cri-tools/cmd/crictl"];
+    let built = build(root, ("tests/crictl", "target/go"), "crictl", &program)?;
+    Ok(told(
+        "crictl",
+        "the reference of two benchmarks, with Go",
+        built,
+    ))
+}
+
 /// Builds programs of a Go module into a folder, if Go is there; it knows what has changed.
 fn build(
     root: &Path,

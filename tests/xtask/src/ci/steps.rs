@@ -2,10 +2,11 @@
 //! not even begin; both end up in the summary.
 
 use super::{Context, Outcome};
+use crate::args::{ConformanceOptions, PROCS, Side};
 use crate::shell::{self, Ran, TestCount};
 use crate::tidy::Finding;
 use crate::tree::Tree;
-use crate::{api, audit, cargo, docs, tidy, tools};
+use crate::{api, audit, cargo, conformance, docs, setup, tidy, tools};
 
 /// One step: its name for `--only`, what it does for the reader, and the doing.
 pub(crate) struct Step {
@@ -55,6 +56,11 @@ pub(crate) const STEPS: &[Step] = &[
         name: "tests",
         what: "every test of the workspace",
         run: tests,
+    },
+    Step {
+        name: "conformance",
+        what: "a fixed part of the suite of Kubernetes, at a node of mete",
+        run: conformance_subset,
     },
     Step {
         name: "simulate",
@@ -144,6 +150,22 @@ fn tests(context: &Context<'_>) -> Result<Outcome, String> {
     };
     let ran = shell::stream_beside(command, beside)?;
     Ok(judged_run("test", ran, "see the failed tests above"))
+}
+
+fn conformance_subset(context: &Context<'_>) -> Result<Outcome, String> {
+    if !setup::is_root() || !tools::has_go() {
+        return Ok(Outcome::missing("the suite needs root, and Go to be built"));
+    }
+    let options = ConformanceOptions {
+        focus: None,
+        subset: true,
+        procs: PROCS,
+        sides: &[Side::Mete],
+    };
+    if conformance::run(context.root, &options)? {
+        return Ok(Outcome::passed(""));
+    }
+    Err("a spec that has passed before fails; see above".to_owned())
 }
 
 /// What the simulator's tests are called with.

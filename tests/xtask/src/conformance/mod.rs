@@ -1,4 +1,5 @@
-//! `cargo xtask conformance`: the end-to-end suite of Kubernetes itself, at a node of mete.
+//! `cargo xtask conformance`: the end-to-end suite of Kubernetes itself, at a node of mete and
+//! then at a kubelet, each in a new cluster.
 //!
 //! The suite, what starts it, and the programs of its images are built from `tests/conformance`,
 //! outside the checkout, as the control plane is. A test of the binary makes the cluster and runs
@@ -10,20 +11,23 @@ mod table;
 use std::path::Path;
 use std::process::Command;
 
-use crate::args::ConformanceOptions;
+use crate::args::{ConformanceOptions, Side};
 use crate::kubernetes::{self, folder_of, text, whole};
-use crate::{shell, tools};
+use crate::{cargo, shell, tools};
 
 /// What became of each spec, as it is known.
 const TABLE: &str = "docs/kubernetes-conformance.tsv";
 /// Specs that are quick and say the most, one a line.
 const SUBSET: &str = "tests/conformance/subset";
-/// The groups that say something about a node.
-const FOCUS: &str = r"\[sig-(node|storage|auth|apps|cli|scheduling)\]";
+/// The groups that say something about a node. Of the API server's own: those with pods in them.
+const FOCUS: &str = "\\[sig-(node|storage|auth|apps|cli|scheduling)\\]|\\[sig-api-machinery\\] \
+    (.*Webhook|Aggregator|Garbage collector|.*Namespace|ResourceQuota)|HostPort";
+
 /// Where the suite leaves its reports.
 const REPORTS: &str = "target/conformance-reports";
 
-/// Runs the specs that are asked for; `false` = one that has passed before does not any more.
+/// Runs the specs that are asked for; `false` = one fails at mete that has passed there before, or
+/// that passes at the kubelet.
 ///
 /// # Errors
 /// The suite cannot be built or run.
@@ -33,50 +37,57 @@ pub(crate) fn run(root: &Path, options: &ConformanceOptions) -> Result<bool, Str
     }
     let programs = build(root)?;
     let reports = root.join(REPORTS);
-    let _none = std::fs::remove_dir_all(&reports);
     let focus = match (&options.focus, options.subset) {
         (Some(focus), _) => focus.clone(),
         (None, true) => names(&text(&root.join(SUBSET))?),
         (None, false) => FOCUS.to_owned(),
     };
-    let side = if options.kubelet { "kubelet" } else { "mete" };
-    let mut cargo = Command::new("cargo");
-    cargo
-        .args(["test", "--workspace", "--test", "conformance", "--"])
-        .args(["--ignored", "--nocapture"])
-        .env("METE_CONFORMANCE", script(&reports, &focus, options.procs))
-        .env("METE_CONFORMANCE_BIN", &programs)
-        .env("METE_CONFORMANCE_NODE", side)
-        .current_dir(root);
-    if !shell::stream(cargo)?.success {
-        return Err("there was no cluster for the suite".to_owned());
+    let test = cargo::test_program(root, "tests/conformance.rs")?;
+    let mut is_well = true;
+    for &side in options.sides {
+        let reports = reports.join(side.name());
+        let _none = std::fs::remove_dir_all(&reports);
+        let mut cluster = Command::new("unshare");
+        cluster
+            .arg("--net")
+            .arg(&test)
+            .args(["--ignored", "--nocapture"])
+            .env("METE_CONFORMANCE", script(&reports, &focus, options.procs))
+            .env("METE_CONFORMANCE_BIN", &programs)
+            .env("METE_CONFORMANCE_NODE", side.name())
+            .current_dir(root);
+        if !shell::stream(cluster)?.success {
+            return Err("there was no cluster for the suite".to_owned());
+        }
+        let results = report::read_all(&reports)?;
+        if results.is_empty() {
+            return Err(format!("no spec of conformance matches {focus}"));
+        }
+        is_well &= record(&root.join(TABLE), side, &results)?;
     }
-    let results = report::read_all(&reports)?;
-    if results.is_empty() {
-        return Err(format!("no spec of conformance matches {focus}"));
-    }
-    let path = root.join(TABLE);
-    let mut table = table::Table::read(&std::fs::read_to_string(&path).unwrap_or_default())?;
-    let lost = table.take(side, &results);
-    std::fs::write(&path, table.to_string()).map_err(|error| format!("{TABLE}: {error}"))?;
-    tell(&results, &lost);
-    Ok(lost.is_empty())
+    Ok(is_well)
 }
 
-fn tell(results: &[report::Outcome], lost: &[String]) {
+/// Enters results into the table and tells them; `false` = mete has fallen behind.
+fn record(path: &Path, side: Side, results: &[report::Outcome]) -> Result<bool, String> {
+    let mut table = table::Table::read(&text(path)?)?;
+    let lost = table.take(side, results);
+    std::fs::write(path, table.to_string()).map_err(|error| format!("{TABLE}: {error}"))?;
     println!();
     for failed in results.iter().filter(|result| !result.passed) {
         println!("failed: {}\n        {}", failed.spec, failed.why);
     }
-    for spec in lost {
-        println!("LOST, it has passed before: {spec}");
+    for spec in &lost {
+        println!("LOST, it has passed before or passes at a kubelet: {spec}");
     }
     let passed = results.iter().filter(|result| result.passed).count();
     println!(
-        "conformance: {passed} of {} specs passed, {} lost",
+        "conformance at {}: {passed} of {} specs passed, {} lost",
+        side.name(),
         results.len(),
         lost.len()
     );
+    Ok(lost.is_empty())
 }
 
 /// What is run in the cluster: first what may run side by side, then what may not.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::report::Outcome;
+use crate::args::Side;
 
 const HEAD: &str = "spec\tkubelet\tmete\treason";
 const PASSED: &str = "passed";
@@ -41,13 +42,13 @@ impl Table {
         lines.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Takes what became of specs on one side. Gives those that have passed there before and do not
-    /// any more: they stay as they were.
-    pub(crate) fn take(&mut self, side: &str, results: &[Outcome]) -> Vec<String> {
+    /// Takes what became of specs on one side. Gives those that fail at mete although they pass at
+    /// the kubelet, or have passed at mete before. What has passed once stays so in the table.
+    pub(crate) fn take(&mut self, side: Side, results: &[Outcome]) -> Vec<String> {
         let mut lost = Vec::new();
         for result in results {
             let row = self.0.entry(result.spec.clone()).or_default();
-            let is_mete = side == "mete";
+            let is_mete = side == Side::Mete;
             let cell = if is_mete {
                 &mut row.mete
             } else {
@@ -58,10 +59,16 @@ impl Table {
                 if is_mete {
                     row.reason.clear();
                 }
-            } else if cell == PASSED {
-                lost.push(result.spec.clone());
-            } else {
+            } else if cell != PASSED {
                 FAILED.clone_into(cell);
+            }
+            let fails_here = if is_mete {
+                !result.passed
+            } else {
+                row.mete == FAILED
+            };
+            if fails_here && (row.mete == PASSED || row.kubelet == PASSED) {
+                lost.push(result.spec.clone());
             }
         }
         lost
@@ -97,9 +104,11 @@ mod tests {
             why: String::new(),
         };
         let now = [outcome("a", false), outcome("b", true), outcome("c", false)];
-        assert_eq!(table.take("mete", &now), ["a"]);
+        assert_eq!(table.take(Side::Mete, &now), ["a"]);
         let wanted = "a\tpassed\tpassed\t\nb\tpassed\tpassed\t\nc\t\tfailed\t\n";
         assert_eq!(table.to_string(), format!("{HEAD}\n{wanted}"));
+        let there = [outcome("a", false), outcome("c", true)];
+        assert_eq!(table.take(Side::Kubelet, &there), ["c"]);
         assert!(Table::read("head\nonly one").is_err());
     }
 }
