@@ -17,22 +17,22 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Evicts the pods that a notice names, as disruption budgets permit. What is still there at the
 /// deadline, the broker ends.
 pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
-    let shared = Arc::clone(shared);
-    tokio::spawn(async move {
-        let mut left = notice.runs;
-        while !left.is_empty() && tokio::time::Instant::now() < notice.deadline {
-            let mut refused = Vec::new();
-            for run in left {
-                match shared.pod(run.task.as_str()) {
-                    Some(pod) if evict(&shared, &pod).await => {}
-                    // The watch may not know it yet.
-                    Some(_) | None => refused.push(run),
+    // Each by itself, and cut off at the deadline: a call that is refused may take long, and one
+    // that comes late would delete the pod that tells what has happened.
+    for run in notice.runs {
+        let shared = Arc::clone(shared);
+        tokio::spawn(tokio::time::timeout_at(notice.deadline, async move {
+            loop {
+                // The watch may not know it yet.
+                if let Some(pod) = shared.pod(run.task.as_str())
+                    && evict(&shared, &pod).await
+                {
+                    return;
                 }
+                tokio::time::sleep(AGAIN).await;
             }
-            left = refused;
-            tokio::time::sleep(AGAIN).await;
-        }
-    });
+        }));
+    }
 }
 
 /// `false` = it is to be tried again: its budget permits no eviction for now, or nobody has
