@@ -26,6 +26,20 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
+/// By what all processes say of their parents: not every kernel lists children.
+fn children() -> io::Result<impl Iterator<Item = Pid>> {
+    let own = format!("\nPPid:\t{}\n", std::process::id());
+    Ok(std::fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(move |entry| {
+            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+            let status = std::fs::read(entry.path().join("status")).ok()?;
+            String::from_utf8_lossy(&status)
+                .contains(&own)
+                .then_some(pid)
+        }))
+}
+
 /// Kills and reaps all that is left of a task.
 pub(super) async fn sweep() -> io::Result<()> {
     for _ in 0..LOOKS.1 {
@@ -37,18 +51,11 @@ pub(super) async fn sweep() -> io::Result<()> {
                 Err(error) => return Err(error.into()),
             }
         }
-        for thread in std::fs::read_dir("/proc/self/task")?.flatten() {
-            let children =
-                std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-            for child in children
-                .split(' ')
-                .filter_map(|it| Pid::from_raw(it.parse().ok()?))
-            {
-                let _is_gone = (
-                    kill_process_group(child, Signal::KILL),
-                    kill_process(child, Signal::KILL),
-                );
-            }
+        for child in children()? {
+            let _is_gone = (
+                kill_process_group(child, Signal::KILL),
+                kill_process(child, Signal::KILL),
+            );
         }
         tokio::time::sleep(LOOKS.0).await;
     }
