@@ -166,8 +166,9 @@ impl Scene {
         })
     }
 
-    /// Each pod says once that it begins: a second word would be a second life. Only containerd may end the
-    /// first: it kills a container whose start is cut off, and the pod then shows the restart.
+    /// Each pod says once that it begins: a second word would be a second life. Only containerd may
+    /// end the first: it kills a container whose start is cut off, and the pod then shows the
+    /// restart.
     fn nothing_ran_twice(&mut self) {
         let said = std::fs::read_to_string(self.trio.site.path("begun/log"));
         let mut counts = BTreeMap::new();
