@@ -473,3 +473,28 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
         }
     });
 }
+
+#[test]
+fn a_shim_whose_directory_is_gone_ends_with_its_run() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let launch = node.launch("homeless", "exec sleep 4719");
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        drop(node);
+        let records = RunDirectory::of(&directory.join("runs"), &run);
+        let shim = records
+            .run_record()
+            .expect("readable")
+            .expect("it runs")
+            .shim_pid;
+        std::fs::remove_dir_all(records.path()).expect("removable");
+        let pid = rustix::process::Pid::from_raw(shim.cast_signed()).expect("a process");
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it is ours");
+        wait_for("the shim leaves", || {
+            std::fs::read_link(format!("/proc/{shim}/exe")).is_err()
+        })
+        .await;
+    });
+}

@@ -589,7 +589,13 @@ impl Supervisor {
             ..record.clone()
         }));
         self.flush(Instant::now() + Duration::from_secs(1))?;
+        // Whatever has rung would end each wait at once.
+        (self.time_limit_at, self.silence) = (None, None);
         while let Err(error) = written {
+            if error.kind() == io::ErrorKind::NotFound {
+                // Its socket has gone with its directory: nobody can come any more.
+                return Err(error);
+            }
             // Leaving now would lose the end of the run; an agent that comes can still be told.
             super::complain(&format!("write the exit record: {error}"));
             written = self.try_again(&record)?;
@@ -600,6 +606,7 @@ impl Supervisor {
     fn try_again(&mut self, record: &ExitRecord) -> io::Result<io::Result<()>> {
         self.tick_at = Some(Instant::now() + SLOW_TICK);
         self.wait()?;
+        let _is_over_anyway = self.signals.take();
         self.control.accept(&self.so_far);
         // Whatever is asked of a run that is over is done.
         drop(self.control.turn());
