@@ -342,6 +342,8 @@ impl Queue {
                 spare = spare.saturating_sub(1);
                 executor.leaves = true;
                 self.sessions.orders.push((run, Order::Leave));
+                // Orders go out at the end of a turn, and this may be before a sleep.
+                next = Some(now);
             } else {
                 // It is asked for once more if it is still there after as long again.
                 executor.since = now;
