@@ -67,8 +67,6 @@ struct Scene {
     trio: Trio,
     plane: ControlPlane,
     containerd: Containerd,
-    /// Pods whose first start was not completed.
-    cut_off: BTreeSet<String>,
 }
 
 impl Scene {
@@ -94,7 +92,6 @@ impl Scene {
             trio,
             plane,
             containerd,
-            cut_off: BTreeSet::new(),
         })
     }
 
@@ -166,31 +163,14 @@ impl Scene {
         })
     }
 
-    /// Each pod says once that it begins: a second word would be a second life. Only containerd may
-    /// end the first: it kills a container whose start is cut off, and the pod then shows the
-    /// restart.
-    fn nothing_ran_twice(&mut self) {
+    /// Each pod says once that it begins: a second word would be a second life.
+    fn nothing_ran_twice(&self) {
         let said = std::fs::read_to_string(self.trio.site.path("begun/log"));
         let mut counts = BTreeMap::new();
         for uid in said.expect("pods have begun").lines() {
             *counts.entry(uid.to_owned()).or_insert(0) += 1;
         }
-        for pod in until("the pods", || self.pods()) {
-            let main = &pod["status"]["containerStatuses"][0];
-            let reason = main["lastState"]["terminated"]["reason"].as_str();
-            if matches!(reason, Some("StartError" | "ContainerStatusUnknown"))
-                && main["restartCount"] == 1
-            {
-                let uid = pod["metadata"]["uid"].as_str().expect("a uid");
-                eprintln!("the start of {uid} was cut off");
-                self.cut_off.insert(uid.to_owned());
-            }
-        }
-        let most = |uid| 1 + usize::from(self.cut_off.contains(uid));
-        let twice: Vec<_> = counts
-            .iter()
-            .filter(|(uid, count)| **count > most(*uid))
-            .collect();
+        let twice: Vec<_> = counts.iter().filter(|(_, count)| **count > 1).collect();
         assert!(twice.is_empty(), "ran more than once: {twice:?}");
     }
 
