@@ -19,7 +19,7 @@ use crate::cli::support::print::note;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Pause before a broken stream is opened again.
-const PAUSE: Duration = Duration::from_millis(300);
+pub(super) const PAUSE: Duration = Duration::from_millis(300);
 
 /// A stream that is being opened.
 type Opening = Pin<Box<dyn Future<Output = Outcome<Streaming<WatchResponse>>> + Send>>;
@@ -33,7 +33,7 @@ pub struct Following<'a> {
     over: bool,
     /// Since when nothing came, once something had come.
     broken: Option<Instant>,
-    /// Something has come already.
+    /// The framework has spoken of the job already.
     begun: bool,
 }
 
@@ -62,6 +62,14 @@ impl<'a> Following<'a> {
             broken: None,
             begun: false,
         }
+    }
+
+    /// With `is_own` the job was submitted a moment ago: a framework that is away before its first
+    /// word is waited for too.
+    #[must_use]
+    pub fn submitted(mut self, is_own: bool) -> Self {
+        self.begun = is_own;
+        self
     }
 
     /// The next change; `None` once the job is over.

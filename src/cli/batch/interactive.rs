@@ -42,7 +42,7 @@ pub(super) fn check(spec: &JobSpec) -> Outcome {
 /// # Errors
 /// The refusal.
 pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
-    let mut following = Following::new(client, job, true);
+    let mut following = Following::new(client, job, true).submitted(true);
     let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C leaves it");
     let mut last: Option<(JobRow, Option<Element>)> = None;
     let mut seen = 0;

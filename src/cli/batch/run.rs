@@ -197,7 +197,8 @@ impl<'a> Spectator<'a> {
     }
 
     async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Watched> {
-        let mut following = Following::new(self.client, &self.job, true);
+        let mut following =
+            Following::new(self.client, &self.job, true).submitted(!self.only_leaves);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut why = interval(SAY_WHY);

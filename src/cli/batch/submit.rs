@@ -1,21 +1,17 @@
 //! `mete batch submit`: a job into the queue; its id alone on stdout.
 
-use std::time::Duration;
+use std::time::Instant;
 
+use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use serde_json::json;
 
+use super::following::PAUSE;
 use super::{dry_run, job, session, wait};
 use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
-use crate::cli::support::error::Outcome;
+use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, note, out, print_one};
-
-/// How often a submit is sent when its answer is lost: the key makes it one job.
-const TRIES: u32 = 3;
-
-/// Between two of them.
-const PAUSE: Duration = Duration::from_millis(300);
 
 /// One element, several elements.
 #[must_use]
@@ -101,28 +97,28 @@ async fn send_with(
         dry_run,
         input: input.into(),
     };
-    let mut tries = 0;
+    // Who is not there at all need not be asked again; for a lost answer he is waited for.
+    let mut batch = Ok(client.cluster.batch().await?);
+    let (begun, limit) = (Instant::now(), client.cluster.timeout());
     loop {
-        tries += 1;
-        // Who is not there at all need not be asked again; a lost answer must be.
-        let mut batch = client.cluster.batch().await?;
-        let sent = tokio::time::timeout(client.cluster.timeout(), batch.submit(request.clone()));
-        let error = match sent.await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
-            Ok(Err(status)) => crate::cli::support::error::CliError::from_status(&status),
-            Err(_late) => crate::cli::support::error::CliError::new(
-                mete_model::Code::TimedOut,
-                format!(
-                    "the batch framework has not answered within {:?}",
-                    client.cluster.timeout()
-                ),
-            )
-            .fact("the job may have been accepted all the same")
-            .next("mete ps", "see whether it was"),
+        let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
+        let error: CliError = match tokio::time::timeout(limit, sent).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(error)) => error,
+            Err(_late) => {
+                let sentence = format!("the batch framework has not answered within {limit:?}");
+                CliError::new(Code::TimedOut, sentence)
+            }
         };
-        if tries >= TRIES || !error.is_passing() {
+        if !error.is_passing() && !error.is(Code::TimedOut) {
             return Err(error);
         }
+        if begun.elapsed() >= limit {
+            return Err(error
+                .fact("the job may have been accepted all the same")
+                .next("mete ps", "see whether it was"));
+        }
         tokio::time::sleep(PAUSE).await;
+        batch = client.cluster.batch().await;
     }
 }

@@ -25,7 +25,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
         .map(|timeout| Instant::now() + timeout.into());
     let mut rows = Vec::new();
     for job in &flags.jobs {
-        rows.push(one(client, job, flags.until, deadline).await?);
+        rows.push(one(client, (job, false), flags.until, deadline).await?);
     }
     let endings: Vec<(JobRow, Ending)> = rows
         .into_iter()
@@ -44,7 +44,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
 /// # Errors
 /// The refusal, or `TIMED_OUT`.
 pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Outcome<u8> {
-    let row = one(client, job, WaitFor::Ended, deadline).await?;
+    let row = one(client, (job, true), WaitFor::Ended, deadline).await?;
     let ending = ending::of_row(&row);
     note(&format!("-- {job} {} --", super::list::shown(row.state())));
     Ok(ending.code)
@@ -81,12 +81,12 @@ fn state(row: &JobRow) -> String {
 
 async fn one(
     client: &Client,
-    job: &str,
+    (job, is_own): (&str, bool),
     until: WaitFor,
     deadline: Option<Instant>,
 ) -> Outcome<JobRow> {
     let waiting = async {
-        let mut following = Following::new(client, job, false);
+        let mut following = Following::new(client, job, false).submitted(is_own);
         let mut progress = Progress::new(
             client.globals.progress,
             job,
