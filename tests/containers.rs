@@ -125,3 +125,54 @@ fn a_group(site: &Site) {
     let logs = site.mete(&["logs", &job]);
     assert_eq!(logs.stdout, "from a step\ntyped\n", "{logs}");
 }
+
+#[test]
+fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
+    for release in Release::ALL {
+        let mut site = Site::new();
+        let Some(containerd) = Containerd::start(release, &site.path("containerd")) else {
+            return;
+        };
+        site.start_master();
+        let socket = containerd.socket().display().to_string();
+        site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
+        site.start_batch();
+        let [slow, begun, go] = ["work/slow", "work/begun", "work/go"].map(|it| site.path(it));
+        containerd.delay_starts(&slow);
+        let mount = format!("{}:/work", site.arg("work"));
+        let script = "echo once >> /work/begun; until [ -e /work/go ]; do sleep 0.05; done; exit 7";
+        for is_killed in [true, false] {
+            std::fs::write(&slow, "").expect("a file");
+            let flags = [
+                "submit", "--cpus", "0.1", "--image", IMAGE, "--mount", &mount,
+            ];
+            let job = site
+                .mete(&[&flags[..], &["--", "sh", "-c", script]].concat())
+                .done();
+            until("the container to run", || {
+                holds(begun.exists(), || "not yet".to_owned())
+            });
+            task(&site, |task| task["phase"] == "STARTING");
+            if is_killed {
+                site.kill("n1");
+            } else {
+                site.daemon("n1").stop();
+            }
+            site.restart("n1");
+            until("the next agent to be there", || {
+                let said = site.daemon("n1").said();
+                holds(said.contains("is registered"), || said.clone())
+            });
+            std::fs::remove_file(&slow).expect("there");
+            task(&site, |task| task["phase"] == "RUNNING");
+            std::fs::write(&go, "").expect("a file");
+            let ended = site.mete(&["batch", "wait", &job, "--timeout", "60s"]);
+            assert_eq!(ended.code, 7, "{release:?}: {ended}");
+            let lives = std::fs::read_to_string(&begun).expect("there");
+            assert_eq!(lives, "once\n", "{release:?}, killed: {is_killed}");
+            for file in [&begun, &go] {
+                std::fs::remove_file(file).expect("there");
+            }
+        }
+    }
+}

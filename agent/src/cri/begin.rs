@@ -455,7 +455,7 @@ impl Run {
             let Err(failed) = started else {
                 return Ok(Start::Done);
             };
-            // What an agent has asked for that was killed is given up a moment later.
+            // What an agent has asked for that was killed goes on without it.
             let is_busy = failed.to_string().contains("already in starting state");
             let is_open = is_busy || failed.is_away();
             if is_open {

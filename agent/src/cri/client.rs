@@ -29,11 +29,12 @@ use super::api::{
     StartContainerRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
     UpdateContainerResourcesRequest, VersionRequest,
 };
+use super::line::Line;
 
 /// To reach the socket, and for what is answered from memory.
 const QUICK: Duration = Duration::from_secs(10);
 /// For what starts or removes something.
-const SLOW: Duration = Duration::from_secs(120);
+pub(super) const SLOW: Duration = Duration::from_secs(120);
 /// Calls of that kind at one time. More of them make a runtime slower, and each waits longer.
 const MOST_SLOW: usize = 16;
 /// Of these, sandboxes that are being made. What is in a sandbox that is there goes before the next
@@ -114,6 +115,8 @@ pub(super) struct Client {
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
     content: ContentClient<Channel>,
+    /// For starts; who only looks has none.
+    starts: Option<(Arc<Line>, Channel)>,
     turns: Arc<Semaphore>,
     sandboxes: Arc<Semaphore>,
 }
@@ -148,9 +151,25 @@ impl Client {
                 .max_decoding_message_size(MOST_ANSWER),
             images: ImageServiceClient::new(channel.clone()),
             content: ContentClient::new(channel),
+            starts: None,
             turns: Arc::new(Semaphore::new(MOST_SLOW)),
             sandboxes: Arc::new(Semaphore::new(MOST_SANDBOXES)),
         })
+    }
+
+    /// The same, which starts containers on this line.
+    pub(super) fn starting_on(mut self, line: Line) -> Self {
+        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(QUICK);
+        let channel = endpoint.connect_with_connector_lazy(line.clone());
+        self.starts = Some((Arc::new(line), channel));
+        self
+    }
+
+    /// No more containers will be started.
+    pub(super) fn leave(&self) {
+        if let Some((line, _)) = &self.starts {
+            line.end();
+        }
     }
 
     /// A call that starts or removes something, when its turn has come.
@@ -332,9 +351,12 @@ impl Client {
 
     pub(super) async fn start(&self, id: &str) -> Result<(), Failed> {
         let container_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let start = line.start_container(StartContainerRequest { container_id });
-        self.in_turn(start).await.map(drop)
+        let Some((line, channel)) = &self.starts else {
+            return Err(Failed::Refused("this client only looks".to_owned()));
+        };
+        let mut runtime = RuntimeServiceClient::new(channel.clone());
+        let start = runtime.start_container(StartContainerRequest { container_id });
+        line.during(self.in_turn(start)).await.map(drop)
     }
 
     /// Gives a container other limits while it runs.

@@ -6,7 +6,7 @@
 //! down, asks the containers to end, and ends them by force after their grace. The next agent finds
 //! a stop that is under way and tells the end as its own.
 
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
@@ -21,13 +21,13 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::Signal;
 
+use super::heirs::Heirs;
 use super::processes::Processes;
 use super::record::{Record, nest};
 use super::run::shares_processes;
 use crate::isolate::Isolation;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::{RunDirectory, now_ms};
-use crate::runtime::spawn::{self, Detached};
 
 /// What the watch is told before the directory of runs.
 const WORD: &str = "--watch=";
@@ -101,17 +101,13 @@ fn open(path: &Path) -> io::Result<File> {
 #[derive(Debug)]
 pub(super) struct Presence {
     directory: PathBuf,
-    program: PathBuf,
-    arguments: Vec<OsString>,
+    heirs: Heirs,
     here: File,
 }
 
 impl Presence {
     /// From now on the watch does nothing.
-    pub(super) fn begin(
-        directory: &Path,
-        (program, arguments): (PathBuf, Vec<OsString>),
-    ) -> io::Result<Self> {
+    pub(super) fn begin(directory: &Path, heirs: Heirs) -> io::Result<Self> {
         let here = open(&directory.join(HERE))?;
         let until = Instant::now() + PATIENCE;
         while let Err(errno) = flock(&here, FlockOperation::NonBlockingLockExclusive) {
@@ -133,8 +129,7 @@ impl Presence {
         }
         Ok(Self {
             directory: directory.to_owned(),
-            program,
-            arguments,
+            heirs,
             here,
         })
     }
@@ -145,7 +140,7 @@ impl Presence {
     }
 
     /// Sees to it that somebody looks at the clock when this agent is gone.
-    pub(super) fn set_watch(&self, isolation: &Isolation) -> io::Result<()> {
+    pub(super) fn set_watch(&self) -> io::Result<()> {
         let lock = open(&self.directory.join(WATCH))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(()),
@@ -153,23 +148,8 @@ impl Presence {
         }
         let mut last = OsString::from(WORD);
         last.push(&self.directory);
-        let own = self.arguments.iter().chain([&last]);
-        let own = own.map(|argument| CString::new(argument.as_bytes()));
-        let arguments: Result<Vec<CString>, _> = [Ok(c"mete-watch".to_owned())]
-            .into_iter()
-            .chain(own)
-            .collect();
-        // Not where the agent is: whoever ends that may end all that is there.
-        let birthplace = isolation.shims().map(File::open).transpose()?;
-        let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-        spawn::detached(&Detached {
-            program: &self.program,
-            arguments: &arguments?,
-            errors: &nowhere,
-            connection: nowhere.as_fd(),
-            lock: lock.as_fd(),
-            cgroup: birthplace.as_ref().map(AsFd::as_fd),
-        })?;
+        self.heirs
+            .start(("mete-watch", &last), None, lock.as_fd())?;
         Ok(())
     }
 }

@@ -19,6 +19,7 @@
 //! sessions  commands beside a container, its input and output, its ports; stream: their frames
 //! progress  how far the fetch of an image has come
 //! clock     how long a run may take, also while no agent is there
+//! line      the connection for starts, which outlives the agent; heirs: who does
 //! guests    who joins a run that goes on, and how long it may take
 //! groups    what only groups of containers have: supplies, tunnels, use
 //! client    the calls, each with a deadline; api: their messages
@@ -38,8 +39,10 @@ mod files;
 mod finish;
 mod groups;
 mod guests;
+mod heirs;
 mod images;
 mod life;
+pub(crate) mod line;
 mod listing;
 mod logs;
 mod plan;

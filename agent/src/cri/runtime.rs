@@ -13,6 +13,8 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use super::board::Board;
 use super::client::Client;
 use super::clock::Presence;
+use super::heirs::Heirs;
+use super::line::Line;
 use super::listing::{self, Answering, Listing};
 use super::record::{Record, nest};
 use super::run;
@@ -101,7 +103,7 @@ impl Shared {
     /// Somebody has to end by force what is being stopped, whatever becomes of this agent.
     pub(super) async fn watch_stops(self: &Arc<Self>) {
         let inside = Arc::clone(self);
-        let set = move || inside.presence.set_watch(&inside.isolation);
+        let set = move || inside.presence.set_watch();
         if let Some(Err(error)) = self.blocking(set).await {
             tracing::warn!(%error, "nobody ends containers by force when this agent is gone");
         }
@@ -112,7 +114,7 @@ impl Shared {
         if asked.time_limit_ms == 0 && asked.stop_if_silent_ms == 0 {
             return Ok(());
         }
-        self.presence.set_watch(&self.isolation)
+        self.presence.set_watch()
     }
 
     /// Removes the records of a run that is over, and of no other.
@@ -173,6 +175,17 @@ fn choose(wanted: Option<PathBuf>, of_runs: Option<PathBuf>) -> Option<PathBuf> 
     }
 }
 
+fn client_of(socket: &Path, heirs: Heirs) -> Result<Client, RuntimeError> {
+    let client = Client::new(socket).map_err(|error| {
+        RuntimeError::new(
+            "call the container runtime at",
+            socket,
+            io::Error::other(error),
+        )
+    })?;
+    Ok(client.starting_on(Line::new(socket.to_owned(), heirs)))
+}
+
 impl CriRuntime {
     /// The cores that a container of a run is on, as it is written down; none = the shared ones.
     pub(crate) fn cores_of(&self, run: &RunName, container: &str) -> mete_model::CpuSet {
@@ -201,15 +214,16 @@ impl CriRuntime {
         let _inside = handle.enter();
         private_directory(&directory)
             .map_err(|source| RuntimeError::new("make the run directory", &directory, source))?;
-        let presence = Presence::begin(&directory, config.shim)
+        let heirs = Heirs {
+            shim: config.shim,
+            isolation: Arc::clone(&isolation),
+        };
+        let presence = Presence::begin(&directory, heirs.clone())
             .map_err(|source| RuntimeError::new("lock the run directory", &directory, source))?;
         let is_open = config.socket.is_some();
         let socket = choose(config.socket, socket_of_runs(&directory, &config.boot_id));
         let client = match &socket {
-            Some(socket) => Some(Client::new(socket).map_err(|error| {
-                let source = std::io::Error::other(error);
-                RuntimeError::new("call the container runtime at", socket, source)
-            })?),
+            Some(socket) => Some(client_of(socket, heirs)?),
             None => None,
         };
         let (listings, listed) = watch::channel(Listing::default());
@@ -276,6 +290,7 @@ impl CriRuntime {
     /// This agent is going down and has no runs: what was there for them goes too.
     pub fn leave(&self) {
         self.shared.presence.end();
+        self.shared.client.iter().for_each(Client::leave);
     }
 
     fn refuse(&self, launch: &Launch) {

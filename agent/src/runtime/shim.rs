@@ -18,7 +18,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use super::records::RunDirectory;
-use crate::cri::clock;
+use crate::cri::{clock, line};
 
 mod child;
 mod control;
@@ -45,6 +45,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         let kept = system::reset_signals().and_then(|()| clock::keep(&runs));
         return i32::from(kept.is_err());
     }
+    if directory == line::WORD {
+        return i32::from(hold().is_err());
+    }
     let directory = if fork_server::is_meant(&directory) {
         match fork_server::serve() {
             Ok(Some(directory)) => directory,
@@ -65,6 +68,13 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
             1
         }
     }
+}
+
+fn hold() -> io::Result<()> {
+    let both = system::inherited_connection().zip(system::kept());
+    let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
+    system::reset_signals()?;
+    line::hold(agent, runtime)
 }
 
 fn run(path: PathBuf) -> io::Result<()> {

@@ -5,6 +5,7 @@
 //! builds. Both start containers with the distribution's runc.
 
 use std::fs::File;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -147,10 +148,11 @@ impl Containerd {
         let program = self.release.program("containerd");
         let own = program.parent().expect("in a directory").display();
         let path = std::env::var("PATH").unwrap_or_default();
+        let at = self.directory.display();
         let started = Command::new(&program)
             .arg("--config")
             .arg(self.directory.join("config.toml"))
-            .env("PATH", format!("{own}:{path}:/usr/sbin"))
+            .env("PATH", format!("{at}/bin:{own}:{path}:/usr/sbin"))
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a descriptor"))
             .stderr(log)
@@ -182,6 +184,27 @@ impl Containerd {
             let _gone = process.kill();
             let _gone = process.wait();
         }
+    }
+
+    /// From now on the start of a container is not answered while `file` is there, though the
+    /// container runs. Sandboxes start as ever.
+    ///
+    /// # Panics
+    /// Its directory cannot be written.
+    pub fn delay_starts(&self, file: &Path) {
+        let script = format!(
+            r#"#!/bin/sh
+/usr/sbin/runc "$@" || exit
+case " $* " in *" start "*) ;; *) exit 0 ;; esac
+for id; do :; done
+[ "$id" = "${{PWD##*/}}" ] || while [ -e {} ]; do sleep 0.05; done
+"#,
+            file.display()
+        );
+        let runc = self.directory.join("bin/runc");
+        std::fs::create_dir_all(self.directory.join("bin")).expect("writable");
+        std::fs::write(&runc, script).expect("writable");
+        std::fs::set_permissions(runc, PermissionsExt::from_mode(0o755)).expect("ours");
     }
 
     /// Has it answer nobody, or answer again.

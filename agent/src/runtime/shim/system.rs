@@ -175,3 +175,14 @@ pub(super) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
     // once, before any other descriptor is made.
     Some(unsafe { std::os::unix::net::UnixStream::from_raw_fd(CONNECTION) })
 }
+
+/// What the agent has given this process to keep open.
+#[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
+pub(super) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
+    const KEPT: libc::c_int = 4;
+    // SAFETY: a number that is not open is refused, and nothing in this process closes that one.
+    unsafe {
+        let is_open = libc::fcntl(KEPT, libc::F_GETFD) >= 0;
+        is_open.then(|| std::os::fd::BorrowedFd::borrow_raw(KEPT))
+    }
+}
