@@ -13,6 +13,8 @@ mod support;
 mod machines;
 #[path = "pods/outages.rs"]
 mod outages;
+#[path = "pods/rights.rs"]
+mod rights;
 #[path = "../agent/tests/devices/scripted.rs"]
 #[expect(dead_code, reason = "the agent's own tests use the rest of it")]
 mod scripted;

@@ -59,6 +59,11 @@ pub(crate) fn cores(pod: &Value) -> String {
 impl Stage {
     /// `None`: this machine cannot; that is said.
     pub(crate) fn new() -> Option<Self> {
+        Self::on(&["--cpus=0-1", "--memory=1GiB"])
+    }
+
+    /// The same on another part of the machine.
+    pub(crate) fn on(part: &[&str]) -> Option<Self> {
         let mut site = Site::new();
         let mut plane = ControlPlane::start(&site.path("plane"))?;
         let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
@@ -70,17 +75,8 @@ impl Stage {
             site.arg("agent.toml"),
             containerd.socket().display().to_string(),
         );
-        site.start_agent(
-            "n1",
-            &[
-                "--cpus=0-1",
-                "--memory=1GiB",
-                "--containers",
-                &socket,
-                "--config",
-                &file,
-            ],
-        );
+        let flags = ["--containers", &socket, "--config", &file];
+        site.start_agent("n1", &[part, &flags].concat());
         let nodes = format!("{}:0", kube::own_address());
         kube::start(
             &mut site,

@@ -32,7 +32,8 @@ fn login_for(image: &str, logins: &[RegistryLogin]) -> Option<AuthConfig> {
     Some(AuthConfig {
         username: best.username.clone(),
         password: best.password.clone(),
-        server_address: best.registry.clone(),
+        // containerd takes it for a URL, and drops the login unless that is the very host it calls.
+        server_address: String::new(),
         identity_token: best.identity_token.clone(),
     })
 }

@@ -10,6 +10,7 @@ use mete_agent::isolate::{
 use mete_agent::runtime::records::{RunDirectory, held_from_wire, leaf_from_wire};
 use mete_agent::runtime::{Ending, Runtime, Stop};
 use mete_test_host::lacks;
+use mete_test_host::pages::Pages;
 
 use crate::node::{BOOT, Groups, Node, SHIM, agent_name, both, wait_for};
 
@@ -103,33 +104,6 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
             wait_for("its groups go", || node.isolation.remove_top()).await;
         }
     });
-}
-
-/// More huge pages for a test; as many as before when it is over.
-struct Pages(u64);
-
-const POOL: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
-
-impl Pages {
-    fn more(count: u64) -> Option<Self> {
-        let read = || {
-            std::fs::read_to_string(POOL)
-                .ok()?
-                .trim()
-                .parse::<u64>()
-                .ok()
-        };
-        let before = read()?;
-        std::fs::write(POOL, (before + count).to_string()).ok()?;
-        let pages = Self(before);
-        (read()? >= before + count).then_some(pages)
-    }
-}
-
-impl Drop for Pages {
-    fn drop(&mut self) {
-        let _best_effort = std::fs::write(POOL, self.0.to_string());
-    }
 }
 
 #[test]

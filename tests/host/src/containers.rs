@@ -341,7 +341,7 @@ fn free_network() -> String {
 
 impl Containerd {
     /// Serves an image like [`IMAGE`] that this containerd does not have, slowly; gives its name.
-    /// Each `layer` is another one.
+    /// Each `layer` is another one; `private` is for the user `ada` with the password `secret`.
     ///
     /// # Panics
     /// No port is free.

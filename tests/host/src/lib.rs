@@ -6,6 +6,7 @@
 pub mod containers;
 pub mod control_plane;
 pub mod island;
+pub mod pages;
 pub mod suite;
 pub mod tree;
 

@@ -25,11 +25,19 @@ pub(super) fn serve(archive: PathBuf) -> String {
 fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {
     let mut lines = BufReader::new(client.try_clone()?).lines();
     let request = lines.next().transpose()?.unwrap_or_default();
-    while lines
-        .next()
-        .transpose()?
-        .is_some_and(|line| !line.is_empty())
-    {}
+    let heads = lines
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty());
+    // `ada:secret`.
+    let is_known = heads
+        .filter(|line| line.ends_with("Basic YWRhOnNlY3JldA=="))
+        .count()
+        > 0;
+    if archive.ends_with("private/archive") && !is_known {
+        let head = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"test\"\r\n\
+                    Content-Length: 0\r\nConnection: close\r\n\r\n";
+        return client.write_all(head.as_bytes());
+    }
     let (method, path) = request.split_once(' ').unwrap_or_default();
     let path = path.split([' ', '?']).next().unwrap_or_default();
     let asked = path.rsplit('/').next().unwrap_or_default();
