@@ -139,8 +139,8 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
         site.start_batch();
         let [slow, begun, go] = ["work/slow", "work/begun", "work/go"].map(|it| site.path(it));
         containerd.delay_starts(&slow);
-        let mount = format!("{}:/work", site.arg("work"));
-        let script = "echo once >> /work/begun; until [ -e /work/go ]; do sleep 0.05; done; exit 7";
+        let mount = format!("{}:/own", site.arg("work"));
+        let script = "echo once >> /own/begun; until [ -e /own/go ]; do sleep 0.05; done; exit 7";
         for is_killed in [true, false] {
             std::fs::write(&slow, "").expect("a file");
             let flags = [

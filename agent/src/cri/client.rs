@@ -165,6 +165,11 @@ impl Client {
         self
     }
 
+    /// Calls under way that start or remove something.
+    pub(super) fn under_way(&self) -> u32 {
+        u32::try_from(MOST_SLOW.saturating_sub(self.turns.available_permits())).unwrap_or(0)
+    }
+
     /// No more containers will be started.
     pub(super) fn leave(&self) {
         if let Some((line, _)) = &self.starts {

@@ -152,13 +152,19 @@ pub(super) async fn for_ever(
         let Some(hurry) = shared.upgrade().map(|shared| Arc::clone(&shared.hurry)) else {
             return;
         };
-        // A list of many containers takes its time, and most of that is for their starts.
-        let rest = (took * SHARE).min(PAUSE.1 / 2);
+        let rest = rest_after(took, &client);
         if timeout(pause.max(rest), hurry.notified()).await.is_ok() {
             pause = PAUSE.0;
             sleep(pause.max(rest)).await;
         }
     }
+}
+
+/// The least pause after a list. One of many containers takes its time and wakes every run, and
+/// where many begin or end, the time is better spent on that.
+fn rest_after(took: Duration, client: &Client) -> Duration {
+    let crowd = PAUSE.0 * 2 * client.under_way().saturating_sub(1);
+    (took * SHARE).max(crowd).min(PAUSE.1 / 2)
 }
 
 fn say_away(failed: &Failed, has_answered: bool) {

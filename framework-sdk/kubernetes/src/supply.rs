@@ -12,9 +12,7 @@ use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
 use crate::book::node_of;
-use crate::pod::{
-    AUTHORITY, Gatherer, NodeFacts, Objects, TokenWanted, renew_after, supplies_of, wants_of,
-};
+use crate::pod::{AUTHORITY, NodeFacts, Objects, TokenWanted, renew_after, supplies_of, wants_of};
 use crate::shared::{Shared, locked};
 use crate::{certificates, dra};
 
@@ -136,7 +134,7 @@ async fn make(
     tokens: &BTreeMap<TokenWanted, String>,
 ) -> Result<(Supplies, Objects), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let gatherer = Gatherer::new(shared.client.clone());
+    let gatherer = &shared.gatherer;
     let objects = gatherer.gather(pod, tokens).await;
     let mut objects = objects.map_err(|error| error.to_string())?;
     objects.certificates = certificates::issued(shared, pod).await;

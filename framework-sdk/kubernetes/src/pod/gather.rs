@@ -1,7 +1,8 @@
 //! Fetches what a pod needs beside itself. Tokens are asked for as the pod's own: they end with it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -10,9 +11,13 @@ use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
 use super::objects::{Objects, TokenWanted, wants_of};
+use crate::shared::locked;
 
 /// Whom pods believe that the API server is who it says.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
+
+/// For so long one answer about it serves all pods of a namespace.
+const LATELY: Duration = Duration::from_secs(1);
 
 /// The longest that a token is used, and the part of its life after which there is a new one.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
@@ -29,9 +34,10 @@ pub struct GatherError {
 }
 
 /// Fetches the objects of pods.
-#[derive(Clone)]
 pub struct Gatherer {
     client: Client,
+    /// By namespace, with when it was fetched.
+    authorities: Mutex<BTreeMap<String, (Instant, ConfigMap)>>,
 }
 
 impl std::fmt::Debug for Gatherer {
@@ -52,7 +58,25 @@ impl Gatherer {
     /// With the rights of this client.
     #[must_use]
     pub fn new(client: Client) -> Self {
-        Self { client }
+        Self {
+            client,
+            authorities: Mutex::default(),
+        }
+    }
+
+    /// Every pod has it, and it hardly ever changes: what was fetched a moment ago will do.
+    async fn authority(&self, maps: &Api<ConfigMap>, namespace: &str) -> Option<ConfigMap> {
+        let known = {
+            let mut all = locked(&self.authorities);
+            all.retain(|_, (at, _)| at.elapsed() < LATELY);
+            all.get(namespace).cloned()
+        };
+        if let Some((_, map)) = known {
+            return Some(map);
+        }
+        let map = maps.get_with(AUTHORITY, &GetParams::any()).await.ok()?;
+        locked(&self.authorities).insert(namespace.to_owned(), (Instant::now(), map.clone()));
+        Some(map)
     }
 
     /// Everything that a pod wants, as it is now. Tokens that are good still are not asked for
@@ -70,10 +94,8 @@ impl Gatherer {
         let mut objects = Objects::default();
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
         for name in wants.config_maps {
-            // Every pod has the authority, and it does not change: what the API server has in its
-            // memory will do.
             let known = match name.as_str() {
-                AUTHORITY => maps.get_with(&name, &GetParams::any()).await.ok(),
+                AUTHORITY => self.authority(&maps, namespace).await,
                 _ => None,
             };
             let map = match known {
