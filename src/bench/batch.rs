@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use mete_model::Code;
 use mete_model::task::FakeTask;
-use mete_proto::admin::v1::GetStatusRequest;
+use mete_proto::admin::v1::{GetStatusRequest, GetStatusResponse};
 use mete_proto::batch::v1::{GetRequest, JobSpec, SubmitRequest};
 use mete_proto::types::v1 as wire;
 use tokio::process::{Child, Command};
@@ -95,6 +95,15 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     if flags.agents == 0 {
         let (_, rate) = array(&client, flags, REUSE).await?;
         figures.put("reuse_tasks_per_s", decimal(rate));
+        let is_idle =
+            |status: &GetStatusResponse| status.granted.as_ref().is_none_or(|it| it.cpu_milli == 0);
+        until(
+            &client,
+            Instant::now(),
+            "the executors of the bench did not leave",
+            is_idle,
+        )
+        .await?;
     }
     let memory = framework.id().map_or(0, super::peak_mib_of);
     figures.put("framework_mib", memory);
@@ -200,14 +209,29 @@ pub(super) fn started(command: &mut Command) -> Outcome<Child> {
 /// # Errors
 /// `TIMED_OUT`.
 pub(super) async fn until_ready(client: &Cluster, begun: Instant) -> Outcome {
+    let is_ready = |status: &GetStatusResponse| status.nodes.contains_key("ready");
+    until(
+        client,
+        begun,
+        "the agent of the bench did not register",
+        is_ready,
+    )
+    .await
+}
+
+async fn until(
+    client: &Cluster,
+    begun: Instant,
+    sentence: &str,
+    holds: impl Fn(&GetStatusResponse) -> bool,
+) -> Outcome {
     loop {
         let call =
             |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
-        if client.call(call).await?.nodes.contains_key("ready") {
+        if holds(&client.call(call).await?) {
             return Ok(());
         }
         if begun.elapsed() > READY {
-            let sentence = "the agent of the bench did not register";
             return Err(CliError::new(Code::TimedOut, sentence));
         }
         tokio::time::sleep(LOOK_AGAIN).await;

@@ -4,10 +4,12 @@
 //! pods are there before a scheduler is, so that what is measured is its own rate: from the first
 //! pod that it binds to the last. With our extender and without it, by turns, on the same nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, TaskPhase, container};
 use mete_proto::admin::v1::GetStatusRequest;
@@ -37,9 +39,6 @@ const PATIENCE: Duration = Duration::from_secs(1_800);
 
 /// Between two looks.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-
-/// Between two looks at all leases.
-const LEASES_EVERY: Duration = Duration::from_secs(5);
 
 /// Pods of one call.
 const PODS_OF_A_CALL: u32 = 250;
@@ -99,7 +98,7 @@ async fn measure(
     site.wait_for_nodes(nodes).await?;
     let ready = begun.elapsed();
 
-    let mut late = BTreeSet::new();
+    let mut leases = Leases::default();
     let (mut ours, mut plain) = (Vec::new(), Vec::new());
     {
         let rounds = async {
@@ -111,7 +110,7 @@ async fn measure(
         };
         tokio::select! {
             done = rounds => done?,
-            failed = watch_leases(&plane, &mut late) => return Err(failed),
+            Err(failed) = leases.watch(&plane) => return Err(failed),
         }
     }
     let [rate, plain_rate] = [&mut ours, &mut plain].map(|rates| percentile(rates, 50));
@@ -121,7 +120,10 @@ async fn measure(
     figures.put("pods_per_s", decimal(rate));
     figures.put("plain_pods_per_s", decimal(plain_rate));
     figures.put("rate_ratio", decimal(rate / plain_rate));
-    figures.put("late_leases", late.len());
+    figures.put(
+        "late_leases",
+        nodes.saturating_sub(leases.kept(Timestamp::now().as_second())),
+    );
     figures.put("nodes_ready_s", decimal(ready.as_secs_f64()));
     figures.put("rss_mib", resident_mib_of(site.framework.pid()));
     figures.put("rounds", size.rounds);
@@ -188,7 +190,8 @@ impl Site<'_> {
         let all = usize::try_from(count).unwrap_or(usize::MAX);
         let (mut bound, mut first) = (BTreeSet::new(), None);
         while bound.len() < all {
-            let mut watch = self.watch(mark)?;
+            let pods = ["pods", "-l", &format!("load={mark}")];
+            let mut watch = watch(self.plane, &pods, "N:.metadata.name,S:.spec.nodeName")?;
             let Some(lines) = watch.stdout.take() else {
                 continue;
             };
@@ -209,17 +212,6 @@ impl Site<'_> {
         Ok(first.map(|first| first.elapsed()).unwrap_or_default())
     }
 
-    /// Tells the name and node of each pod, and again whenever one changes.
-    fn watch(&self, mark: &str) -> Outcome<Child> {
-        let label = format!("load={mark}");
-        let columns = "custom-columns=N:.metadata.name,S:.spec.nodeName";
-        // A list in pieces cannot be watched.
-        let watch = ["get", "pods", "--watch", "--no-headers", "--chunk-size=0"];
-        let all = [&watch[..], &["-l", &label, "-o", columns]].concat();
-        let watch = self.plane.command(&all).spawn();
-        watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))
-    }
-
     /// Waits until every pod so far has its grant: those that a scheduler binds without us are
     /// admitted behind it.
     async fn settled(&mut self) -> Outcome {
@@ -237,38 +229,86 @@ impl Site<'_> {
     }
 }
 
-/// Notes nodes whose lease has run out, as the controllers of the control plane would see it.
-async fn watch_leases(plane: &ControlPlane, late: &mut BTreeSet<String>) -> CliError {
-    let columns = "custom-columns=N:.metadata.name,R:.spec.renewTime,D:.spec.leaseDurationSeconds";
-    let list = [
-        "get",
-        "leases",
-        "-n",
-        "kube-node-lease",
-        "--no-headers",
-        "-o",
-        columns,
-    ];
-    loop {
-        let leases = match plane.kubectl(&list).await {
-            Ok(leases) => leases,
-            Err(error) => return error,
-        };
-        let now = jiff::Timestamp::now();
-        for line in leases.lines() {
-            let mut words = line.split_whitespace();
-            let name = words.next().unwrap_or_default();
-            let renewed = words
-                .next()
-                .and_then(|at| at.parse::<jiff::Timestamp>().ok());
-            let lasts = words.next().and_then(|lasts| lasts.parse::<i64>().ok());
-            let is_kept = renewed.zip(lasts).is_some_and(|(renewed, lasts)| {
-                now.as_second().saturating_sub(renewed.as_second()) <= lasts
-            });
-            if !is_kept {
-                late.insert(name.to_owned());
+/// The leases of all nodes, as a controller would see them that watches them.
+#[derive(Default)]
+struct Leases {
+    /// When each runs out, in Unix seconds.
+    until: BTreeMap<String, i64>,
+    /// Those that did before their renewal was heard of.
+    late: BTreeSet<String>,
+}
+
+impl Leases {
+    /// On one connection: an API server that has no time makes no new ones. What is not heard
+    /// counts as late.
+    async fn watch(&mut self, plane: &ControlPlane) -> Outcome<Infallible> {
+        let columns = "N:.metadata.name,R:.spec.renewTime,D:.spec.leaseDurationSeconds";
+        loop {
+            let mut watch = watch(plane, &["leases", "-n", "kube-node-lease"], columns)?;
+            if let Some(lines) = watch.stdout.take() {
+                let mut lines = BufReader::new(lines).lines();
+                while let Ok(Some(line)) = lines.next_line().await {
+                    self.hear(&line, Timestamp::now().as_second());
+                }
             }
+            tokio::time::sleep(LOOK_AGAIN).await;
         }
-        tokio::time::sleep(LEASES_EVERY).await;
+    }
+
+    fn hear(&mut self, line: &str, now: i64) -> Option<()> {
+        let mut words = line.split_whitespace();
+        let (name, renewed) = (words.next()?, words.next()?.parse::<Timestamp>().ok()?);
+        let until = renewed
+            .as_second()
+            .saturating_add(words.next()?.parse().ok()?);
+        if self.until.insert(name.to_owned(), until)? < now {
+            self.late.insert(name.to_owned());
+        }
+        Some(())
+    }
+
+    /// How many were never late, and are not now.
+    fn kept(&self, now: i64) -> u32 {
+        let kept = self
+            .until
+            .iter()
+            .filter(|(name, until)| **until >= now && !self.late.contains(*name));
+        u32::try_from(kept.count()).unwrap_or(u32::MAX)
+    }
+}
+
+/// Tells these columns of each object, and again whenever one changes.
+fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Child> {
+    let columns = format!("custom-columns={columns}");
+    // A list in pieces cannot be watched.
+    let watch = [
+        "get",
+        "--watch",
+        "--no-headers",
+        "--chunk-size=0",
+        "-o",
+        &columns,
+    ];
+    let watch = plane.command(&[&watch[..], what].concat()).spawn();
+    watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_late_that_was_renewed_too_late_or_no_more() {
+        let mut leases = Leases::default();
+        for (name, second) in [
+            ("kept", 0),
+            ("late", 0),
+            ("silent", 0),
+            ("kept", 30),
+            ("late", 41),
+        ] {
+            leases.hear(&format!("{name} 1970-01-01T00:00:{second:02}Z 40"), second);
+        }
+        assert_eq!(leases.kept(50), 1);
     }
 }
