@@ -3,14 +3,14 @@
 //! A claim is plain data until it is declared with [`crate::Session::want`]; only then are texts
 //! checked and is a role filled in. Integers only: thousandths of a CPU, bytes, counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, CountedName};
 use mete_model::{
     Align, Bytes, ClaimId, ClaimTerms, ClassPath, DeviceWant, Layout, Level, MilliCpu, RolePath,
-    Shape, Span, Terms,
+    Sets, Shape, Span, Terms,
 };
 
 use crate::error::{Error, Result};
@@ -44,6 +44,7 @@ enum Kind {
     Tolerates,
     Together,
     Spread,
+    Set,
 }
 
 impl Default for Claim {
@@ -238,6 +239,29 @@ impl Claim {
         self
     }
 
+    /// It is one set of a super-gang, such as a driver and its workers: `needed` of these claims
+    /// reach what starts [together](Claim::together) in one bundle, or none starts. Each of them
+    /// says the same, and names itself too. Launch in the slots of all in one turn.
+    #[must_use]
+    pub fn set_of(mut self, claims: &[&str], needed: u32) -> Self {
+        self.terms.sets = Some(Sets {
+            claims: BTreeSet::new(),
+            needed,
+        });
+        self.written
+            .extend(claims.iter().map(|id| (Kind::Set, (*id).to_owned())));
+        self
+    }
+
+    /// Its tasks make do with so little of their [expected runtime](Claim::expected_runtime) where
+    /// they start earlier by that. [`Slot::longest`](crate::Slot::longest) then says how much they
+    /// get.
+    #[must_use]
+    pub fn shortest(mut self, time: Duration) -> Self {
+        self.terms.shortest = Some(crate::wire::span(time));
+        self
+    }
+
     /// The tasks are made ready and wait until so many are as start together: then all begin at
     /// once. For tasks that talk to each other from their first moment on.
     #[must_use]
@@ -321,6 +345,11 @@ impl Claim {
                 Kind::Tolerates => constraints.tolerates.push(text.parse()?),
                 Kind::Together => constraints.together.push(text.parse()?),
                 Kind::Spread => constraints.spread = Some(text.parse()?),
+                Kind::Set => {
+                    if let Some(sets) = &mut terms.sets {
+                        sets.claims.insert(ClaimId::new(text)?);
+                    }
+                }
             }
         }
         Ok(Terms::from(terms))

@@ -42,6 +42,8 @@ pub struct Offer {
     pub bundle: Option<OfferId>,
     /// How many offers the bundle has.
     pub(crate) bundle_offers: u32,
+    /// See [`Slot::longest`].
+    pub longest: Option<Duration>,
     /// Where.
     pub agent: AgentId,
     /// The node's name.
@@ -76,6 +78,7 @@ impl Offer {
                 id => Some(wire::offer_id_from(id)?),
             },
             bundle_offers: wire.bundle_offers,
+            longest: wire.longest_ms.map(Duration::from_millis),
             agent: wire::agent_from(&wire.agent_id)
                 .ok_or_else(|| Error::Protocol("an offer names no agent".to_owned()))?,
             node: wire.node,
@@ -123,6 +126,9 @@ pub struct Slot {
     pub labels: BTreeMap<String, String>,
     /// Exactly what the task gets.
     pub resources: Resources,
+    /// The time limit to give the task, where that is less than its claim expects:
+    /// [`Claim::shortest`].
+    pub longest: Option<Duration>,
 }
 
 /// Why a claim does not fit an offer: the first thing that is short.
@@ -529,6 +535,7 @@ impl Open {
             node: self.offer.node.clone(),
             node_address: self.offer.node_address.clone(),
             labels: self.offer.labels.clone(),
+            longest: self.offer.longest,
             resources,
         })
     }

@@ -119,6 +119,9 @@ fn together() -> Vec<Sample> {
         band: types::v1::Band::Production.into(),
         reserve_after_ms: Some(60_000),
         reserve_in_role: false,
+        sets: Vec::new(),
+        sets_needed: 0,
+        shortest_ms: None,
         stop_time_ms: Some(5_000),
         no_reclaim: true,
         constraints: Some(types::v1::Constraints {

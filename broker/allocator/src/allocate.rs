@@ -29,10 +29,12 @@ pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     let bundles = fill.looked.iter().filter(|looked| looked.bundle);
     let bundles = bundles.map(|looked| (looked.framework, looked.id.clone()));
     let bundles = bundles.collect();
+    let holes = fill.holes();
     let placements = placements(&mut fill, &takers, base);
     Round {
         placements,
         bundles,
+        holes,
         waiting,
         unfinished: fill.unfinished,
         agents_examined: fill.scratch.examined,

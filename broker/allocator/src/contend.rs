@@ -97,7 +97,7 @@ impl Stay {
         let span = |span: Option<Span>| span.map_or(u64::MAX, |span| span.0);
         let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
         Self {
-            lasts: span(claim.lasts),
+            lasts: span(claim.stays()),
             stops: span(stops),
         }
     }

@@ -8,6 +8,7 @@
 mod backfill;
 mod booking;
 mod passes;
+mod sets;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -28,7 +29,7 @@ use crate::view::free::Free;
 use crate::view::{ClaimView, Place, Queue, ShapeEntry, View, Want};
 
 /// A claim that was looked at.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Looked<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) id: &'a ClaimId,
@@ -499,7 +500,7 @@ impl<'a> Fill<'a> {
         if !dead && self.looked.get(looked).is_some_and(minds_others) {
             let is_fresh = |looked: &Looked<'_>| looked.placed == 0 && looked.apart.is_none();
             if self.looked.get(looked).is_some_and(is_fresh) {
-                self.place_together(number, looked);
+                self.place_sets(number, looked);
                 self.move_front(number, looked);
                 self.mark_dead();
             }
@@ -545,7 +546,7 @@ impl<'a> Fill<'a> {
             None => self.note(framework, head.place, shape, false)?,
         };
         let contender = self.contenders.get_mut(number)?;
-        if self.pass != Pass::Spill {
+        if self.pass != Pass::Spill || self.looked.get(looked)?.claim.terms.sets.is_some() {
             contender.known.insert(head.place, looked);
         }
         contender.head = Some(Head {

@@ -5,7 +5,7 @@ const PAGE: usize = 256;
 
 /// By the agent's number in the view: its place in `touched`. In pages, so that a round which
 /// books on a few agents does not prepare notes on all of them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Notes(Vec<Option<Box<[u32; PAGE]>>>);
 
 impl Notes {

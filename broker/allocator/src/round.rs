@@ -1,9 +1,9 @@
 //! What a round gives: placements to be offered, and a reason for each claim that got nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::Kind;
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Span};
 
 /// How much work one round may do. Counts, never milliseconds, so that a round is reproducible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,6 +125,8 @@ pub struct Round {
     pub placements: Vec<Placement>,
     /// Claims whose placements start together or not at all.
     pub bundles: BTreeSet<(FrameworkId, ClaimId)>,
+    /// Claims whose tasks may take so long only, which is less than they expect.
+    pub holes: BTreeMap<(FrameworkId, ClaimId), Span>,
     /// One for each looked-at claim that still waits.
     pub waiting: Vec<Waiting>,
     /// The limits ended it: call again with `Dirty::all`.

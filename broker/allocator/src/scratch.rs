@@ -84,7 +84,7 @@ impl ShapeState<'_> {
 }
 
 /// An agent that was booked on.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Touched {
     group: usize,
     free: Free,
@@ -95,7 +95,7 @@ pub(crate) struct Touched {
 }
 
 /// A placement in the making.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Draft {
     /// The number of the looked-at claim, or of the plain contender.
     pub(crate) to: usize,
@@ -120,7 +120,7 @@ pub(crate) struct Found {
 pub(crate) type Score = (i64, u64, u64);
 
 /// An agent that was booked on and stands in its tree as it was before.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Move {
     group: usize,
     before: Entry,
@@ -128,7 +128,7 @@ struct Move {
 }
 
 /// The copy.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Scratch<'a> {
     pub(crate) view: &'a View,
     pub(crate) groups: Vec<(&'a [ClassPath], Cow<'a, Tree>)>,

@@ -89,14 +89,29 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
             let quota = view.roles.get(&role).map(|role| role.quota.clone());
             let quota = quota.unwrap_or_default();
             let mut left = quota.reserve_depth;
+            let mut seen = BTreeSet::new();
             for key in claims {
                 if left == 0 {
                     break;
                 }
-                if let Some(shadow) = caster.cast(view, &key, &quota) {
+                let (mut sets, missing) = with_sets(view, key);
+                sets.retain(|key| seen.insert(key.clone()));
+                let mut kept = Vec::new();
+                for key in sets {
+                    if kept.len() < missing
+                        && let Some(shadow) = caster.cast(view, &key, &quota)
+                    {
+                        over.remove(&key);
+                        put(view, key.clone(), Some(shadow), &mut brighter);
+                        kept.push(key);
+                    }
+                }
+                if kept.len() == missing {
                     left = left.saturating_sub(1);
-                    over.remove(&key);
-                    put(view, key, Some(shadow), &mut brighter);
+                } else {
+                    for key in kept {
+                        put(view, key, None, &mut brighter);
+                    }
                 }
             }
         }
@@ -105,6 +120,28 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
         put(view, key, None, &mut brighter);
     }
     brighter
+}
+
+/// A claim, or the sets of its super-gang in their order, and for how many of these room is kept
+/// or for none.
+fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
+    let missing = view.missing_sets(framework, &id);
+    if missing == 0 {
+        // A set may have fewer members than it starts with.
+        let least = |claim| place::least(claim, view.members(framework, &id));
+        let is_short = view
+            .claim(framework, &id)
+            .is_some_and(|it| it.terms.sets.is_some() && it.remaining < least(it));
+        return (Vec::from_iter((!is_short).then_some((framework, id))), 1);
+    }
+    let mut sets: Vec<_> = view.waiting_sets(framework, &id).collect();
+    sets.sort_by_key(|&(id, claim)| place_in_role(framework, id, claim));
+    (
+        sets.into_iter()
+            .map(|(id, _)| (framework, id.clone()))
+            .collect(),
+        missing,
+    )
 }
 
 fn put(view: &mut View, key: Key, shadow: Option<Shadow>, brighter: &mut Vec<AgentId>) {

@@ -19,7 +19,7 @@ const KEPT: usize = 64;
 const MOST_LOOKED_AT: usize = 4096;
 
 /// What a round remembers of agents that it has filled up.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Spent {
     /// The least of each number that anything needs; `None`: all agents stay in the trees.
     least: Option<Free>,

@@ -109,6 +109,13 @@ pub struct ClaimView {
     pub terms: Terms,
 }
 
+impl ClaimView {
+    /// The least time for which a task takes its place; `None` = unknown.
+    pub(crate) fn stays(&self) -> Option<Span> {
+        self.terms.shortest.or(self.lasts)
+    }
+}
+
 /// What one framework refused on one agent. Hides the agent from a claim while both hold: a task of
 /// the claim is no more than what was refused, and nothing more has become free since.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -41,6 +41,9 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
     let (want, have) = (short.want, short.have);
     let never = code == Code::Infeasible;
     match short.kind.as_str() {
+        "sets" => Some(format!(
+            "{want} sets of its super-gang start together, {have} are declared and find room"
+        )),
         "tasks" if never => Some(format!(
             "{want} tasks start together; {have} would find room if nothing else ran"
         )),

@@ -598,7 +598,13 @@ impl LeaderTerm {
         while let Some(id) = open.pop()
             && surplus > 0
         {
-            let together = self.book.with_bundles(&[id]);
+            let mut together = self.book.with_bundles(&[id]);
+            // Other sets of a super-gang go with it, and do not count.
+            together.retain(|id| {
+                self.book
+                    .get(*id)
+                    .is_some_and(|it| it.offer.claim.as_ref() == Some(claim))
+            });
             if together.first() != Some(&id) {
                 // Its bundle is looked at once.
                 continue;

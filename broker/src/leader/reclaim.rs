@@ -9,6 +9,7 @@ mod excess;
 mod fairness;
 mod past;
 mod places;
+mod sets;
 mod survey;
 mod trust;
 
@@ -215,24 +216,22 @@ impl LeaderTerm {
         }
     }
 
-    fn offer_earmark(&mut self, ticket: &Ticket, claimant: &Claimant, state: &State, now: Now) {
-        let (framework, claim) = (claimant.framework, &claimant.claim);
-        let settings = state.framework(framework).map(|known| &known.settings);
-        let (Some(record), Some(settings)) = (state.claim(framework, claim), settings) else {
-            return;
-        };
-        let role = &record.claim.role;
-        if !self.streams.is_here(framework) || settings.suppressed.contains(role) {
-            return;
-        }
+    /// What a ticket has ready for its claim, and is not offered.
+    fn earmarks_of(
+        &self,
+        ticket: &Ticket,
+        record: &ClaimRecord,
+        state: &State,
+    ) -> Vec<(TicketId, Wanted)> {
+        let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
         // What starts together is offered together: as long as one agent is away, all of it waits.
         let is_away = |(agent, _): &(AgentId, _)| self.presence.link(*agent).is_none();
         if record.claim.terms.is_gang() && state.earmarks(ticket).iter().any(is_away) {
-            return;
+            return Vec::new();
         }
         let offered = self.book.slots_of(framework, claim);
         let mut wanted = record.remaining().saturating_sub(offered);
-        let mut parts: Vec<Wanted> = Vec::new();
+        let mut parts = Vec::new();
         for (agent, slots) in state.earmarks(ticket) {
             let is_offered = self.reclaim.offered(ticket.id, agent).is_some();
             if is_offered || self.presence.link(agent).is_none() {
@@ -257,10 +256,29 @@ impl LeaderTerm {
                 resources,
                 slots,
             };
-            parts.push(round::wanted(placement, state));
+            parts.push((ticket.id, round::wanted(placement, state)));
         }
-        let earmarked = parts.iter().map(|part| {
-            let key = (ticket.id, part.agent);
+        parts
+    }
+
+    fn offer_earmark(&mut self, ticket: &Ticket, claimant: &Claimant, state: &State, now: Now) {
+        let (framework, claim) = (claimant.framework, &claimant.claim);
+        let settings = state.framework(framework).map(|known| &known.settings);
+        let (Some(record), Some(settings)) = (state.claim(framework, claim), settings) else {
+            return;
+        };
+        let role = &record.claim.role;
+        if !self.streams.is_here(framework) || settings.suppressed.contains(role) {
+            return;
+        }
+        let parts = if state.missing_sets(record) > 1 {
+            self.earmarks_of_sets(record, state)
+        } else {
+            self.earmarks_of(ticket, record, state)
+        };
+        let (tickets, parts): (Vec<TicketId>, Vec<Wanted>) = parts.into_iter().unzip();
+        let earmarked = parts.iter().zip(tickets).map(|(part, ticket)| {
+            let key = (ticket, part.agent);
             (key, part.resources.clone(), part.slots)
         });
         let earmarked: Vec<_> = earmarked.collect();
@@ -280,7 +298,7 @@ impl LeaderTerm {
             };
             self.reclaim.offers.insert(key, earmarked);
         }
-        self.send_offers(framework, &made, state, now);
+        self.send_offers(framework, (&made, &BTreeMap::new()), state, now);
     }
 
     /// Opens tickets for claims that wait although they are entitled, and for limits that were
@@ -321,12 +339,12 @@ impl LeaderTerm {
         for role in &limits {
             commands.extend(survey.over_limit(role).into_iter().map(Command::OpenTicket));
         }
-        let mut verdicts = Vec::new();
+        let (mut verdicts, mut planned) = (Vec::new(), Vec::new());
         for wish in &wishes {
             let mut round = self.reclaim.rounds;
             let why = match survey.plan(wish) {
                 Found::Ticket(open) => {
-                    commands.push(Command::OpenTicket(*open));
+                    planned.push((wish.record, *open));
                     None
                 }
                 Found::Room => None,
@@ -348,6 +366,7 @@ impl LeaderTerm {
             verdicts.push((wish.key(), verdict));
         }
         self.reclaim.verdicts.extend(verdicts);
+        commands.extend(sets::enough_or_none(planned, state).map(Command::OpenTicket));
         for command in commands {
             self.log_reclaim(command, state, now);
         }
@@ -425,7 +444,7 @@ impl LeaderTerm {
             let offered = self.book.slots_of(record.framework, &claim.id);
             // What is idle comes first: nobody has to leave for tasks that have an offer of it.
             let idle = offered.saturating_sub(self.reclaim.slots_of(&tickets));
-            let tasks = record.remaining().saturating_sub(promised);
+            let tasks = sets::wanted(record, state).saturating_sub(promised);
             let tasks = tasks.saturating_sub(idle);
             let may_take =
                 quota.reclaim != ReclaimPolicy::Never && trust.in_claim(record, quota.grace);
@@ -485,7 +504,20 @@ impl LeaderTerm {
         });
         let agents = self.kept.view().agents().count();
         let most = AGENTS.checked_div(agents).unwrap_or(CLAIMS);
-        wishes.truncate(most.clamp(1, CLAIMS));
+        let later = wishes.split_off(most.clamp(1, CLAIMS).min(wishes.len()));
+        // The sets of a super-gang have one turn.
+        let of = |wish: &Wish<'a>| {
+            Some((
+                wish.record.framework,
+                wish.record.claim.terms.sets.as_ref()?,
+            ))
+        };
+        let begun: BTreeSet<_> = wishes.iter().filter_map(of).collect();
+        wishes.extend(
+            later
+                .into_iter()
+                .filter(|it| of(it).is_some_and(|it| begun.contains(&it))),
+        );
         wishes
     }
 

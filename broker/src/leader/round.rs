@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::{Limits, Placement, Round, allocate};
-use mete_model::{ClaimId, FrameworkId, OfferId};
+use mete_model::{ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
 use mete_proto::framework::v1::{Offer as WireOffer, Offers};
 use mete_state::State;
@@ -133,7 +133,13 @@ impl LeaderTerm {
             let bundle = served.clone().map(|claim| (framework, claim));
             let bundle = bundle.filter(|key| round.bundles.contains(key));
             let wanted = wanted(placement, state);
-            if let Some(bundle) = bundle {
+            if let Some((framework, claim)) = bundle {
+                // The sets of a super-gang go by the name of the first.
+                let record = state
+                    .claim(framework, &claim)
+                    .filter(|it| state.missing_sets(it) > 1);
+                let first = record.and_then(|record| state.waiting_sets(record).next());
+                let bundle = (framework, first.map_or(claim, |it| it.claim.id.clone()));
                 bundles.entry(bundle).or_default().push(wanted);
                 continue;
             }
@@ -143,13 +149,15 @@ impl LeaderTerm {
                 self.maybe_served(framework, &claim, state);
             }
         }
-        for ((framework, claim), parts) in bundles {
+        for ((framework, _), parts) in bundles {
             let ids = self.book.make_bundle(parts, now.at, now.monotonic);
             by_framework.entry(framework).or_default().extend(ids);
-            self.maybe_served(framework, &claim, state);
+        }
+        for (framework, claim) in &round.bundles {
+            self.maybe_served(*framework, claim, state);
         }
         for (framework, offers) in by_framework {
-            self.send_offers(framework, &offers, state, now);
+            self.send_offers(framework, (&offers, &round.holes), state, now);
         }
         let free = self.kept.view().free();
         for waiting in round.waiting {
@@ -172,7 +180,7 @@ impl LeaderTerm {
     pub(super) fn send_offers(
         &mut self,
         framework: FrameworkId,
-        ids: &[OfferId],
+        (ids, holes): (&[OfferId], &BTreeMap<(FrameworkId, ClaimId), Span>),
         state: &State,
         now: Now,
     ) {
@@ -194,7 +202,13 @@ impl LeaderTerm {
                 counted = (bundle, u32::try_from(parts).unwrap_or(u32::MAX));
             }
             let (node, inventory) = (&agent.node_name, &agent.inventory);
-            let offer = write_offer(&booked.offer, node, inventory, now.at, counted.1);
+            let mut offer = write_offer(&booked.offer, node, inventory, now.at, counted.1);
+            let hole = booked
+                .offer
+                .claim
+                .clone()
+                .and_then(|claim| holes.get(&(framework, claim)));
+            offer.longest_ms = hole.map(|hole| hole.0);
             bytes = bytes.saturating_add(offer.encoded_len());
             event.push(offer);
             event_ids.push(*id);

@@ -73,7 +73,10 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
     let claim = run.claim.as_ref();
     let claim = claim.and_then(|claim| state.claim(run.framework, claim));
     let expected = claim.and_then(|record| record.claim.expected_runtime);
-    let expected = expected.map(|lasts| not_before(now, began.after(lasts)));
+    let expected = expected.map(|lasts| began.after(lasts));
+    // One that fills a hole has a shorter limit than its claim expects.
+    let hole = limit.filter(|_| run.terms.shortest.is_some());
+    let expected = hole.or(expected).map(|end| not_before(now, end));
     End {
         at: stopped.chain(expected).min().unwrap_or(NEVER),
         role: &run.role,
@@ -85,7 +88,7 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
 fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> {
     let claim = offer.claim.as_ref();
     let claim = claim.and_then(|claim| state.claim(offer.framework, claim));
-    let lasts = claim.and_then(|record| record.claim.expected_runtime);
+    let lasts = claim.and_then(|it| it.claim.terms.shortest.or(it.claim.expected_runtime));
     End {
         at: lasts.map_or(NEVER, |lasts| now.after(lasts)),
         role: &offer.role,

@@ -31,6 +31,7 @@ mod readmitted;
 mod reclaim;
 mod reclaim_places;
 mod replacements;
+mod sets;
 mod shadows;
 mod shrunk;
 mod slow_disk;

@@ -166,7 +166,13 @@ fn hash_of_claim(claim: &Claim) -> u64 {
         for part in claim.terms.numbers() {
             bytes(&part.to_le_bytes());
         }
-        for part in claim.terms.constraints.texts() {
+        let sets = claim.terms.sets.iter().flat_map(|sets| &sets.claims);
+        for part in claim
+            .terms
+            .constraints
+            .texts()
+            .chain(sets.map(ToString::to_string))
+        {
             bytes(&length(part.len()));
             bytes(part.as_bytes());
         }

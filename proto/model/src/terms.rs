@@ -3,6 +3,7 @@
 //!
 //! Most claims have no wishes: they share one empty value, which costs nothing to carry along.
 
+use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
@@ -10,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use serde::{Deserialize, Serialize};
 
 use crate::constraints::Constraints;
+use crate::ids::ClaimId;
 use crate::quota::Band;
 use crate::time::Span;
 
@@ -36,6 +38,37 @@ pub struct ClaimTerms {
     /// Its tasks are made ready and wait until `min` of them are; then all begin at once.
     #[serde(default)]
     pub barrier: bool,
+    /// It is one set of members of a super-gang.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sets: Option<Sets>,
+    /// Its tasks make do with so little time where that lets them pass a claim for which room is
+    /// kept. Their offer then says how long they may take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortest: Option<Span>,
+}
+
+/// A super-gang: claims of one framework and role, each with its own shape and `min`, which start
+/// in one bundle. All of them carry the same value.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Sets {
+    /// All its claims, 2 to [`Sets::MOST`].
+    pub claims: BTreeSet<ClaimId>,
+    /// So many of them reach their `min` together, or none starts.
+    pub needed: u32,
+}
+
+impl Sets {
+    /// Claims of one super-gang, at the most.
+    pub const MOST: usize = 8;
+
+    /// How many sets are needed beside those that are there.
+    #[must_use]
+    pub fn missing(&self, is_there: impl Fn(&ClaimId) -> bool) -> usize {
+        let there = self.claims.iter().filter(|id| is_there(id)).count();
+        usize::try_from(self.needed)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(there)
+    }
 }
 
 impl Default for ClaimTerms {
@@ -49,6 +82,8 @@ impl Default for ClaimTerms {
             no_reclaim: false,
             constraints: Constraints::default(),
             barrier: false,
+            sets: None,
+            shortest: None,
         }
     }
 }
@@ -57,7 +92,7 @@ impl ClaimTerms {
     /// Several tasks have to start together.
     #[must_use]
     pub fn is_gang(&self) -> bool {
-        self.min > 1
+        self.min > 1 || self.sets.is_some()
     }
 
     /// Says whether the place of one task depends on those of the others.
@@ -82,6 +117,12 @@ impl ClaimTerms {
         .into_iter()
         // Claims without one hash as before there were barriers.
         .chain(self.barrier.then_some(1))
+        .chain(
+            self.sets
+                .iter()
+                .flat_map(|sets| [2, u64::from(sets.needed)]),
+        )
+        .chain(self.shortest.iter().flat_map(|span| [3, span.0]))
     }
 }
 

@@ -39,6 +39,7 @@ pub fn write_offer(
         node_address: inventory.node_address.clone(),
         bundle: offer.bundle.map(write_offer_id),
         bundle_offers: bundled,
+        longest_ms: None,
         topology: topology.map(write_topology),
     }
 }

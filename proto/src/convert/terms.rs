@@ -1,12 +1,14 @@
 //! Terms of a claim: together or alone, where, how urgently.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::text::BadText;
-use mete_model::{ClaimTerms, Constraints, Span, Terms};
+use mete_model::{ClaimTerms, Constraints, Sets, Span, Terms};
 
 use super::faults::{At, Faults};
+use super::ids::read_claim_id;
 use super::quota::{read_band, write_band};
 use crate::types::v1 as wire;
 
@@ -34,6 +36,11 @@ pub fn read_terms(
     let band = read_band(terms.band, at.field("band"), faults);
     let constraints = terms.constraints.unwrap_or_default();
     let constraints = read_constraints(constraints, at.field("constraints"), faults);
+    let sets = if terms.sets.is_empty() && terms.sets_needed == 0 {
+        None
+    } else {
+        Some(read_sets(&terms.sets, terms.sets_needed, at, faults)?)
+    };
     Some(Terms::from(ClaimTerms {
         min: terms.min.max(1),
         band: band?.unwrap_or(usual.band),
@@ -42,6 +49,8 @@ pub fn read_terms(
         stop_time: terms.stop_time_ms.map(Span),
         no_reclaim: terms.no_reclaim,
         constraints: constraints?,
+        sets,
+        shortest: terms.shortest_ms.map(Span),
         barrier: terms.barrier,
     }))
 }
@@ -49,6 +58,7 @@ pub fn read_terms(
 /// Writes terms; nothing for the usual ones.
 #[must_use]
 pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
+    let sets = terms.sets.as_ref();
     (!terms.are_usual()).then(|| wire::ClaimTerms {
         min: terms.min,
         band: write_band(terms.band).into(),
@@ -57,8 +67,33 @@ pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
         stop_time_ms: terms.stop_time.map(|span| span.0),
         no_reclaim: terms.no_reclaim,
         constraints: (!terms.constraints.is_empty()).then(|| write_constraints(&terms.constraints)),
+        sets: sets
+            .into_iter()
+            .flat_map(|sets| &sets.claims)
+            .map(ToString::to_string)
+            .collect(),
+        sets_needed: sets.map_or(0, |sets| sets.needed),
+        shortest_ms: terms.shortest.map(|span| span.0),
         barrier: terms.barrier,
     })
+}
+
+fn read_sets(ids: &[String], needed: u32, at: At<'_>, faults: &mut Faults) -> Option<Sets> {
+    let at = at.field("sets");
+    if ids.len() > Sets::MOST {
+        faults.add(
+            at,
+            format_args!("{} claims, at most {} are permitted", ids.len(), Sets::MOST),
+        );
+        return None;
+    }
+    let claims = ids.iter().map(|id| read_claim_id(id, at, faults));
+    let claims: BTreeSet<_> = claims.collect::<Option<_>>()?;
+    let needed = match needed {
+        0 => u32::try_from(claims.len()).ok()?,
+        said => said,
+    };
+    Some(Sets { claims, needed })
 }
 
 fn read_constraints(

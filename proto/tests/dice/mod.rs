@@ -262,6 +262,11 @@ impl Dice {
                 spread: self.maybe(|_| spread.parse().expect("good")),
             },
             barrier: self.upto(1) == 0,
+            sets: self.maybe(|dice| mete_model::Sets {
+                claims: ["a", "b"].map(|id| id.parse().expect("good")).into(),
+                needed: dice.small(1, 2),
+            }),
+            shortest: self.maybe(|dice| Span(dice.upto(LARGEST))),
         })
     }
 

@@ -1,12 +1,13 @@
 //! The order of those who pass a claim that has asked for room to be kept (decision 0105).
 
+use std::collections::BTreeMap;
 use std::ops::Bound::Excluded;
 
-use mete_model::Span;
+use mete_model::{ClaimId, FrameworkId, Span};
 
 use super::Fill;
 use crate::contend::{Contender, Next};
-use crate::view::{Place, View};
+use crate::view::{ClaimView, Place, View};
 
 /// Claims that are put in order at one time.
 const WINDOW: usize = 256;
@@ -42,7 +43,7 @@ impl<'a> Contender<'a> {
         let rank = |next: &Next<'_>| claim(next).map(|it| (it.terms.band, it.priority));
         for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
             equals.sort_by_cached_key(|next| {
-                let lasts = claim(next).and_then(|claim| claim.lasts);
+                let lasts = claim(next).and_then(ClaimView::stays);
                 lasts.is_none_or(|lasts| lasts > hole)
             });
         }
@@ -53,6 +54,34 @@ impl<'a> Contender<'a> {
 }
 
 impl Fill<'_> {
+    /// Claims that got room which is kept for others later on, and for how long they may have it.
+    pub(crate) fn holes(&self) -> BTreeMap<(FrameworkId, ClaimId), Span> {
+        let mut holes = BTreeMap::new();
+        let drafts = self
+            .scratch
+            .drafts
+            .iter()
+            .take_while(|_| self.view.has_shadows());
+        let found = drafts.filter_map(|draft| {
+            let looked = self
+                .looked
+                .get(draft.to)
+                .filter(|it| it.claim.terms.shortest.is_some())?;
+            let asker = looked.hidden(self.view, self.pass).asker?;
+            let left = self
+                .scratch
+                .resources(&self.scratch.find(draft.agent)?.entry)?;
+            Some((looked, self.view.hole(&asker, draft.agent, &left)?))
+        });
+        for (looked, hole) in found {
+            let least = holes
+                .entry((looked.framework, looked.id.clone()))
+                .or_insert(hole);
+            *least = hole.min(*least);
+        }
+        holes
+    }
+
     /// Notes how far a contender's claims are served in their order, from one on that had room
     /// kept.
     pub(super) fn move_front(&mut self, number: usize, looked: usize) {

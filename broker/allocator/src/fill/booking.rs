@@ -7,6 +7,14 @@ use crate::round::Pass;
 use crate::scratch::{Found, Hidden, ShapeState};
 use crate::view::{Asker, View};
 
+/// Which part of a bundle a claim is. A set takes its minimum alone, to leave room for the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    All,
+    FirstSet,
+    FurtherSet,
+}
+
 impl<'a> Looked<'a> {
     /// What keeps the claim off agents in a pass.
     pub(crate) fn hidden(&self, view: &'a View, pass: Pass) -> Hidden<'a> {
@@ -179,7 +187,7 @@ impl Fill<'_> {
 
     /// Places all that a claim may get now, if its tasks mind one another's places: one turn is all
     /// that such a claim has in a round.
-    pub(super) fn place_together(&mut self, number: usize, head: usize) {
+    pub(super) fn place_together(&mut self, number: usize, head: usize, part: Part) {
         let due = self.due(number, head);
         let due = self.beside_first(number, head, due);
         let (Some(contender), Some(looked)) =
@@ -195,9 +203,12 @@ impl Fill<'_> {
         let members = view.members(looked.framework, looked.id);
         let least = place::least(looked.claim, members);
         let mut room = self.scale.room(&out.amounts, shape.entry, out.halvings);
-        if out.amounts.iter().all(|amount| *amount == 0) {
+        if part == Part::FurtherSet || out.amounts.iter().all(|amount| *amount == 0) {
             // Its minimum may go out whatever the cap is, or it would never start.
             room = room.max(least);
+        }
+        if part != Part::All {
+            room = room.min(least);
         }
         looked.capped = room < least;
         if looked.capped || due < least {
@@ -221,7 +232,7 @@ impl Fill<'_> {
                 return;
             }
         };
-        looked.bundle = least > 1;
+        looked.bundle = least > 1 || part != Part::All;
         let all = chosen.iter().map(|(_, tasks)| *tasks);
         let all = all.fold(0, u32::saturating_add);
         if all < asked.most {

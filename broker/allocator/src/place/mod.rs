@@ -46,17 +46,36 @@ pub(crate) struct Asked<'a> {
 /// So many tasks have to start together, and so many find room together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Apart {
+    /// What is counted: tasks, or sets of them.
+    of: &'static str,
     want: u32,
     have: u32,
 }
 
 impl Apart {
     /// There is no room for one more.
-    pub(crate) const ONE: Self = Self { want: 1, have: 0 };
+    pub(crate) const ONE: Self = Self::tasks(1, 0);
+
+    const fn tasks(want: u32, have: u32) -> Self {
+        Self {
+            of: "tasks",
+            want,
+            have,
+        }
+    }
+
+    pub(crate) fn sets(want: usize, have: usize) -> Self {
+        let [want, have] = [want, have].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        Self {
+            of: "sets",
+            want,
+            have,
+        }
+    }
 
     pub(crate) fn short(self) -> Short {
         Short {
-            kind: "tasks".to_owned(),
+            kind: self.of.to_owned(),
             want: u64::from(self.want),
             have: u64::from(self.have),
         }
@@ -82,10 +101,7 @@ pub(crate) fn choose(
     scratch: &mut Scratch<'_>,
     asked: &Asked<'_>,
 ) -> Result<Vec<(Found, u32)>, Apart> {
-    let mut apart = Apart {
-        want: asked.least,
-        have: 0,
-    };
+    let mut apart = Apart::tasks(asked.least, 0);
     if asked.most < asked.least {
         apart.have = asked.most;
         return Err(apart);
@@ -181,7 +197,7 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
     let trees = trees.map(|(at, group)| (at, &group.total));
     let (rooms, _) = rooms(trees, shape, tasks);
     let chosen = among(view, &asked, &rooms).map(|_| ());
-    chosen.map_err(|have| Apart { want: least, have })
+    chosen.map_err(|have| Apart::tasks(least, have))
 }
 
 /// All agents of some trees with room for a task, and how many were looked at.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::fit::carve_on;
 use mete_model::quota::{Band, Charge};
-use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Span, Timestamp};
+use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Span, Timestamp};
 
 use super::kinds::{Amounts, add, amount, set};
 use super::{ClaimView, View, urgency};
@@ -237,7 +237,11 @@ impl View {
             .by_claim
             .get(key)
             .filter(|it| it.role == *role)?;
-        let lasts = self.claim(key.0, &key.1)?.lasts?;
+        // A set starts with the last of its super-gang, not by its own time.
+        let claim = self
+            .claim(key.0, &key.1)
+            .filter(|it| it.terms.sets.is_none());
+        let lasts = claim?.lasts?;
         Some(shadow.start?.after(lasts.max(Span(1))))
     }
 
@@ -436,6 +440,33 @@ impl View {
         self.charge_of(|kind| kept.beyond_ends(kind))
     }
 
+    /// How long somebody may stay on an agent on which only `left` stays free, if that is less than
+    /// he asks for: until the first claim starts that needs the place, or his role's due.
+    pub(crate) fn hole(&self, asker: &Asker<'_>, agent: AgentId, left: &Resources) -> Option<Span> {
+        let (id, claim) = asker.claim?;
+        let shortest = claim.terms.shortest?;
+        let terms = ClaimTerms {
+            shortest: None,
+            ..ClaimTerms::clone(&claim.terms)
+        };
+        let whole = ClaimView {
+            terms: terms.into(),
+            ..claim.clone()
+        };
+        let asker = Asker {
+            claim: Some((id, &whole)),
+            ..*asker
+        };
+        let shadow = |key| self.shadows.by_claim.get(key);
+        let in_role = self
+            .shadows_of(asker.role)
+            .filter(|key| self.is_in_the_way(&asker, key));
+        let in_role = in_role.filter_map(shadow).filter(|it| it.due > self.now);
+        let here = self.in_the_way_of(&asker, agent, left).and_then(shadow);
+        let holes = in_role.chain(here).map(|it| it.until.since(self.now));
+        holes.filter(|hole| *hole >= shortest).min()
+    }
+
     /// Some claim that needs room for which somebody asks; one of his role, if there is one.
     pub(crate) fn any_in_the_way_of(&self, asker: &Asker<'_>) -> Option<&(FrameworkId, ClaimId)> {
         let is_in_the_way = |key: &&Key| self.is_in_the_way(asker, key);
@@ -479,7 +510,7 @@ impl View {
         let Some((id, claim)) = asker.claim else {
             return false;
         };
-        let is_gone = claim.lasts.map(|lasts| self.now.after(lasts));
+        let is_gone = claim.stays().map(|lasts| self.now.after(lasts));
         if asker.is(key) || is_gone.is_some_and(|end| end <= shadow.until) {
             return true;
         }
@@ -496,9 +527,17 @@ impl View {
 }
 
 impl Asker<'_> {
+    /// The claim is his own, or a set of his super-gang.
     fn is(&self, (framework, claim): &Key) -> bool {
-        let own = self.claim.map(|(id, _)| id);
-        self.framework == *framework && own == Some(claim)
+        let is_own = self.claim.is_some_and(|(id, own)| {
+            id == claim
+                || own
+                    .terms
+                    .sets
+                    .iter()
+                    .any(|sets| sets.claims.contains(claim))
+        });
+        self.framework == *framework && is_own
     }
 }
 

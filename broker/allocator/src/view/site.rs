@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::constraints::{NODE, TAINT};
-use mete_model::{AgentId, ClaimTerms, DeviceId, Inventory, Resources, Shape, Terms, Topology};
+use mete_model::{
+    AgentId, ClaimId, ClaimTerms, DeviceId, FrameworkId, Inventory, Resources, Shape, Terms,
+    Topology,
+};
 
 use super::{Change, ClaimView, View};
 use crate::round::Placement;
@@ -128,6 +131,32 @@ impl View {
         let there = members.entry(placement.agent).or_default();
         *there = there.saturating_add(placement.slots);
         self.patch(Change::Members(framework, id.clone(), members));
+    }
+
+    /// How many sets of its super-gang have to start together for a claim to start: 0 if it has
+    /// tasks, or is of none.
+    pub(crate) fn missing_sets(&self, framework: FrameworkId, id: &ClaimId) -> usize {
+        let is_there = |id: &ClaimId| self.members(framework, id).is_some();
+        let sets = self
+            .claim(framework, id)
+            .and_then(|it| it.terms.sets.as_ref());
+        sets.filter(|_| !is_there(id))
+            .map_or(0, |sets| sets.missing(is_there))
+    }
+
+    /// The sets of a claim's super-gang that have no task, and wait for their minimum at least.
+    pub(crate) fn waiting_sets(
+        &self,
+        framework: FrameworkId,
+        id: &ClaimId,
+    ) -> impl Iterator<Item = (&ClaimId, &ClaimView)> {
+        self.claim(framework, id).into_iter().flat_map(move |own| {
+            let ids = own.terms.sets.iter().flat_map(|sets| &sets.claims);
+            ids.filter(move |id| self.members(framework, id).is_none())
+                .filter_map(move |id| Some((id, self.claim(framework, id)?)))
+                .filter(|(_, it)| it.role == own.role && it.terms.sets == own.terms.sets)
+                .filter(|(_, it)| it.remaining >= it.terms.min)
+        })
     }
 
     /// Says whether some agent has CPUs on which no shared task runs.

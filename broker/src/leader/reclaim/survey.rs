@@ -274,7 +274,8 @@ impl<'a> Survey<'a> {
                 plan
             }
         };
-        let together = claimant.min > 1;
+        let is_set = self.sources.state.missing_sets(wish.record) > 1;
+        let together = claimant.min > 1 || is_set;
         let (cause, places) = match plan.rule {
             Some(cause) => {
                 let mut places = self.places(&plan, &claim.shape, together);
@@ -282,6 +283,10 @@ impl<'a> Survey<'a> {
                     self.name_stopping(&mut places, wish.grace);
                 }
                 (cause, places)
+            }
+            // The other sets must not count on the same room. The cause is theirs in the end.
+            None if plan.ready == 0 && is_set => {
+                (Cause::R1, self.places(&plan, &claim.shape, true))
             }
             None if plan.ready == 0 => return Found::Room,
             None => {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{Kind, RolePatch, RootPatch};
-use mete_model::{AgentId, Claim, ClaimTerms, Code, Span};
+use mete_model::{AgentId, Claim, ClaimTerms, Code, Span, TaskPhase};
+use mete_proto::agent::v1::master_message::Message;
 use mete_state::LaunchVerdict;
 use tokio::sync::oneshot;
 
@@ -362,4 +363,38 @@ fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() 
     assert_eq!(free(&world), [(at, 500)]);
     let heard = format!("{:?}", agent.hears());
     assert_eq!(heard.matches("ResizeTask(").count(), 1, "{heard}");
+}
+
+/// Case 129. What stands for the tasks of a session is the grant of a run, its executor.
+#[test]
+fn a_grant_on_an_agent_that_is_cut_off_is_unconfirmed_and_goes_with_its_owner() {
+    let mut world = World::new();
+    let agent = world.agent("n1", 4000);
+    let mut owner = world.framework("owner", &["a"]);
+    let at = free(&world)[0].0;
+    let mut ask = |world: &mut World, name| {
+        codes(&launched(
+            world.call(&mut owner, grant("a", at, vec![task(name, 1000)])),
+        ))
+    };
+    // The agent says nothing from here on.
+    assert_eq!(ask(&mut world, "early"), [Code::Ok]);
+    world.pass(120_000);
+    assert_eq!(ask(&mut world, "late"), [Code::AgentUnavailable]);
+    let held = world.held_by("n1");
+    assert_eq!(
+        held.iter().map(|run| run.phase).collect::<Vec<_>>(),
+        [TaskPhase::Staging]
+    );
+
+    world.call(&mut owner, FrameworkAction::Teardown).unwrap();
+    assert_eq!(world.used("a"), 1, "it may have begun");
+    let agent = world.agent_back(agent, 4000, held);
+    let heard = agent.hears();
+    assert!(
+        heard.iter().any(|it| matches!(it, Message::KillTasks(_))),
+        "{heard:?}"
+    );
+    world.status(&agent, owner.id, status("early", 1, TaskPhase::Killed));
+    assert_eq!(free(&world), [(at, 4000)]);
 }

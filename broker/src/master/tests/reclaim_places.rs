@@ -11,7 +11,7 @@ use super::world::*;
 use crate::request::FrameworkAction;
 
 /// Role b owns half of what role a uses.
-fn own_half(world: &mut World, milli: u64) {
+pub(super) fn own_half(world: &mut World, milli: u64) {
     let patch = RolePatch {
         guarantee: cores(milli),
         grace: Some(Span::seconds(10)),
@@ -30,7 +30,7 @@ fn labelled(world: &mut World, name: &str, milli: u64, labels: &[(&str, &str)]) 
 }
 
 /// Takes all that role a is offered for so many tasks, until it runs them.
-fn borrow(world: &mut World, framework: &mut Framework, tasks: u32) {
+pub(super) fn borrow(world: &mut World, framework: &mut Framework, tasks: u32) {
     world.demand(framework, vec![claim("many", "a", 1000, tasks)]);
     while world.take(framework, "many") > 0 {
         world.pass(1000);
@@ -38,7 +38,7 @@ fn borrow(world: &mut World, framework: &mut Framework, tasks: u32) {
     assert_eq!(world.used("a"), u64::from(tasks));
 }
 
-fn tickets(world: &World) -> Vec<Ticket> {
+pub(super) fn tickets(world: &World) -> Vec<Ticket> {
     let open = |state: &State| state.open_tickets().cloned().collect();
     world.master.read_state(open)
 }

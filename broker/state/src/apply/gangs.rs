@@ -9,8 +9,10 @@ use mete_model::{ClaimId, Code, FrameworkId, RunId};
 use super::launch::refused;
 use crate::command::{LaunchTask, LaunchTogether};
 use crate::effect::LaunchVerdict;
+use crate::record::ClaimRecord;
 use crate::rejection::Rejection;
 use crate::state::State;
+use crate::ticket::Claimant;
 
 /// Refuses tasks that pass but would leave their gang below its minimum.
 pub(crate) fn whole_or_none<'a>(
@@ -26,27 +28,72 @@ pub(crate) fn whole_or_none<'a>(
             *count = count.saturating_add(u32::from(verdict.code == Code::Ok));
         }
     }
-    new.retain(|claim, count| {
-        let terms = state.claim(framework, claim).map(|it| &it.claim.terms);
-        let min = terms.map_or(1, |terms| terms.min);
-        let live = state.members(framework, claim);
-        *count > 0 && min > 1 && live.saturating_add(*count) < min
-    });
-    if new.is_empty() {
+    new.retain(|_, count| *count > 0);
+    let records = new.keys().filter_map(|id| state.claim(framework, id));
+    let gangs = records.filter(|record| record.claim.terms.is_gang());
+    let short = gangs.filter_map(|it| Some((&it.claim.id, shortfall(state, it, &new)?)));
+    let short: BTreeMap<&ClaimId, String> = short.collect();
+    if short.is_empty() {
         return;
     }
     for (task, verdict) in tasks.zip(verdicts) {
-        let short = task.claim.as_ref().and_then(|claim| new.get(claim));
-        if let (Some(claim), Some(count), Code::Ok) = (&task.claim, short, verdict.code) {
-            let live = state.members(framework, claim);
-            let terms = state.claim(framework, claim).map(|it| &it.claim.terms);
-            let min = terms.map_or(1, |terms| terms.min);
-            let detail = format!(
-                "claim '{claim}' starts with {min} tasks together or not at all: {live} are live, \
-                 and this launch brings {count}"
-            );
-            *verdict = refused(Code::GangBelowMinimum, detail);
+        let detail = task.claim.as_ref().and_then(|claim| short.get(claim));
+        if let (Some(detail), Code::Ok) = (detail, verdict.code) {
+            *verdict = refused(Code::GangBelowMinimum, detail.clone());
         }
+    }
+}
+
+/// What a gang lacks after a launch that brings so many tasks of each claim.
+fn shortfall(state: &State, record: &ClaimRecord, new: &BTreeMap<&ClaimId, u32>) -> Option<String> {
+    let brought = |of: &ClaimRecord| new.get(&of.claim.id).copied().unwrap_or(0);
+    let is_whole = |of: &&ClaimRecord| brought(of) >= state.start_together(of);
+    let (claim, min) = (&record.claim.id, record.claim.terms.min);
+    if !is_whole(&record) {
+        let (live, count) = (state.members(record.framework, claim), brought(record));
+        return Some(format!(
+            "claim '{claim}' starts with {min} tasks together or not at all: {live} are live, and \
+             this launch brings {count}"
+        ));
+    }
+    let missing = state.missing_sets(record);
+    let whole = state.waiting_sets(record).filter(is_whole).count();
+    (whole < missing).then(|| {
+        format!("claim '{claim}' starts with {missing} sets together: this launch brings {whole}")
+    })
+}
+
+impl State {
+    /// How many sets of its super-gang have to start together for a claim to start: 0 if it has
+    /// live tasks, or is of none.
+    #[must_use]
+    pub fn missing_sets(&self, record: &ClaimRecord) -> usize {
+        let is_there = |id: &ClaimId| self.members(record.framework, id) > 0;
+        let sets = record
+            .claim
+            .terms
+            .sets
+            .as_ref()
+            .filter(|_| !is_there(&record.claim.id));
+        sets.map_or(0, |sets| sets.missing(is_there))
+    }
+
+    /// The sets of a claim's super-gang that are declared and have no live task.
+    pub fn waiting_sets<'a>(
+        &'a self,
+        record: &'a ClaimRecord,
+    ) -> impl Iterator<Item = &'a ClaimRecord> {
+        let (framework, own) = (record.framework, &record.claim);
+        let ids = own.terms.sets.iter().flat_map(|sets| &sets.claims);
+        ids.filter(move |id| self.members(framework, id) == 0)
+            .filter_map(move |id| self.claim(framework, id))
+            .filter(|it| it.claim.role == own.role && it.claim.terms.sets == own.terms.sets)
+    }
+
+    /// The ticket is for a set that cannot start without others.
+    pub(crate) fn is_for_a_set(&self, claimant: Option<&Claimant>) -> bool {
+        let record = claimant.and_then(|it| self.claim(it.framework, &it.claim));
+        record.is_some_and(|record| self.missing_sets(record) > 1)
     }
 }
 

@@ -363,7 +363,12 @@ fn move_on(state: &State, turn: &Turn, ticket: &mut Ticket) {
         if ticket.phase < TicketPhase::Earmarked {
             spare_rest(state, ticket);
             ticket.phase = TicketPhase::Earmarked;
-            ticket.kept_until = Some(turn.at.after(EARMARK));
+            let mut from = turn.at;
+            if state.is_for_a_set(ticket.claimant.as_ref()) {
+                // Room for the other sets may come at the last moment.
+                from = from.max(ticket.deadline.after(ticket.kill_grace));
+            }
+            ticket.kept_until = Some(from.after(EARMARK));
         }
         return;
     }

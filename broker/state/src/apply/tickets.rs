@@ -32,7 +32,8 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     let victims: usize = open.places.iter().map(|place| place.victims.len()).sum();
     faults.list("slots", slots, ITEMS_OF_A_CALL);
     faults.list("victims", victims, ITEMS_OF_A_CALL);
-    if victims == 0 {
+    // What is idle for one set is kept while room is made for the others.
+    if victims == 0 && !state.is_for_a_set(open.claimant.as_ref()) {
         faults.add("victims", "without any no ticket is needed");
     }
     if open.claimant.is_some() != (slots > 0) {

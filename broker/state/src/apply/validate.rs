@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::quantity::LARGEST;
 use mete_model::{
-    Claim, Code, Container, ContainerGroup, Counts, Inventory, Resources, Shape, TaskSpec, cpu_set,
-    device,
+    Claim, Code, Container, ContainerGroup, Counts, Inventory, Resources, Sets, Shape, TaskSpec,
+    cpu_set, device,
 };
 
 use crate::limits::{
@@ -231,7 +231,32 @@ impl Faults {
     fn terms(&mut self, field: &str, claim: &Claim) {
         let terms = &claim.terms;
         let most = u32::try_from(TASKS_OF_A_LAUNCH).unwrap_or(u32::MAX);
-        let most = claim.count.min(most);
+        // A set may wait for more members, while the others start without it.
+        let most = if terms.sets.is_some() {
+            most
+        } else {
+            claim.count.min(most)
+        };
+        if let Some(sets) = &terms.sets {
+            let count = sets.claims.len();
+            if !(2..=Sets::MOST).contains(&count) || !sets.claims.contains(&claim.id) {
+                let fault = format!("are 2 to {} claims, '{}' among them", Sets::MOST, claim.id);
+                self.add(format!("{field}.sets"), fault);
+            }
+            if !(1..=count).contains(&sets.missing(|_| false)) {
+                let fault = format!("is {}, there are {count} sets", sets.needed);
+                self.add(format!("{field}.sets_needed"), fault);
+            }
+        }
+        if terms
+            .shortest
+            .is_some_and(|it| it.0 == 0 || Some(it) > claim.expected_runtime)
+        {
+            self.add(
+                format!("{field}.shortest_ms"),
+                "is above 0, and within the claim's expected runtime",
+            );
+        }
         if !(1..=most).contains(&terms.min) {
             let fault = format!("is {}, 1 to {most} is permitted: its count", terms.min);
             self.add(format!("{field}.min"), fault);
