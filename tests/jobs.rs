@@ -150,10 +150,7 @@ fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
     site.start_agent("n1", &["--share", "500m,512MiB"]);
     site.start_batch();
     let runs = submit(&site, &["--gang", "3", "--time", "50m"], "exec sleep 1000");
-    until("the first gang to run", || {
-        let state = state(&site, &runs)?;
-        holds(state.starts_with("\"RUNNING\""), || state)
-    });
+    until_running(&site, &runs);
     let wide = submit(
         &site,
         &["--gang", "5", "--time", "1h"],
@@ -308,4 +305,106 @@ fn an_array_says_why_its_executors_do_not_run() {
             holds(said.contains(code), || said.clone())
         });
     }
+}
+
+fn until_running(site: &Site, job: &str) {
+    until("a job to run", || {
+        let state = state(site, job)?;
+        holds(state.starts_with("\"RUNNING\""), || state)
+    });
+}
+
+// Case Q131.
+#[test]
+fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "500m,512MiB"]);
+    site.start_batch();
+    let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
+    until_running(&site, &runs);
+    let wide = submit(&site, &["--gang", "5", "--time", "1h"], "true");
+    let long = submit(&site, &["--time", "1h", "--time-min", "45m"], "true");
+    let flags = ["--array", "0-1%1", "--time", "1h", "--time-min", "10m"];
+    let script = "echo $METE_TIME_LIMIT > limit$METE_INDEX; until [ -e go ]; do sleep 0.05; done";
+    let array = submit(&site, &flags, script);
+    until_running(&site, &array);
+    assert!(state(&site, &long).expect("there").starts_with("\"PENDING"));
+    site.mete(&["batch", "cancel", &wide, "--yes"]).done();
+    site.mete(&["batch", "wait", &long]).done();
+    std::fs::write(site.path("work/go"), "").expect("a file");
+    site.mete(&["batch", "wait", &array]).done();
+    let [first, next] =
+        ["limit0", "limit1"].map(|it| written(&site, it).trim().parse::<u32>().expect("seconds"));
+    assert!((2_100..=2_400).contains(&first), "{first}");
+    assert_eq!(next, 3_600);
+    site.mete(&["submit", "--time-min", "1m", "--", "true"])
+        .says("--time-min needs a --time");
+}
+
+#[test]
+fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_deadline() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "400m,512MiB"]);
+    site.mete(&[
+        "quota",
+        "set",
+        "service",
+        "--guarantee",
+        "cpu=0.2",
+        "--grace",
+        "10m",
+    ])
+    .done();
+    site.spawn(
+        "batch",
+        &[
+            "batch",
+            "start",
+            "--listen",
+            "127.0.0.1:0",
+            "--role",
+            "batch",
+            "--role",
+            "service",
+        ],
+    );
+    site.wait_for_batch();
+    let program = r#"echo '{"ready":true}'; touch here$METE_INDEX
+        while read -r task; do sleep 0.2; echo '{"ok":true}'; done"#;
+    let session = [
+        ["batch", "session", "start", "stays"],
+        ["--max", "2", "--min", "2"],
+        ["--cpus", "0.1", "--memory", "16MiB"],
+        ["--", "sh", "-c", program],
+    ];
+    let session = site.mete(&session.concat()).done();
+    std::fs::write(site.path("work/tasks"), "1\n".repeat(2_000)).expect("a file");
+    until_running(
+        &site,
+        &site
+            .mete(&["submit", "--session", &session, &site.arg("work/tasks")])
+            .done(),
+    );
+    // The youngest, which the broker suggests; to the framework they are the dearest.
+    let dear = submit(
+        &site,
+        &["--array", "0-1", "--priority", "5"],
+        "touch dear$METE_INDEX; exec sleep 1000",
+    );
+    until("the node to be full", || {
+        let all = ["here0", "here1", "dear0", "dear1"]
+            .map(|it| site.path(&format!("work/{it}")).exists());
+        holds(all == [true; 4], || format!("{all:?}"))
+    });
+    let owner = submit(
+        &site,
+        &["--role", "service", "--gang", "2"],
+        "echo $METE_JOB_ID $METE_GENERATION > gang",
+    );
+    site.mete(&["batch", "wait", &owner, "--timeout", "45s"])
+        .done();
+    assert_eq!(written(&site, "gang"), format!("{owner} 1\n"));
+    until_running(&site, &dear);
 }

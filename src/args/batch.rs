@@ -245,6 +245,9 @@ pub struct JobFlags {
     /// How long an element may run, such as 4h
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time: Option<Span>,
+    /// Start earlier where at least so much of --time is free; METE_TIME_LIMIT has the seconds
+    #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
+    pub time_min: Option<Span>,
     /// For short elements: they run one after another in at most N grants, which are made once
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub reuse: Option<u32>,

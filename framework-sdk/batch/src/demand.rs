@@ -58,6 +58,9 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
     // Between roles their weights decide, whether jobs have time limits or not.
     terms.reserve_in_role = reserves(job);
     terms.reserve_after_ms = terms.reserve_in_role.then_some(0);
+    // Its limit may have been set lower since.
+    let shortest = Some(job.spec.time_min_ms);
+    terms.shortest_ms = shortest.filter(|it| (1..job.spec.time_limit_ms).contains(it));
     terms.constraints.clone_from(&job.spec.constraints);
     if job.spec.containers.is_some() {
         let constraints = terms.constraints.get_or_insert_default();

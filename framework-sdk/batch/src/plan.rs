@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_proto::batch::v1::OutputFiles;
-use mete_sdk::Launch;
-use mete_sdk::model::{TaskSpec, Timestamp};
+use mete_sdk::model::{Span, TaskSpec, Timestamp};
+use mete_sdk::{Launch, Slot};
 
 use crate::job::Job;
-use crate::queue::{LAUNCHED, Start};
+use crate::queue::{LAUNCHED, LIMIT, Start};
 use crate::script::OUTPUT;
-use crate::spec::task_spec;
+use crate::spec::{TIME_LIMIT, task_spec};
 
 /// What is the same for all elements of a job.
 #[derive(Debug)]
@@ -28,6 +28,11 @@ pub(crate) struct Plan {
     slurm: bool,
     /// It is to be known later when an element was launched.
     dated: bool,
+}
+
+/// The time limit that goes with a slot, in milliseconds.
+pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
+    u64::try_from(slot.longest?.as_millis()).ok()
 }
 
 impl Plan {
@@ -77,6 +82,19 @@ impl Plan {
         }
         if self.slurm {
             launch.environment.extend(self.slurm_variables(start, node));
+        }
+        launch
+    }
+
+    /// The same in a slot, which may be there for less than the job's time limit.
+    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> Launch {
+        let mut launch = self.launch(start, &slot.node, now);
+        if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
+            let spec = Arc::make_mut(&mut launch.spec);
+            spec.time_limit = Some(Span(limit));
+            spec.environment
+                .insert(TIME_LIMIT.to_owned(), (limit / 1000).to_string());
+            launch.labels.insert(LIMIT.to_owned(), limit.to_string());
         }
         launch
     }

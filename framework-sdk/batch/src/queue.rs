@@ -39,8 +39,8 @@ pub use fair::KEY as FAIR;
 use ready::Ready;
 pub use reclaim::Answer;
 pub use sessions::Order;
-pub(crate) use warnings::LAUNCHED;
 pub use warnings::Signal;
+pub(crate) use warnings::{LAUNCHED, LIMIT};
 
 /// Jobs in the queue at the most, ended ones included.
 pub const MOST_JOBS: usize = 10_000;

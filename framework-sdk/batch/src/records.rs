@@ -361,6 +361,7 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
         let place = place.and_then(|place| record.places.get(place).cloned());
         let place = place.unwrap_or_default();
         let present = Present {
+            limit_ms: 0,
             attempt: ended.attempt,
             node: place.node,
             agent: place.agent_id,

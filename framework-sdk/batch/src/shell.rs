@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
+use mete_sdk::model::quota::TicketId;
 use mete_sdk::{
     Code, Connected, Error, Event, Events, LaunchVerdict, Offer, Offers, Reason, Refuse, Result,
     RunId, Session, Slot, TaskUpdate,
@@ -17,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use crate::element::Present;
 use crate::lines;
-use crate::plan::Plan;
+use crate::plan::{Plan, limit_of};
 use crate::queue::{FAIR, Queue};
 use crate::records::{self, Writes};
 use crate::service::{Command, Shared};
@@ -46,12 +47,18 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Launches whose verdicts came.
 type Verdicts = Vec<LaunchVerdict>;
 
+/// Runs that make room, as the broker has answered, and until when.
+type Leaving = (Vec<RunId>, Timestamp);
+
 pub(crate) struct Shell {
     session: Session,
     shared: Arc<Shared>,
     /// Launches without a verdict yet, by job.
     in_flight: HashMap<String, u32>,
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
+    /// Tickets for which other runs were named, with their deadlines.
+    chosen: HashMap<TicketId, Timestamp>,
+    leaving: (mpsc::Sender<Leaving>, mpsc::Receiver<Leaving>),
     plans: HashMap<String, Arc<Plan>>,
     loaded: bool,
     /// What the store has refused so far.
@@ -114,6 +121,8 @@ impl Shell {
             shared,
             in_flight: HashMap::new(),
             verdicts: mpsc::channel(1024),
+            chosen: HashMap::new(),
+            leaving: mpsc::channel(1024),
             plans: HashMap::new(),
             loaded: false,
             unwritten: Writes::default(),
@@ -154,6 +163,7 @@ impl Shell {
                     self.event(event, &mut events, &mut turn).await?;
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
+                Some((runs, deadline)) = self.leaving.1.recv() => self.leave(&runs, deadline),
                 Some(command) = commands.recv(), if self.loaded => {
                     self.command(command, &mut turn);
                     while let Ok(command) = commands.try_recv() {
@@ -288,7 +298,7 @@ impl Shell {
                 break;
             };
             launched = launched.saturating_add(1);
-            let launch = plan.launch(&start, &slot.node, (self.now)());
+            let launch = plan.launch_in(&start, &slot, (self.now)());
             offers.launch_as(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
@@ -544,6 +554,7 @@ fn place_of(slot: &Slot) -> Present {
         node: slot.node.clone(),
         agent: slot.agent.to_string(),
         node_address: slot.node_address.clone(),
+        limit_ms: limit_of(slot).unwrap_or(0),
         ..Present::default()
     }
 }

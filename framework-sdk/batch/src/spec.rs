@@ -13,6 +13,9 @@ use crate::script;
 /// How long a gang waits for a node that is unreachable.
 const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
 
+/// The variable that tells an attempt its time limit, in seconds.
+pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
+
 /// Says what is wrong with the task of a job, by the rules that hold for a launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
     const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -23,6 +26,9 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         if Duration::from_millis(ms) > LONGEST {
             return Err(format!("{name}: {ms} is more than 10 years"));
         }
+    }
+    if job.spec.time_min_ms > job.spec.time_limit_ms {
+        return Err("time_min_ms: --time-min needs a --time that is as long at least".to_owned());
     }
     script::command(&job.spec)?;
     let mut wire = write_spec(&task_spec(job));
@@ -62,7 +68,10 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
         spec = spec.kill_grace(Duration::from_millis(job.spec.kill_grace_ms));
     }
     if job.spec.time_limit_ms > 0 {
-        spec = spec.time_limit(Duration::from_millis(job.spec.time_limit_ms));
+        let limit = Duration::from_millis(job.spec.time_limit_ms);
+        spec = spec
+            .time_limit(limit)
+            .env(TIME_LIMIT, &limit.as_secs().to_string());
     }
     if job.spec.ends.as_ref().is_some_and(|it| it.end_with_device) {
         spec = spec.end_with_device();

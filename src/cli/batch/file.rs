@@ -80,6 +80,7 @@ struct Task {
 #[serde(deny_unknown_fields, default)]
 struct Limits {
     time: Option<Spanned<String>>,
+    time_min: Option<Spanned<String>>,
     retries: Option<u32>,
     cpus: Option<Spanned<Amount>>,
     pids: Option<NonZeroU32>,
@@ -159,14 +160,11 @@ impl Reader<'_> {
         self.refuse(&file.limits.stop_time, "limits.stop_time")?;
         self.refuse(&file.limits.no_reclaim, "limits.no_reclaim")?;
         self.refuse(&file.logs.keep, "logs.keep")?;
-        let time = match &file.limits.time {
-            // As `--time`: nothing at all would be the same as no limit.
-            Some(time) => {
-                let Span(limit) = values::some_time(time.get_ref())
-                    .map_err(|fault| self.wrong(time, format!("limits.time: {fault}")))?;
-                limit
-            }
-            None => 0,
+        // As `--time`: nothing at all would be the same as no limit.
+        let span = |time: &Option<Spanned<String>>, name: &str| match time {
+            Some(time) => values::some_time(time.get_ref())
+                .map_err(|fault| self.wrong(time, format!("limits.{name}: {fault}"))),
+            None => Ok(Span::ZERO),
         };
         let (text, name) = self.script(&file.run)?;
         let images = Images {
@@ -195,7 +193,8 @@ impl Reader<'_> {
             priority: file.task.priority.unwrap_or(0),
             shape: Some(self.shape(&file.task)?),
             retries: file.limits.retries.unwrap_or(0),
-            time_limit_ms: time,
+            time_limit_ms: span(&file.limits.time, "time")?.0,
+            time_min_ms: span(&file.limits.time_min, "time_min")?.0,
             reuse: file.task.reuse.map_or(0, u32::from),
             cpu_limit_milli: self.cpu_limit(&file.limits)?,
             pids_limit: file.limits.pids.map_or(0, u32::from),

@@ -129,6 +129,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     spec.throttle = flags.throttle.unwrap_or(spec.throttle);
     spec.retries = flags.retries.unwrap_or(spec.retries);
     spec.time_limit_ms = flags.time.map_or(spec.time_limit_ms, |time| time.0);
+    spec.time_min_ms = flags.time_min.map_or(spec.time_min_ms, |time| time.0);
     spec.priority = flags.needs.priority.unwrap_or(spec.priority);
     let rules = (&flags.when, &flags.ends, &flags.files, &flags.places);
     rules::apply(rules, spec);

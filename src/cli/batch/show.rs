@@ -141,6 +141,9 @@ fn text(
     );
     let limit = if spec.time_limit_ms == 0 {
         String::new()
+    } else if spec.time_min_ms > 0 {
+        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(words::span);
+        format!("{limit}, {least} at the least")
     } else {
         words::span(spec.time_limit_ms)
     };

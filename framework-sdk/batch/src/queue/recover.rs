@@ -46,6 +46,8 @@ impl Queue {
                 State::Cancelling => kills.push(info.run.clone()),
                 State::Pending => {
                     present.started = warnings::launched(&info.labels);
+                    let limit = info.labels.get(warnings::LIMIT);
+                    present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
                     self.warnings.add(&job.spec, (number, at), present);
                     job.set(at, State::Running);
                     self.unqueue(number, at);

@@ -24,6 +24,7 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     let others = [
         (spec.reuse > MOST_EXECUTORS, "more than 1000 executors"),
         (spec.gang, "a gang"),
+        (spec.time_min_ms > 0, "a minimum time"),
         (spec.containers.is_some(), "containers"),
         (spec.stdin || spec.terminal, "input or a terminal"),
         (spec.warning.is_some(), "a warning signal"),

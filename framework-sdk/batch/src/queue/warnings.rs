@@ -14,6 +14,12 @@ use crate::retry::End;
 /// The label of a run that says when it was launched, in milliseconds since the Unix epoch.
 pub(crate) const LAUNCHED: &str = "launched";
 
+/// The label of a run whose time limit was shortened: that limit, in milliseconds.
+pub(crate) const LIMIT: &str = "time-limit-ms";
+
+/// Deadlines are told as the time that is left: one and the same differs by less, in milliseconds.
+const SAME_DEADLINE: u64 = 1_000;
+
 /// Elements that get a signal in one call at the most.
 const MOST_SIGNALLED: usize = 10_000;
 
@@ -74,7 +80,11 @@ impl Warnings {
             return;
         };
         if spec.time_limit_ms > 0 && present.started.0 > 0 {
-            let after = spec.time_limit_ms.saturating_sub(warning.before_ms);
+            let limit = match present.limit_ms {
+                0 => spec.time_limit_ms,
+                own => own,
+            };
+            let after = limit.saturating_sub(warning.before_ms);
             let when = Timestamp(present.started.0.saturating_add(after));
             self.due.insert((when, job, at, present.attempt));
         }
@@ -89,7 +99,11 @@ impl Queue {
                 continue;
             };
             let warning = self.jobs.get(&number).and_then(|job| job.spec.warning);
-            if let Some(warning) = warning {
+            // It may be heard of twice, and is warned once.
+            let known = self.warnings.evicted.get(&(number, at, run.attempt));
+            let is_known =
+                known.is_some_and(|(_, known)| known.0.abs_diff(deadline.0) < SAME_DEADLINE);
+            if let Some(warning) = warning.filter(|_| !is_known) {
                 let when = Timestamp(deadline.0.saturating_sub(warning.before_ms));
                 self.warnings.due.insert((when, number, at, run.attempt));
                 self.warnings

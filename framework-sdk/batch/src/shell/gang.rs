@@ -6,11 +6,15 @@ use std::sync::Arc;
 use mete_sdk::{Offers, RunId};
 
 use super::{Shell, place_of};
+use crate::element::Element;
 use crate::plan::Plan;
 use crate::queue::Queue;
 
 /// Where the elements of a gang run, as each is told at its start.
 struct Map {
+    job: String,
+    /// The highest attempt of any rank: it rises whenever all start anew.
+    generation: u32,
     nodes: String,
     /// A port for each rank, the same in every attempt.
     ports: String,
@@ -55,7 +59,13 @@ impl Map {
         let local = local.collect();
         let nodes: Vec<&str> = ranks.iter().map(|(_, node, _)| node.as_str()).collect();
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+        let elements = queue
+            .find(name)
+            .into_iter()
+            .flat_map(|job| job.elements.iter());
         Self {
+            job: name.to_owned(),
+            generation: elements.map(Element::attempt).max().unwrap_or(1),
             nodes: nodes.join(","),
             ports: ports.join(","),
             first,
@@ -64,9 +74,11 @@ impl Map {
         }
     }
 
-    fn variables(&self, rank: usize) -> [(&'static str, String); 7] {
+    fn variables(&self, rank: usize) -> [(&'static str, String); 9] {
         let local = self.local.get(&rank).copied().unwrap_or_default();
         [
+            ("METE_JOB_ID", self.job.clone()),
+            ("METE_GENERATION", self.generation.to_string()),
             ("METE_RANK", rank.to_string()),
             ("METE_LOCAL_RANK", local.to_string()),
             ("METE_SIZE", self.size.to_string()),
@@ -98,7 +110,7 @@ impl Shell {
                 offers.put_back(slot);
                 continue;
             };
-            let mut launch = plan.launch(start, &slot.node, (self.now)());
+            let mut launch = plan.launch_in(start, &slot, (self.now)());
             let variables = map.variables(start.rank).into_iter();
             let variables = variables.map(|(variable, value)| (variable.to_owned(), value));
             launch.environment.extend(variables);

@@ -1,7 +1,7 @@
 //! Notices that elements are to make room.
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Error, Reclaim, Session};
+use mete_sdk::{Code, Error, Reclaim, RunId, Session};
 use tokio::time::Instant;
 
 use super::Shell;
@@ -10,7 +10,7 @@ use crate::queue::Answer;
 impl Shell {
     /// Says which elements rather go than the suggested ones. They work until the deadline all the
     /// same: many end by themselves.
-    pub(super) fn make_room(&self, notice: Reclaim) {
+    pub(super) fn make_room(&mut self, notice: Reclaim) {
         if !self.loaded || notice.runs.is_empty() {
             return;
         }
@@ -18,37 +18,56 @@ impl Shell {
         let left = notice.deadline.saturating_duration_since(Instant::now());
         let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let deadline = Timestamp(now.0.saturating_add(left));
-        self.shared
-            .change(|queue| queue.evicted_at(&notice.runs, deadline));
-        let answer = self.shared.read(|queue| queue.answer(&notice.runs, now));
-        // Where others go in their place, the next notice names these.
-        if !matches!(answer, Answer::Others(_)) {
-            self.shared.change(|queue| queue.feed_no_more(&notice.runs));
+        // It chooses once: those that it has told to leave cannot be told to stay.
+        self.chosen.retain(|_, until| *until >= now);
+        let answer = if self.chosen.contains_key(&notice.ticket) {
+            Answer::Nothing
+        } else {
+            self.shared.read(|queue| queue.answer(&notice.runs, now))
+        };
+        let is_open = matches!(answer, Answer::Others(_));
+        if is_open {
+            self.chosen.insert(notice.ticket, deadline);
+        } else {
+            self.leave(&notice.runs, deadline);
         }
-        let session = self.session.clone();
+        let (session, leaving) = (self.session.clone(), self.leaving.0.clone());
         // Without an answer in time the suggestion stands: nothing waits for it here.
         tokio::spawn(async move {
-            if let Err(error) = say(&session, &notice, answer).await
-                && !error.is_final()
-                && error.code() != Some(Code::NotFound)
-            {
-                tracing::info!(ticket = %notice.ticket, %error, "the suggested elements make room");
+            let runs = match say(&session, &notice, answer).await {
+                Ok(runs) => runs,
+                Err(error) if error.is_final() || error.code() == Some(Code::NotFound) => return,
+                Err(error) => {
+                    tracing::info!(ticket = %notice.ticket, %error, "the suggestion stands");
+                    notice.runs
+                }
+            };
+            if is_open {
+                let _loop_gone = leaving.send((runs, deadline)).await;
             }
+        });
+    }
+
+    /// It is settled that these runs make room: they are warned, and executors get no more tasks.
+    pub(super) fn leave(&self, runs: &[RunId], deadline: Timestamp) {
+        self.shared.change(|queue| {
+            queue.evicted_at(runs, deadline);
+            queue.feed_no_more(runs);
         });
     }
 }
 
-async fn say(session: &Session, notice: &Reclaim, answer: Answer) -> Result<(), Error> {
+/// Gives the runs that make room after the answer.
+async fn say(session: &Session, notice: &Reclaim, answer: Answer) -> Result<Vec<RunId>, Error> {
     let ticket = notice.ticket;
     match answer {
-        Answer::Nothing => {}
-        Answer::Others(runs) => drop(session.answer_reclaim(ticket, &runs).await?),
+        Answer::Nothing => Ok(notice.runs.clone()),
+        Answer::Others(runs) => session.answer_reclaim(ticket, &runs).await,
         Answer::Elsewhere(agents) => {
             let agents = agents.iter().filter_map(|agent| agent.parse().ok());
             let agents: Vec<_> = agents.collect();
-            drop(session.counter_reclaim(ticket, &agents).await?);
+            session.counter_reclaim(ticket, &agents).await
         }
-        Answer::RatherNot(why) => drop(session.decline_reclaim(ticket, &why).await?),
+        Answer::RatherNot(why) => session.decline_reclaim(ticket, &why).await,
     }
-    Ok(())
 }

@@ -428,12 +428,7 @@ pub(super) const TABLE: &[Known] = &[
     ),
     known("threads-per-core", ' ', Value, Becomes(values::threads)),
     known("time", 't', Value, Becomes(values::time)),
-    known(
-        "time-min",
-        ' ',
-        Value,
-        Noted("the whole --time is kept free"),
-    ),
+    known("time-min", ' ', Value, Becomes(values::time_min)),
     known(
         "tmp",
         ' ',

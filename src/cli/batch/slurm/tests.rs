@@ -214,8 +214,8 @@ const SCRIPTS: [Case; 40] = [
     ),
     (
         "#SBATCH --time-min=60 --time=1-00:00:00\n#SBATCH --reservation=course\n./a",
-        "--time=1d --cpus 1",
-        &[2],
+        "--time-min=1h --time=1d --cpus 1",
+        &[],
         &[3],
     ),
     // Mail, accounts, places.

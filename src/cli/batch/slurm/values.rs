@@ -38,8 +38,16 @@ pub(super) fn bytes(text: &str) -> Result<Bytes, String> {
         .ok_or_else(|| "it is a whole number with K, M, G or T behind it".to_owned())
 }
 
-/// `90` minutes, `10:00`, `2:00:00`, `1-12`, `1-12:30`, `1-12:30:00`; `0` and `UNLIMITED` are none.
 pub(super) fn time(asked: &mut Asked, text: &str) -> Result<(), String> {
+    span(asked, "--time", text)
+}
+
+pub(super) fn time_min(asked: &mut Asked, text: &str) -> Result<(), String> {
+    span(asked, "--time-min", text)
+}
+
+/// `90` minutes, `10:00`, `2:00:00`, `1-12`, `1-12:30`, `1-12:30:00`; `0` and `UNLIMITED` are none.
+fn span(asked: &mut Asked, flag: &str, text: &str) -> Result<(), String> {
     let bad = || "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned();
     if text == "0" || text.eq_ignore_ascii_case("unlimited") || text == "-1" {
         return Ok(());
@@ -68,7 +76,7 @@ pub(super) fn time(asked: &mut Asked, text: &str) -> Result<(), String> {
         sum.checked_add(count.checked_mul(*unit)?)
     });
     let seconds = seconds.filter(|seconds| (1..=315_360_000).contains(seconds));
-    asked.flag("--time", &exactly(seconds.ok_or_else(bad)?));
+    asked.flag(flag, &exactly(seconds.ok_or_else(bad)?));
     Ok(())
 }
 
