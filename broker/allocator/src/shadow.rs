@@ -9,6 +9,8 @@
 //! A claim that could not start anyway casts none: one that fits nowhere, or whose role has its
 //! part of the cluster, or has reached a limit, with tasks that do not end soon.
 
+mod sets;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::fit::carve_on;
@@ -94,24 +96,10 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
                 if left == 0 {
                     break;
                 }
-                let (mut sets, missing) = with_sets(view, key);
-                sets.retain(|key| seen.insert(key.clone()));
-                let mut kept = Vec::new();
-                for key in sets {
-                    if kept.len() < missing
-                        && let Some(shadow) = caster.cast(view, &key, &quota)
-                    {
-                        over.remove(&key);
-                        put(view, key.clone(), Some(shadow), &mut brighter);
-                        kept.push(key);
-                    }
-                }
-                if kept.len() == missing {
-                    left = left.saturating_sub(1);
-                } else {
-                    for key in kept {
-                        put(view, key, None, &mut brighter);
-                    }
+                let kept = caster.keep(view, (key, &quota), &mut seen, &mut brighter);
+                left = left.saturating_sub(u32::from(!kept.is_empty()));
+                for key in &kept {
+                    over.remove(key);
                 }
             }
         }
@@ -120,28 +108,6 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
         put(view, key, None, &mut brighter);
     }
     brighter
-}
-
-/// A claim, or the sets of its super-gang in their order, and for how many of these room is kept
-/// or for none.
-fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
-    let missing = view.missing_sets(framework, &id);
-    if missing == 0 {
-        // A set may have fewer members than it starts with.
-        let least = |claim| place::least(claim, view.members(framework, &id));
-        let is_short = view
-            .claim(framework, &id)
-            .is_some_and(|it| it.terms.sets.is_some() && it.remaining < least(it));
-        return (Vec::from_iter((!is_short).then_some((framework, id))), 1);
-    }
-    let mut sets: Vec<_> = view.waiting_sets(framework, &id).collect();
-    sets.sort_by_key(|&(id, claim)| place_in_role(framework, id, claim));
-    (
-        sets.into_iter()
-            .map(|(id, _)| (framework, id.clone()))
-            .collect(),
-        missing,
-    )
 }
 
 fn put(view: &mut View, key: Key, shadow: Option<Shadow>, brighter: &mut Vec<AgentId>) {
@@ -325,10 +291,7 @@ impl<'a> Caster<'a> {
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
         let shade = |(agent, tasks): (AgentId, u32)| {
-            let mut freed = Resources::default();
-            for end in self.ends_by(agent, until) {
-                freed.add(end.resources);
-            }
+            let freed = self.freed_by(agent, until);
             (agent, Shade { tasks, freed })
         };
         Some(Shadow {
@@ -480,6 +443,13 @@ impl<'a> Caster<'a> {
             at,
             idle,
         }
+    }
+
+    fn freed_by(&self, agent: AgentId, at: Timestamp) -> Resources {
+        let mut freed = Resources::default();
+        self.ends_by(agent, at)
+            .for_each(|end| freed.add(end.resources));
+        freed
     }
 
     fn ends_by(&self, agent: AgentId, at: Timestamp) -> impl Iterator<Item = &End<'a>> {

@@ -113,6 +113,13 @@ impl Reclaim {
         self.on_the_way = self.on_the_way.saturating_sub(1);
     }
 
+    /// In which round a claim was last planned for; the sets of a super-gang have one turn.
+    fn looked_at(&self, record: &ClaimRecord, state: &State) -> u64 {
+        let all = state.waiting_sets(record).chain([record]);
+        let verdicts = all.filter_map(|it| self.verdicts.get(&(it.framework, it.claim.id.clone())));
+        verdicts.map(|verdict| verdict.round).max().unwrap_or(0)
+    }
+
     /// Tasks of a claim for which its tickets are offered.
     fn slots_of(&self, tickets: &[&Ticket]) -> u32 {
         let all = self.offers.iter();
@@ -374,7 +381,8 @@ impl LeaderTerm {
 
     /// Makes tickets smaller by which their roles would get more than they own.
     pub(super) fn take_back_less(&mut self, state: &State, now: Now) {
-        for smaller in excess::excess(state, &self.published.targets) {
+        let excess = excess::excess(state, &self.published.targets);
+        for smaller in excess.into_iter().chain(sets::left_alone(state)) {
             self.log_reclaim(smaller, state, now);
         }
     }
@@ -458,8 +466,7 @@ impl LeaderTerm {
             let Some(rules) = rules(lacks_part && is_settled, starves, is_owed) else {
                 continue;
             };
-            let key = (record.framework, claim.id.clone());
-            let looked_at = self.reclaim.verdicts.get(&key).map_or(0, |it| it.round);
+            let looked_at = self.reclaim.looked_at(record, state);
             let is_turn = is_due(looked_at, round) && is_within(&pace, &task);
             if !is_owed && !is_turn {
                 continue;
@@ -476,7 +483,7 @@ impl LeaderTerm {
             });
         }
         self.reclaim.lacking.note(lacking, round);
-        self.whose_turn_it_is(wishes)
+        self.whose_turn_it_is(wishes, state)
     }
 
     /// Says whether what the claim's role is due is kept for others that go first.
@@ -492,7 +499,7 @@ impl LeaderTerm {
     }
 
     /// Those of all wishes that are planned for in this round, in order.
-    fn whose_turn_it_is<'a>(&self, mut wishes: Vec<Wish<'a>>) -> Vec<Wish<'a>> {
+    fn whose_turn_it_is<'a>(&self, mut wishes: Vec<Wish<'a>>, state: &State) -> Vec<Wish<'a>> {
         wishes.sort_by_key(|wish| {
             let claim = &wish.record.claim;
             let ahead = if wish.is_owned { AHEAD } else { 0 };
@@ -504,21 +511,7 @@ impl LeaderTerm {
         });
         let agents = self.kept.view().agents().count();
         let most = AGENTS.checked_div(agents).unwrap_or(CLAIMS);
-        let later = wishes.split_off(most.clamp(1, CLAIMS).min(wishes.len()));
-        // The sets of a super-gang have one turn.
-        let of = |wish: &Wish<'a>| {
-            Some((
-                wish.record.framework,
-                wish.record.claim.terms.sets.as_ref()?,
-            ))
-        };
-        let begun: BTreeSet<_> = wishes.iter().filter_map(of).collect();
-        wishes.extend(
-            later
-                .into_iter()
-                .filter(|it| of(it).is_some_and(|it| begun.contains(&it))),
-        );
-        wishes
+        sets::one_at_the_end(wishes, most.clamp(1, CLAIMS), state)
     }
 
     /// Roles that have held more than their limit for as long as is borne with.

@@ -327,10 +327,10 @@ impl Rehearsal {
             call: 0,
             answered: 0,
         };
-        let claim = self.state.claim(framework.id, first.claim.as_ref()?)?;
-        let shape = claim.claim.shape.clone();
         let mut launches = Vec::new();
         for offer in offers {
+            let claim = self.state.claim(offer.framework, offer.claim.as_ref()?)?;
+            let shape = claim.claim.shape.clone();
             let agent = self.state.agent(offer.agent);
             let topology = agent.and_then(|agent| agent.inventory.topology.clone());
             let mut left = offer.resources.clone();

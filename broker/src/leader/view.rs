@@ -189,6 +189,15 @@ impl Kept {
             self.view.patch(Patch::Agent(agent, value));
             self.settle_site(agent, facts);
         }
+        // An offer to one set of a super-gang holds back the others.
+        let records = claims
+            .iter()
+            .filter_map(|(framework, id)| facts.state.claim(*framework, id));
+        let sets = records.flat_map(|record| facts.state.waiting_sets(record));
+        let sets: Vec<_> = sets
+            .map(|set| (set.framework, set.claim.id.clone()))
+            .collect();
+        claims.extend(sets);
         for (framework, claim) in claims {
             let value = claim_view(facts, framework, &claim);
             better.claims.push((framework, claim.clone()));
@@ -432,6 +441,11 @@ fn claim_view(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> Option<
     if waiting == 0 {
         return None;
     }
+    // Nothing could be launched beside the first bundle of a super-gang before that is accepted.
+    let mut sets = facts.state.waiting_sets(record);
+    let is_held = facts.state.missing_sets(record) > 1
+        && sets.any(|set| facts.book.slots_of(framework, &set.claim.id) > 0);
+    let waiting = if is_held { 0 } else { waiting };
     Some(ClaimView {
         role: record.claim.role.clone(),
         shape: record.claim.shape.clone(),

@@ -7,7 +7,7 @@ use mete_model::{ClaimId, FrameworkId, Span};
 
 use super::Fill;
 use crate::contend::{Contender, Next};
-use crate::view::{ClaimView, Place, View};
+use crate::view::{Asker, ClaimView, Place, View};
 
 /// Claims that are put in order at one time.
 const WINDOW: usize = 256;
@@ -71,7 +71,17 @@ impl Fill<'_> {
             let left = self
                 .scratch
                 .resources(&self.scratch.find(draft.agent)?.entry)?;
-            Some((looked, self.view.hole(&asker, draft.agent, &left)?))
+            let (_, role) = self.view.role_entries.find(asker.role)?;
+            let task = (role, self.shapes.get(looked.shape)?.entry.charge.as_slice());
+            let lacks_quota = |whole: &Asker<'_>| {
+                self.standing
+                    .iter()
+                    .any(|it| it.beside_first(self.view, (whole, &self.served), task) == 0)
+            };
+            Some((
+                looked,
+                self.view.hole(&asker, (draft.agent, &left), lacks_quota)?,
+            ))
         });
         for (looked, hole) in found {
             let least = holes

@@ -442,7 +442,12 @@ impl View {
 
     /// How long somebody may stay on an agent on which only `left` stays free, if that is less than
     /// he asks for: until the first claim starts that needs the place, or his role's due.
-    pub(crate) fn hole(&self, asker: &Asker<'_>, agent: AgentId, left: &Resources) -> Option<Span> {
+    pub(crate) fn hole(
+        &self,
+        asker: &Asker<'_>,
+        (agent, left): (AgentId, &Resources),
+        lacks_quota: impl FnOnce(&Asker<'_>) -> bool,
+    ) -> Option<Span> {
         let (id, claim) = asker.claim?;
         let shortest = claim.terms.shortest?;
         let terms = ClaimTerms {
@@ -458,10 +463,17 @@ impl View {
             ..*asker
         };
         let shadow = |key| self.shadows.by_claim.get(key);
-        let in_role = self
-            .shadows_of(asker.role)
-            .filter(|key| self.is_in_the_way(&asker, key));
-        let in_role = in_role.filter_map(shadow).filter(|it| it.due > self.now);
+        let all = lacks_quota(&asker)
+            .then_some(&self.shadows.by_claim)
+            .into_iter()
+            .flatten();
+        let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
+        let in_role = all.filter(|(key, it)| {
+            !it.in_role.is_empty()
+                && top(&it.role) == top(asker.role)
+                && !self.may_stand_in(&asker, key, it)
+        });
+        let in_role = in_role.map(|(_, shadow)| shadow);
         let here = self.in_the_way_of(&asker, agent, left).and_then(shadow);
         let holes = in_role.chain(here).map(|it| it.until.since(self.now));
         holes.filter(|hole| *hole >= shortest).min()

@@ -10,6 +10,7 @@ use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Span, TaskId, Timestamp};
 use mete_state::{Claimant, State, Ticket};
 
+use super::sets::are_one;
 use super::trust::is_lapse;
 
 /// How long something is remembered.
@@ -60,8 +61,11 @@ impl Past {
             let ended = ticket.ended.unwrap_or_default();
             is_lapse(ticket) && ended.after(TURNS) > now
         };
-        let lapses = new.iter().filter(is_lapse);
-        let lapses = lapses.filter_map(|ticket| Some(ticket.claimant.as_ref()?.framework));
+        let mut lapses: Vec<_> = new.iter().filter(is_lapse).collect();
+        lapses.dedup_by(|one, other| are_one([one, other], state));
+        let lapses = lapses
+            .into_iter()
+            .filter_map(|ticket| Some(ticket.claimant.as_ref()?.framework));
         let lapses: Vec<FrameworkId> = lapses.collect();
         let is_news = !new.is_empty() || !self.said.is_empty();
         for ticket in new.into_iter().rev() {

@@ -1,12 +1,12 @@
 //! Room for a super-gang: a ticket for each set that it needs, also for one whose room is idle, and
 //! one bundle when all are ready (decision 0113).
 
-use std::collections::BTreeMap;
-
 use mete_model::quota::TicketId;
+use mete_model::{FrameworkId, RolePath, Sets};
 use mete_state::command::OpenTicket;
-use mete_state::{ClaimRecord, State};
+use mete_state::{ClaimRecord, Command, State, Ticket};
 
+use super::Wish;
 use crate::leader::LeaderTerm;
 use crate::leader::offer_book::Wanted;
 
@@ -29,41 +29,85 @@ pub(super) fn enough_or_none(
     planned: Vec<(&ClaimRecord, OpenTicket)>,
     state: &State,
 ) -> impl Iterator<Item = OpenTicket> {
-    let mut opened = Vec::new();
-    let mut gangs = BTreeMap::new();
-    for (record, ticket) in planned {
-        if state.missing_sets(record) > 1 {
-            let gang = (
-                record.framework,
-                &record.claim.role,
-                &record.claim.terms.sets,
-            );
-            gangs
-                .entry(gang)
-                .or_insert((record, Vec::new()))
-                .1
-                .push(ticket);
+    let (mut sets, others): (Vec<_>, Vec<_>) = planned
+        .into_iter()
+        .partition(|(record, _)| state.missing_sets(record) > 1);
+    let missing = sets.first().map_or(0, |(record, _)| {
+        if with_tickets(record, state) > 0 {
+            0
         } else {
-            opened.push(ticket);
+            state.missing_sets(record)
         }
+    });
+    sets.sort_by_key(|(_, ticket)| victims(ticket));
+    sets.truncate(missing);
+    let taking = sets
+        .last()
+        .filter(|(_, ticket)| victims(ticket) > 0 && sets.len() == missing);
+    match taking.map(|(_, ticket)| ticket.cause) {
+        Some(cause) => sets
+            .iter_mut()
+            .filter(|it| victims(&it.1) == 0)
+            .for_each(|it| it.1.cause = cause),
+        None => sets.clear(),
     }
-    for (record, mut tickets) in gangs.into_values() {
-        let sets = state.waiting_sets(record);
-        let open = sets.filter_map(|it| state.tickets_of_claim(it.framework, &it.claim.id).next());
-        let open: Vec<_> = open.map(|ticket| ticket.cause).collect();
-        let missing = state.missing_sets(record).saturating_sub(open.len());
-        tickets.sort_by_key(victims);
-        tickets.truncate(missing);
-        let taking = tickets.iter().find(|ticket| victims(ticket) > 0);
-        let cause = taking.map(|ticket| ticket.cause).or(open.first().copied());
-        if let Some(cause) = cause.filter(|_| tickets.len() == missing) {
-            for idle in tickets.iter_mut().filter(|ticket| victims(ticket) == 0) {
-                idle.cause = cause;
-            }
-            opened.extend(tickets);
-        }
-    }
-    opened.into_iter()
+    others.into_iter().chain(sets).map(|(_, ticket)| ticket)
+}
+
+/// Sets of a claim's super-gang for which room is being made.
+fn with_tickets(record: &ClaimRecord, state: &State) -> usize {
+    let sets = state.waiting_sets(record);
+    sets.filter_map(|it| state.tickets_of_claim(it.framework, &it.claim.id).next())
+        .count()
+}
+
+/// Ends tickets that are of no use any more without those of the other sets.
+pub(super) fn left_alone(state: &State) -> impl Iterator<Item = Command> {
+    let alone = state.open_tickets().filter(|ticket| {
+        record_of(ticket, state).is_some_and(|it| with_tickets(it, state) < state.missing_sets(it))
+    });
+    alone.map(|ticket| Command::CancelTicket {
+        ticket: ticket.id,
+        keep: 0,
+        reason: "the other sets of its super-gang get no room".to_owned(),
+        actor: String::new(),
+    })
+}
+
+fn record_of<'a>(ticket: &Ticket, state: &'a State) -> Option<&'a ClaimRecord> {
+    let claimant = ticket.claimant.as_ref()?;
+    state.claim(claimant.framework, &claimant.claim)
+}
+
+/// Says whether two tickets were opened together for one super-gang: they lapse as one.
+pub(super) fn are_one(tickets: [&Ticket; 2], state: &State) -> bool {
+    let [one, other] =
+        tickets.map(|ticket| Some((gang_of(record_of(ticket, state)?)?, ticket.deadline)));
+    one.is_some() && one == other
+}
+
+fn gang_of(record: &ClaimRecord) -> Option<(FrameworkId, &RolePath, &Sets)> {
+    Some((
+        record.framework,
+        &record.claim.role,
+        record.claim.terms.sets.as_ref()?,
+    ))
+}
+
+/// The first `most` wishes, and behind them the sets of the first super-gang: what is booked for
+/// these may come to nothing, and would be missed by whoever is planned for later.
+pub(super) fn one_at_the_end<'a>(
+    wishes: Vec<Wish<'a>>,
+    most: usize,
+    state: &State,
+) -> Vec<Wish<'a>> {
+    let (sets, mut wishes): (Vec<_>, Vec<_>) = wishes
+        .into_iter()
+        .partition(|it| state.missing_sets(it.record) > 1);
+    wishes.truncate(most);
+    let first = sets.first().and_then(|it| gang_of(it.record));
+    wishes.extend(sets.iter().filter(|it| gang_of(it.record) == first));
+    wishes
 }
 
 impl LeaderTerm {

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{ClaimRecord, State, Ticket, TicketPhase};
 
+use super::sets::are_one;
+
 /// Why a ticket is cancelled whose claim gave back what was set aside for it.
 pub(super) const DECLINED: &str = "the claim declined what was set aside for it";
 
@@ -93,7 +95,10 @@ impl<'a> Trust<'a> {
         if own.is_some_and(|ticket| ended(ticket).after(grace) > self.now) {
             return false;
         }
-        let Some(last) = lapses.first().filter(|_| lapses.len() >= LAPSES) else {
+        let times = lapses
+            .chunk_by(|one, other| are_one([one, other], self.state))
+            .count();
+        let Some(last) = lapses.first().filter(|_| times >= LAPSES) else {
             return true;
         };
         let (state, last) = (self.state, ended(last));

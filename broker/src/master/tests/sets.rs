@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::quota::RolePatch;
 use mete_model::{Claim, ClaimTerms, Code, Sets, Span, TaskPhase};
 
+use super::quota::cores;
 use super::reclaim_places::{borrow, own_half, tickets};
 use super::world::*;
 use crate::request::AcceptLaunch;
@@ -180,4 +182,64 @@ fn an_owner_gets_room_for_all_sets_whether_idle_or_lent_and_for_no_part_of_them(
         assert_eq!(take(&mut world, &mut owner, "ab").unwrap(), "abb");
         assert_eq!((world.used("a"), tickets(&world)), (4, Vec::new()));
     }
+}
+
+#[test]
+fn what_a_set_wants_above_its_minimum_waits_for_the_bundle_to_be_accepted() {
+    let mut world = World::new();
+    let _agent = world.agent("n1", 64_000);
+    let mut framework = world.framework("f", &["b"]);
+    let elastic = Claim {
+        count: 4,
+        ..set("b", ("ab", 2), 2, 1)
+    };
+    world.demand(&mut framework, vec![set("a", ("ab", 2), 1, 2), elastic]);
+    world.pass(2000);
+    assert_eq!(take(&mut world, &mut framework, "ab").unwrap(), "abb");
+    assert_eq!(take(&mut world, &mut framework, "ab").unwrap(), "bb");
+}
+
+#[test]
+fn sets_that_pass_their_limit_together_keep_no_room() {
+    let mut world = World::new();
+    let _agent = world.agent("n1", 8000);
+    world.change_role(
+        "b",
+        RolePatch {
+            limit: cores(4000),
+            ..RolePatch::default()
+        },
+    );
+    let mut framework = world.framework("f", &["b"]);
+    world.demand(
+        &mut framework,
+        vec![set("a", ("ab", 2), 1, 3), set("b", ("ab", 2), 3, 1)],
+    );
+    world.pass(3000);
+    world.demand(&mut framework, vec![claim("c", "b", 4000, 1)]);
+    world.pass(1000);
+    assert_eq!(take(&mut world, &mut framework, "abc").unwrap(), "c");
+}
+
+#[test]
+fn nobody_leaves_for_a_set_whose_partner_is_gone() {
+    let mut world = World::new();
+    let mut agent = world.agent("n1", 8000);
+    let mut borrower = world.framework("borrower", &["a"]);
+    borrow(&mut world, &mut borrower, 8);
+    own_half(&mut world, 4000);
+    let mut owner = world.framework("owner", &["b"]);
+    world.demand(
+        &mut owner,
+        vec![set("a", ("ab", 2), 1, 2), set("b", ("ab", 2), 2, 1)],
+    );
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(tickets(&world).len(), 2);
+    world.demand(&mut owner, vec![set("a", ("ac", 2), 1, 2)]);
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(tickets(&world), []);
+    // Nor does it stand in the way of another claim.
+    world.demand(&mut owner, vec![claim("d", "b", 4000, 1)]);
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(tickets(&world).len(), 1);
 }

@@ -210,13 +210,19 @@ impl Plan for Update<'_> {
                     record.revision = turn.revision;
                 }
                 None => {
+                    // The sets of a super-gang wait in the place of the first.
+                    let sets = claim.terms.sets.iter().flat_map(|sets| &sets.claims);
+                    let sets = sets.filter_map(|id| claims.get(id));
+                    let sets = sets
+                        .filter(|it| it.launched == 0 && it.claim.terms.sets == claim.terms.sets);
+                    let submitted = sets.map(|it| it.submitted).min().unwrap_or(turn.at);
                     claims.insert(
                         claim.id.clone(),
                         ClaimRecord {
                             framework: id,
                             claim,
                             launched: 0,
-                            submitted: turn.at,
+                            submitted,
                             declared: turn.revision,
                             revision: turn.revision,
                         },

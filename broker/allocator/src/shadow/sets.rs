@@ -1,0 +1,102 @@
+//! Room is kept for enough sets of a super-gang, until the same moment, or for none.
+
+use std::collections::BTreeSet;
+
+use mete_model::AgentId;
+use mete_model::quota::RoleQuota;
+
+use super::{Caster, Key, above, put};
+use crate::place;
+use crate::view::kinds::add;
+use crate::view::{View, place_in_role};
+
+/// A claim, or the sets of its super-gang in their order, and for how many of these room is kept
+/// or for none.
+fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
+    let missing = view.missing_sets(framework, &id);
+    if missing == 0 {
+        // A set may have fewer members than it starts with.
+        let least = |claim| place::least(claim, view.members(framework, &id));
+        let is_short = view
+            .claim(framework, &id)
+            .is_some_and(|it| it.terms.sets.is_some() && it.remaining < least(it));
+        return (Vec::from_iter((!is_short).then_some((framework, id))), 1);
+    }
+    let mut sets: Vec<_> = view.waiting_sets(framework, &id).collect();
+    sets.sort_by_key(|&(id, claim)| place_in_role(framework, id, claim));
+    (
+        sets.into_iter()
+            .map(|(id, _)| (framework, id.clone()))
+            .collect(),
+        missing,
+    )
+}
+
+impl Caster<'_> {
+    /// Keeps room for a claim and the sets that it starts with, those aside that were `seen`; gives
+    /// the claims that have a shadow by that.
+    pub(super) fn keep(
+        &mut self,
+        view: &mut View,
+        (key, quota): (Key, &RoleQuota),
+        seen: &mut BTreeSet<Key>,
+        brighter: &mut Vec<AgentId>,
+    ) -> Vec<Key> {
+        let (mut sets, missing) = with_sets(view, key);
+        sets.retain(|key| seen.insert(key.clone()));
+        let held = (missing > 1 && !sets.is_empty()).then(|| self.held.clone());
+        let mut kept = Vec::new();
+        for key in sets {
+            if kept.len() < missing
+                && let Some(shadow) = self.cast(view, &key, quota)
+            {
+                put(view, key.clone(), Some(shadow), brighter);
+                if held.is_some() {
+                    self.hold(view, &key);
+                }
+                kept.push(key);
+            }
+        }
+        if kept.len() < missing {
+            for key in kept.drain(..) {
+                put(view, key, None, brighter);
+            }
+        }
+        if let Some(held) = held {
+            self.held = held;
+            self.until_the_last(view, &kept, brighter);
+        }
+        kept
+    }
+
+    /// Counts a set as held by its role: the next has to be within the quota beside it.
+    fn hold(&mut self, view: &View, key: &Key) -> Option<()> {
+        let claim = view.claim(key.0, &key.1)?;
+        let (_, entry) = view.want(claim)?;
+        for (_, role, _) in above(view, &claim.role) {
+            for (kind, task) in &entry.charge {
+                add(
+                    self.held.get_mut(role)?,
+                    *kind,
+                    task.saturating_mul(u64::from(claim.terms.min)),
+                );
+            }
+        }
+        Some(())
+    }
+
+    /// Others may use the room of one set until there is room for all.
+    fn until_the_last(&self, view: &mut View, sets: &[Key], brighter: &mut Vec<AgentId>) {
+        let shadows = sets.iter().filter_map(|key| view.shadow(key.0, &key.1));
+        let shadows: Vec<_> = shadows.cloned().collect();
+        let until = shadows.iter().map(|it| it.until).max().unwrap_or_default();
+        let start = shadows.iter().all(|it| it.start.is_some()).then_some(until);
+        for (key, mut shadow) in sets.iter().zip(shadows) {
+            (shadow.until, shadow.start) = (until, start);
+            for (agent, shade) in &mut shadow.places {
+                shade.freed = self.freed_by(*agent, until);
+            }
+            put(view, key.clone(), Some(shadow), brighter);
+        }
+    }
+}
