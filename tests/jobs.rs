@@ -344,35 +344,9 @@ fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
 
 #[test]
 fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_deadline() {
-    let mut site = Site::new();
-    site.start_master();
-    site.start_agent("n1", &["--share", "400m,512MiB"]);
-    site.mete(&[
-        "quota",
-        "set",
-        "service",
-        "--guarantee",
-        "cpu=0.2",
-        "--grace",
-        "10m",
-    ])
-    .done();
-    site.spawn(
-        "batch",
-        &[
-            "batch",
-            "start",
-            "--listen",
-            "127.0.0.1:0",
-            "--role",
-            "batch",
-            "--role",
-            "service",
-        ],
-    );
-    site.wait_for_batch();
+    let site = lent("10m");
     let program = r#"echo '{"ready":true}'; touch here$METE_INDEX
-        while read -r task; do sleep 0.2; echo '{"ok":true}'; done"#;
+        while read -r task; do sleep 0.2; echo '{"ok":true}'; done; echo bye >> left"#;
     let session = [
         ["batch", "session", "start", "stays"],
         ["--max", "2", "--min", "2"],
@@ -406,5 +380,62 @@ fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_
     site.mete(&["batch", "wait", &owner, "--timeout", "45s"])
         .done();
     assert_eq!(written(&site, "gang"), format!("{owner} 1\n"));
+    assert_eq!(written(&site, "left"), "bye\nbye\n");
     until_running(&site, &dear);
+}
+
+/// A node of 0.4 CPUs, of which `service` owns the half and gets it back after so long.
+fn lent(grace: &str) -> Site {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "400m,512MiB"]);
+    site.mete(&[
+        "quota",
+        "set",
+        "service",
+        "--guarantee=cpu=0.2",
+        "--grace",
+        grace,
+    ])
+    .done();
+    site.spawn(
+        "batch",
+        &[
+            "batch",
+            "start",
+            "--listen=127.0.0.1:0",
+            "--role=batch",
+            "--role=service",
+        ],
+    );
+    site.wait_for_batch();
+    site
+}
+
+#[test]
+fn a_launcher_saves_its_work_and_resumes_though_the_framework_is_killed_meanwhile() {
+    let mut site = lent("10m");
+    let script = "[ -e saved ] && { touch resumed; exit; }
+        trap 'touch warned; until [ -e go ]; do sleep 0.05; done; touch saved; exit 0' USR1
+        touch begun; while :; do sleep 0.05; done";
+    let job = submit(
+        &site,
+        &["--gang=4", "--launcher", "--signal=USR1@10m"],
+        script,
+    );
+    let there = |site: &Site, name: &str| {
+        until(name, || {
+            holds(site.path("work").join(name).exists(), String::new)
+        })
+    };
+    there(&site, "begun");
+    submit(&site, &["--role=service"], "true");
+    there(&site, "warned");
+    site.kill("batch");
+    std::fs::write(site.path("work/go"), "").expect("a file");
+    there(&site, "saved");
+    site.restart("batch");
+    site.wait_for_batch();
+    there(&site, "resumed");
+    site.mete(&["batch", "wait", &job]).done();
 }

@@ -427,6 +427,7 @@ fn jobs() -> Vec<Sample> {
         }],
     };
     let record = batch::v1::JobRecord {
+        warned: Vec::new(),
         number: 41,
         spec: Some(spec),
         submitted_ms: 1_700_000_000_000,

@@ -115,7 +115,7 @@ pub struct Present {
     pub usage: Option<Usage>,
     /// The command runs: `Running` was heard.
     pub running: bool,
-    /// Its time limit in milliseconds, where that is shorter than the job's; else 0.
+    /// Its time limit in milliseconds, where that may differ from the job's; else 0.
     pub limit_ms: u64,
 }
 

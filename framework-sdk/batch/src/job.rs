@@ -42,6 +42,8 @@ pub struct Job {
     pub blocked: Option<Blocked>,
     /// The last attempts after which there was another one.
     pub past: Vec<wire::PastAttempt>,
+    /// The last attempts that were warned of their eviction.
+    pub warned: Vec<wire::Warned>,
     /// Of tasks of a session: what each is given.
     pub input: Input,
     /// The same: bytes of each record of what they answered.
@@ -152,6 +154,7 @@ impl Job {
             depends,
             blocked: None,
             past: Vec::new(),
+            warned: Vec::new(),
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,

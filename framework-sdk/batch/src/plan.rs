@@ -66,6 +66,11 @@ impl Plan {
         labels.insert("element".to_owned(), start.index.to_string());
         if self.dated {
             labels.insert(LAUNCHED.to_owned(), now.0.to_string());
+            labels.extend(
+                self.spec
+                    .time_limit
+                    .map(|limit| (LIMIT.to_owned(), limit.0.to_string())),
+            );
         }
         let mut set = |name: &str, value: String| {
             launch.environment.insert(name.to_owned(), value);

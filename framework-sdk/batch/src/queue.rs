@@ -500,7 +500,7 @@ impl Queue {
         }
         let present = element.present.get_or_insert_default();
         present.attempt = update.attempt;
-        if update.phase >= TaskPhase::Running && !present.running {
+        if (update.phase == TaskPhase::Running || update.is_terminal()) && !present.running {
             present.running = true;
             // The first that is heard of it may be its end: it began as long before as it ran.
             let ran = update.usage.filter(|_| update.phase.is_terminal());

@@ -158,6 +158,7 @@ fn record(job: &Job) -> wire::JobRecord {
         started_ms: job.started.map_or(0, |at| at.0),
         ended_ms: job.ended.map_or(0, |at| at.0),
         past: job.past.clone(),
+        warned: job.warned.clone(),
     }
 }
 
@@ -238,6 +239,7 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
     job.started = time(record.started_ms);
     job.ended = time(record.ended_ms);
     job.past = record.past;
+    job.warned = record.warned;
     Ok(job)
 }
 

@@ -30,6 +30,13 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
     if job.spec.time_min_ms > job.spec.time_limit_ms {
         return Err("time_min_ms: --time-min needs a --time that is as long at least".to_owned());
     }
+    if job
+        .spec
+        .warning
+        .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
+    {
+        return Err("time_min_ms: --signal would come at the start; raise --time-min".to_owned());
+    }
     script::command(&job.spec)?;
     let mut wire = write_spec(&task_spec(job));
     // As they were given, so that each of their faults is named.

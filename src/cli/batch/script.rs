@@ -33,7 +33,7 @@ pub struct Directive {
     pub line: usize,
     /// Its words, without the mark.
     pub words: Vec<String>,
-    /// It stands behind the first command.
+    /// It stands behind the first command, or behind blanks.
     pub late: bool,
 }
 
@@ -52,13 +52,13 @@ pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
     let mut late = false;
     for (at, line) in text.lines().enumerate() {
         let line_number = at.saturating_add(1);
-        let behind = line.strip_prefix(mark);
+        let behind = line.trim_start().strip_prefix(mark);
         if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with([' ', '\t'])) {
             let words = split(rest).map_err(|fault| format!("line {line_number}: {fault}"))?;
             found.push(Directive {
                 line: line_number,
                 words,
-                late,
+                late: late || !line.starts_with(mark),
             });
         }
         late |= !line.trim().is_empty() && !line.trim_start().starts_with('#');
@@ -130,7 +130,7 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
     for directive in directives(text, "#BATCH").map_err(faulty)? {
         let line = directive.line;
         if directive.late {
-            let fault = format!("line {line}: #BATCH stands before the first command, or nowhere");
+            let fault = format!("line {line}: #BATCH begins a line before the first command");
             return Err(faulty(fault));
         }
         let flags = parse(directive.words.into_iter());

@@ -48,8 +48,8 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
         let line = directive.line;
         if directive.late {
             let said = format!(
-                "line {line}: Slurm reads no #SBATCH behind the first command, and neither does \
-                 mete; move it up if it was meant"
+                "line {line}: Slurm reads no #SBATCH behind the first command or behind blanks, \
+                 and neither does mete; move it if it was meant"
             );
             done.notes.push(said);
             continue;
@@ -142,6 +142,9 @@ fn steps(text: &str) -> Vec<String> {
         ("scancel", "write mete batch cancel"),
         ("scontrol", "write mete batch show, set or requeue"),
     ];
+    const BEFORE: [&str; 11] = [
+        "time", "exec", "if", "then", "elif", "else", "while", "until", "do", "!", "{",
+    ];
     let mut said = Vec::new();
     for (at, line) in text.lines().enumerate() {
         let code = line.trim_start();
@@ -151,7 +154,7 @@ fn steps(text: &str) -> Vec<String> {
         // Where a command can stand: first, or behind what ends or opens another one.
         let parts = code.split(['|', ';', '&', '(', '`']);
         let first = parts.filter_map(|part| {
-            let assigns = |word: &&str| word.contains('=') || *word == "time" || *word == "exec";
+            let assigns = |word: &&str| word.contains('=') || BEFORE.contains(word);
             part.split_whitespace().find(|word| !assigns(word))
         });
         for word in first {

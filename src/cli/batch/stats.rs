@@ -85,7 +85,7 @@ fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     vec![
         cpu(&shape, &usages),
         memory(&shape, &usages),
-        time(spec.time_limit_ms, &usages),
+        time(spec, &usages),
     ]
 }
 
@@ -145,9 +145,10 @@ fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
     }
 }
 
-fn time(asked: u64, usages: &[Usage]) -> Stat {
+fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
+    let asked = spec.time_limit_ms;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.wall_ms);
-    let advice = if is_wasted(asked, peak) {
+    let advice = if spec.time_min_ms == 0 && is_wasted(asked, peak) {
         "a shorter --time starts sooner".to_owned()
     } else {
         String::new()

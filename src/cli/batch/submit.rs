@@ -1,10 +1,9 @@
 //! `mete batch submit`: a job into the queue; its id alone on stdout.
 
-use std::time::Instant;
-
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::following::PAUSE;
 use super::{dry_run, job, session, wait};
@@ -68,7 +67,8 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     // Who does not hear of it would submit it again.
     said.map_err(|error| error.fact(format!("the job {} was submitted all the same", answer.job)))?;
     if flags.wait {
-        return wait::ended(&client.clone().patient(), &answer.job, None).await;
+        let deadline = client.globals.timeout.map(|it| Instant::now() + it.into());
+        return wait::ended(&client.clone().patient(), &answer.job, deadline).await;
     }
     note(&format!("{elements} {} submitted; next:", noun(elements)));
     note(&format!("  mete logs -f {}", answer.job));
@@ -100,9 +100,10 @@ async fn send_with(
     // Who is not there at all need not be asked again; for a lost answer he is waited for.
     let mut batch = Ok(client.cluster.batch().await?);
     let (begun, limit) = (Instant::now(), client.cluster.timeout());
+    let mut is_doubtful = false;
     loop {
         let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
-        let error: CliError = match tokio::time::timeout(limit, sent).await {
+        let error: CliError = match tokio::time::timeout(limit / 2, sent).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => error,
             Err(_late) => {
@@ -113,7 +114,11 @@ async fn send_with(
         if !error.is_passing() && !error.is(Code::TimedOut) {
             return Err(error);
         }
+        is_doubtful |= !error.is(Code::Busy);
         if begun.elapsed() >= limit {
+            if !is_doubtful {
+                return Err(error);
+            }
             return Err(error
                 .fact("the job may have been accepted all the same")
                 .next("mete ps", "see whether it was"));

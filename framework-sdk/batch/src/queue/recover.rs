@@ -49,6 +49,7 @@ impl Queue {
                     let limit = info.labels.get(warnings::LIMIT);
                     present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
                     self.warnings.add(&job.spec, (number, at), present);
+                    self.warnings.recall(job, at, info.run.attempt);
                     job.set(at, State::Running);
                     self.unqueue(number, at);
                 }

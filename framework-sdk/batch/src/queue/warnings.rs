@@ -2,23 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_proto::batch::v1::JobSpec;
+use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::select::run_of;
 use super::{Queue, Refused};
 use crate::element::{Present, State};
+use crate::job::Job;
 use crate::retry::End;
 
 /// The label of a run that says when it was launched, in milliseconds since the Unix epoch.
 pub(crate) const LAUNCHED: &str = "launched";
 
-/// The label of a run whose time limit was shortened: that limit, in milliseconds.
+/// The label of a run with its time limit in milliseconds: the job's may be another.
 pub(crate) const LIMIT: &str = "time-limit-ms";
 
 /// Deadlines are told as the time that is left: one and the same differs by less, in milliseconds.
 const SAME_DEADLINE: u64 = 1_000;
+
+/// Warnings of an eviction in a job's record.
+const MOST_STORED: usize = 512;
 
 /// Elements that get a signal in one call at the most.
 const MOST_SIGNALLED: usize = 10_000;
@@ -51,7 +55,23 @@ pub(super) fn launched(labels: &BTreeMap<String, String>) -> Timestamp {
     Timestamp(launched.unwrap_or(0))
 }
 
+/// The other places of a launcher only wait, and a signal would end them.
+fn takes_signals(job: &Job, at: usize) -> bool {
+    !job.spec.launcher || at == 0
+}
+
 impl Warnings {
+    /// Takes over that an earlier process has warned a run of its eviction, if it has.
+    pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
+        let is_it = |it: &&Warned| usize::try_from(it.position) == Ok(at) && it.attempt == attempt;
+        if let Some(warned) = job.warned.iter().rfind(is_it) {
+            self.evicted.insert(
+                (job.number, at, attempt),
+                (Timestamp(warned.from_ms), Timestamp(warned.until_ms)),
+            );
+        }
+    }
+
     /// How a run has ended. One that leaves when it is warned of its eviction has saved its work,
     /// and is evicted whatever its exit code says.
     pub(super) fn end_of(&mut self, (job, at): (u64, usize), update: &TaskUpdate) -> End {
@@ -79,11 +99,11 @@ impl Warnings {
         let Some(warning) = &spec.warning else {
             return;
         };
-        if spec.time_limit_ms > 0 && present.started.0 > 0 {
-            let limit = match present.limit_ms {
-                0 => spec.time_limit_ms,
-                own => own,
-            };
+        let limit = match present.limit_ms {
+            0 => spec.time_limit_ms,
+            own => own,
+        };
+        if limit > 0 && present.started.0 > 0 {
             let after = limit.saturating_sub(warning.before_ms);
             let when = Timestamp(present.started.0.saturating_add(after));
             self.due.insert((when, job, at, present.attempt));
@@ -120,7 +140,11 @@ impl Queue {
                 return Some(when);
             }
             self.warnings.due.pop_first();
-            let Some(job) = self.jobs.get(&number) else {
+            let Some(job) = self
+                .jobs
+                .get_mut(&number)
+                .filter(|job| takes_signals(job, at))
+            else {
                 continue;
             };
             let element = job.elements.get(at);
@@ -134,6 +158,19 @@ impl Queue {
                     node_address: present.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
                 });
+                // Stored before it is sent: an exit code alone would say that the job is done.
+                let notice = self.warnings.evicted.get(&(number, at, attempt));
+                if let Some((from, until)) = notice.filter(|(from, _)| *from == when) {
+                    job.warned.push(Warned {
+                        position: u32::try_from(at).unwrap_or(u32::MAX),
+                        attempt,
+                        from_ms: from.0,
+                        until_ms: until.0,
+                    });
+                    job.warned
+                        .drain(..job.warned.len().saturating_sub(MOST_STORED));
+                    self.dirty_jobs.insert(number);
+                }
             }
         }
         None
@@ -158,7 +195,7 @@ impl Queue {
             return Err(Refused::new(mete_sdk::Code::Unsupported, detail));
         }
         let elements = positions.into_iter().filter_map(|at| {
-            let element = job.elements.get(at)?;
+            let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;
             let present = element.present.as_deref()?;
             (element.state == State::Running && present.running).then_some((at, present))
         });

@@ -25,7 +25,7 @@ impl Shell {
         } else {
             self.shared.read(|queue| queue.answer(&notice.runs, now))
         };
-        let is_open = matches!(answer, Answer::Others(_));
+        let is_open = matches!(answer, Answer::Others(_) | Answer::Elsewhere(_));
         if is_open {
             self.chosen.insert(notice.ticket, deadline);
         } else {

@@ -46,7 +46,8 @@ struct Said {
 #[derive(Debug)]
 pub(super) struct Program {
     child: Child,
-    input: ChildStdin,
+    /// Closed by dropping it, and by nothing else.
+    input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
 }
 
@@ -75,7 +76,7 @@ impl Program {
         let (input, output) = pipes.ok_or("it has no pipes")?;
         let mut program = Self {
             child,
-            input,
+            input: Some(input),
             output: BufReader::new(output),
         };
         let said = tokio::time::timeout(READY, program.listen()).await;
@@ -123,8 +124,9 @@ impl Program {
     }
 
     async fn tell(&mut self, line: &str) -> std::io::Result<()> {
-        self.input.write_all(line.as_bytes()).await?;
-        self.input.flush().await
+        let input = self.input.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?;
+        input.write_all(line.as_bytes()).await?;
+        input.flush().await
     }
 
     async fn listen(&mut self) -> Result<Said, String> {
@@ -148,8 +150,7 @@ impl Program {
 
     /// Closes its input, and lets it go.
     pub(super) async fn leave(mut self) {
-        // It may be gone already.
-        let _ = self.input.shutdown().await;
+        self.input = None;
         let _late = tokio::time::timeout(FAREWELL, self.child.wait()).await;
     }
 }

@@ -13,6 +13,7 @@ use super::{Executor, LONGEST_ANSWER, MOST_ANSWERS, Order, refused};
 use crate::element::{Present, State};
 use crate::job::Job;
 use crate::plan::Plan;
+use crate::spec::TIME_LIMIT;
 
 impl Queue {
     /// Executors ran before this queue was read: each is to say what it works on.
@@ -329,6 +330,8 @@ impl Queue {
             .launch(start, node, Timestamp::default())
             .environment;
         own.insert("METE_JOB".to_owned(), job.name.clone());
+        let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
+        own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
         let kept_back = job.spec.environment.iter().filter(|(name, _)| steers(name));
         for (name, value) in kept_back {
             own.entry(name.clone()).or_insert_with(|| value.clone());
