@@ -54,6 +54,8 @@ impl Kubelet {
             "cgroupDriver": "cgroupfs",
             "failCgroupV1": false,
             "failSwapOn": false,
+            // By itself it takes no pod where less than 15 % of a disk is free, however large.
+            "evictionHard": { "nodefs.available": "1Gi" },
             "containerRuntimeEndpoint": format!("unix://{}", socket.display()),
             "podLogsDir": logs,
         });

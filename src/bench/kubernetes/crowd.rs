@@ -1,7 +1,7 @@
 //! Many nodes: what the scheduler loses by asking us, and whether the lease of every node is kept.
 //!
 //! The control plane is real, and so are the master and the framework; the agents are imagined. All
-//! pods are there before a scheduler is, so that what is measured is its own rate: from the first
+//! pods of a turn are there before a scheduler is, so that its own rate is measured: from the first
 //! pod that it binds to the last. With our extender and without it, by turns, on the same nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,13 +25,18 @@ use crate::bench::masters::{Fakes, Masters};
 use crate::bench::{Figures, decimal, float, percentile, resident_mib_of, usage};
 use crate::cli::support::client::admin;
 use crate::cli::support::error::{CliError, Outcome};
+use crate::cli::support::print::note;
 use crate::daemon::{machine, stop_signal};
 use crate::plane::control::ControlPlane;
 use crate::plane::part::Part;
 use crate::plane::programs::Programs;
 use crate::plane::{Home, free_port};
 
-/// The most pods of one turn.
+/// A scheduler that asks nobody sends all its bindings at once. With many more than these a small
+/// API server answers none in time, and never recovers.
+const PODS_OF_A_TURN: u32 = 1_000;
+
+/// The most pods of one round.
 const MOST_PODS: u32 = 50_000;
 
 /// For all nodes to be there, and for all pods of a turn to be bound and granted.
@@ -103,8 +108,9 @@ async fn measure(
     {
         let rounds = async {
             for _ in 0..size.rounds {
-                ours.push(site.rate(size.pods, true).await?);
-                plain.push(site.rate(size.pods, false).await?);
+                let [with, without] = site.rates(size.pods).await?;
+                ours.push(with);
+                plain.push(without);
             }
             Outcome::Ok(())
         };
@@ -165,8 +171,25 @@ impl Site<'_> {
         self.until("all nodes to be ready", are_ready).await
     }
 
-    /// Pods a second that a scheduler binds which asks us, or nobody.
-    async fn rate(&mut self, count: u32, asks: bool) -> Outcome<f64> {
+    /// Pods a second that a scheduler binds which asks us, and one which asks nobody.
+    async fn rates(&mut self, count: u32) -> Outcome<[f64; 2]> {
+        let (mut took, mut left) = ([Duration::ZERO; 2], count);
+        while left > 0 {
+            let turn = left.min(PODS_OF_A_TURN);
+            for (took, asks) in took.iter_mut().zip([true, false]) {
+                *took += self.turn(turn, asks).await?;
+            }
+            left -= turn;
+            let (done, [with, without]) = (count - left, took);
+            note(&format!(
+                "{done} pods in {with:.1?}, without the extender in {without:.1?}"
+            ));
+        }
+        Ok(took.map(|took| float(count.into()) / took.as_secs_f64().max(f64::MIN_POSITIVE)))
+    }
+
+    /// How long a scheduler takes for so many pods.
+    async fn turn(&mut self, count: u32, asks: bool) -> Outcome<Duration> {
         let mark = Uuid::new_v4().simple().to_string();
         for from in (0..count).step_by(usize::try_from(PODS_OF_A_CALL).unwrap_or(1)) {
             let to = count.min(from.saturating_add(PODS_OF_A_CALL));
@@ -182,7 +205,7 @@ impl Site<'_> {
         drop(scheduler);
         self.bound += u64::from(count);
         self.settled().await?;
-        Ok(float(count.into()) / took.as_secs_f64().max(f64::MIN_POSITIVE))
+        Ok(took)
     }
 
     /// From the first pod that is bound to the last.

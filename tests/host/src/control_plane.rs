@@ -101,6 +101,7 @@ impl ControlPlane {
 "address":"{address}","port":{port},"healthzPort":0,"authentication":{{
  "anonymous":{{"enabled":false}},"webhook":{{"enabled":false}},
  "x509":{{"clientCAFile":"{}"}}}},"authorization":{{"mode":"AlwaysAllow"}},
+ "evictionHard":{{"nodefs.available":"1Gi"}},
 "cgroupDriver":"cgroupfs","failCgroupV1":false,"failSwapOn":false,"podLogsDir":"{}",
 "clusterDNS":["{NAMES}"],"clusterDomain":"cluster.local","imageGCHighThresholdPercent":100,
 "imagePullCredentialsVerificationPolicy":"NeverVerify",
