@@ -427,14 +427,13 @@ fn jobs() -> Vec<Sample> {
         }],
     };
     let record = batch::v1::JobRecord {
-        warned: Vec::new(),
         number: 41,
         spec: Some(spec),
         submitted_ms: 1_700_000_000_000,
         key: "3f0c".to_owned(),
         started_ms: 1_700_000_060_000,
         ended_ms: 1_700_000_120_000,
-        past: Vec::new(),
+        ..batch::v1::JobRecord::default()
     };
     vec![
         ("batch.SubmitRequest", "array", submit.encode_to_vec()),

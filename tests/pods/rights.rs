@@ -4,9 +4,9 @@ use mete_test_host::lacks;
 use mete_test_host::pages::Pages;
 use serde_json::json;
 
-use crate::done;
 use crate::stage::{Stage, container, first, pod};
 use crate::support::{holds, until};
+use crate::{done, is_running};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -99,8 +99,49 @@ fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
     with["spec"]["imagePullSecrets"] = json!([{ "name": "own" }]);
     stage.run(&with);
     assert_eq!(stage.exec("with", "main", "cat /etc/issue"), "private");
+    let why = stage.site.mete(&["why", "pod", "without"]);
+    assert!(why.stdout.contains("NOT_READY"), "{why}");
+    pods_take_another_image(stage);
     stage.delete("without");
+    a_pod_whose_sandbox_has_ended_fails(stage);
     stage.delete("with");
+}
+
+/// One that runs, and one that could not have its own.
+fn pods_take_another_image(stage: &Stage) {
+    let image = stage
+        .containerd
+        .as_ref()
+        .expect("there")
+        .serve_image("other");
+    for (name, restarts) in [("without", 0), ("with", 1)] {
+        let pod = format!("pod/{name}");
+        done(
+            &stage.plane,
+            &["set", "image", &pod, &format!("main={image}")],
+        );
+        stage.until(&pod, "to run in it", |pod| {
+            is_running(pod) && first(pod)["restartCount"] == restarts
+        });
+        assert_eq!(stage.exec(name, "main", "cat /etc/issue"), "other");
+    }
+}
+
+fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
+    let containerd = stage.containerd.as_ref().expect("there");
+    let pod = stage.until("pod/with", "to run", is_running);
+    let own = first(&pod)["containerID"].as_str().expect("an id");
+    let mut all = until("only this pod to be there", || {
+        let all = containerd.containers();
+        holds(all.len() == 2, || format!("{all:?}")).map(|()| all)
+    });
+    all.sort_by_key(|id| own.ends_with(id));
+    for id in all {
+        containerd.ctr(&["tasks", "kill", "--signal", "KILL", &id]);
+    }
+    stage.until("pod/with", "to fail", |pod| {
+        pod["status"]["phase"] == "Failed"
+    });
 }
 
 fn a_volume_is_made_of_the_huge_pages_of_its_pod(stage: &Stage) {

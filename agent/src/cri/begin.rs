@@ -233,6 +233,15 @@ impl Run {
         )))
     }
 
+    /// Says whether the runtime knows that the run's sandbox has ended: nothing begins in it any
+    /// more.
+    pub(super) async fn has_sandbox_ended(&self, id: &str) -> bool {
+        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
+        let all = self.client.sandboxes(labels).await.unwrap_or_default();
+        all.iter()
+            .any(|it| it.id == id && it.state() != PodSandboxState::SandboxReady)
+    }
+
     /// Waits a while after a refusal; `false` when there were enough.
     async fn may_try_again(&mut self, refusals: &mut u32) -> Result<bool, Halt> {
         *refusals = refusals.saturating_add(1);
@@ -347,6 +356,7 @@ impl Run {
             id: id.clone(),
             life: life_behind(&self.shared.socket),
             begins_anew: false,
+            image: step.image.clone(),
         });
         if !self.save().await {
             let text = "it cannot be written down that it begins; see the agent's log".to_owned();

@@ -1,5 +1,5 @@
-//! What becomes different of a run while it goes on: who joins it to look at it, and how long it
-//! may take.
+//! What becomes different of a run while it goes on: who joins it to look at it, its images, and
+//! how long it may take.
 
 use mete_proto::convert::{At, Faults, read_group};
 use mete_proto::internal::v1::{ContainerRun, ContainerStep};
@@ -24,6 +24,11 @@ pub(super) fn changed(
     let mut now = asked.clone();
     if let Some(limit) = supplies.time_limit_ms {
         now.time_limit_ms = limit;
+    }
+    for step in now.init.iter_mut().chain(&mut now.containers) {
+        if let Some(image) = supplies.images.get(&step.name).filter(|it| !it.is_empty()) {
+            step.image.clone_from(image);
+        }
     }
     let mut wire = asked.group.clone().unwrap_or_default();
     let known = wire.init.len();
@@ -62,6 +67,16 @@ impl Run {
         };
         let wire = asked.group.clone().unwrap_or_default();
         if let Some(group) = read_group(wire, At::root("group"), &mut Faults::new()) {
+            // Another image is tried at once.
+            let steps = self
+                .asked
+                .init
+                .iter()
+                .chain(&self.asked.containers)
+                .zip(asked.init.iter().chain(&asked.containers));
+            for (_, step) in steps.filter(|(before, now)| before.image != now.image) {
+                self.lives.entry(step.name.clone()).or_default().until = None;
+            }
             self.group = group;
             self.asked = asked;
         }

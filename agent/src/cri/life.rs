@@ -114,11 +114,18 @@ impl Run {
             return Ok(Way::Waits);
         }
         let begun = self.begun(&step.name).map(|begun| begun.id.clone());
+        let has_other_image = self
+            .begun(&step.name)
+            .is_some_and(|it| !it.image.is_empty() && it.image != step.image);
         match begun.filter(|_| life.has_begun) {
             None => self.begin_one(sandbox, step, life).await,
             Some(id) if self.has_ended(&id).await? => {
                 let status = self.status(&id).await?;
                 Ok(self.end_one(step, &status).await)
+            }
+            Some(_) if has_other_image => {
+                Box::pin(self.end_to_begin_anew(step, "image")).await?;
+                Ok(Way::Waits)
             }
             Some(_) if self.state(&step.name).started => Ok(Way::Runs),
             Some(_) => Ok(Way::Begins),
@@ -164,6 +171,16 @@ impl Run {
             }
             Err(None) => Err(None),
             Err(Some(why)) if ends && (before.is_none() || is_task) => Err(Some(why)),
+            Err(Some(_))
+                if self.is_patient()
+                    && !self.is_guest(&step.name)
+                    && self.has_sandbox_ended(sandbox).await =>
+            {
+                Err(Some(Ending::PrepareFailed {
+                    stage: self.stage.clone(),
+                    text: "its sandbox has ended; the group has to be launched anew".to_owned(),
+                }))
+            }
             Err(Some(why)) => self.not_begun(step, life, &why).await,
         }
     }
@@ -333,7 +350,11 @@ impl Run {
     }
 
     /// Ends a container that begins anew at once, however it ends; says whether it has ended.
-    pub(super) async fn end_to_begin_anew(&mut self, step: &ContainerStep) -> Result<bool, Halt> {
+    pub(super) async fn end_to_begin_anew(
+        &mut self,
+        step: &ContainerStep,
+        new: &str,
+    ) -> Result<bool, Halt> {
         let mut all = self.progress.begun.iter_mut();
         let Some(begun) = all.find(|begun| begun.name == step.name) else {
             return Ok(true);
@@ -347,7 +368,7 @@ impl Run {
         self.stop_one(
             &step.name,
             None,
-            "it begins anew with its new size".to_owned(),
+            format!("it begins anew with its new {new}"),
         )
         .await?;
         let status = self.status(&id).await?;

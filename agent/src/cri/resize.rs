@@ -121,7 +121,7 @@ impl Run {
             updated.map_err(|failed| format!("container {}: {failed}", step.name))?;
         }
         for step in anew {
-            if !self.end_to_begin_anew(step).await? {
+            if !self.end_to_begin_anew(step, "size").await? {
                 return Err(format!("container {} has not stopped", step.name).into());
             }
         }

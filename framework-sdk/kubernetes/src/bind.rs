@@ -195,7 +195,14 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
         match reason.known_code() {
             // Its end is known already: another attempt is another run.
             Some(Code::AlreadyExists) => {}
-            Some(Code::NamesTaken | Code::NamesOffered | Code::NotEnough | Code::StaleEpoch) => {
+            // The last one: a pod of the same kind has taken what was left of their claim.
+            Some(
+                Code::NamesTaken
+                | Code::NamesOffered
+                | Code::NotEnough
+                | Code::StaleEpoch
+                | Code::NotOffered,
+            ) => {
                 shared.look.notify_one();
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

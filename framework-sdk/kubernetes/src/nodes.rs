@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Service, Taint};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use mete_sdk::model::constraints::TAINT;
 use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
@@ -191,6 +192,10 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
         let last = kept.as_ref().and_then(|kept| kept.place.clone());
         let last = last.filter(|_| alive.contains(&name)).map(|mut place| {
             place.room = Resources::default();
+            place
+                .agent
+                .labels
+                .insert(format!("{TAINT}unavailable"), String::new());
             place
         });
         Look {

@@ -29,6 +29,9 @@ const NAME: &str = "mete";
 const LOOK: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_secs(5);
 
+/// After this all are written again: somebody may have changed or deleted one.
+const ANEW: Duration = Duration::from_secs(60);
+
 /// Keeps the quotas of all namespaces that have a role of their own.
 pub(crate) async fn run(shared: &Shared) {
     if shared.config.namespaces.is_empty() {
@@ -55,6 +58,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let mut written: BTreeMap<&str, Value> = BTreeMap::new();
     let mut revision = 0;
     let mut look = tokio::time::interval(LOOK);
+    let mut anew = tokio::time::interval(ANEW);
     loop {
         tokio::select! {
             told = stream.message() => {
@@ -64,6 +68,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
                 roles.extend(told.put.into_iter().map(|role| (role.path.clone(), role)));
                 told.removed.iter().for_each(|path| drop(roles.remove(path)));
             }
+            _ = anew.tick() => written.clear(),
             _ = look.tick() => {
                 for (namespace, path) in &shared.config.namespaces {
                     let Some(quota) = roles.get(path).map(quota) else { continue };

@@ -39,6 +39,7 @@ pub(crate) struct Sent {
 struct Asked {
     /// Who has joined it, by number.
     guests: usize,
+    images: Vec<String>,
     /// How long it may take, in seconds.
     deadline: Option<i64>,
     /// What is written on it, where that is in its files.
@@ -56,7 +57,13 @@ fn asked(pod: &Pod) -> Asked {
     let has_notes = spec.volumes.iter().flatten().any(tells_itself);
     let notes = [&pod.metadata.labels, &pod.metadata.annotations];
     let notes = notes.into_iter().flatten().filter(|_| has_notes);
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
     Asked {
+        images: containers.filter_map(|it| it.image.clone()).collect(),
         guests: spec.ephemeral_containers.as_ref().map_or(0, Vec::len),
         deadline: spec.active_deadline_seconds,
         notes: notes.cloned().collect(),

@@ -39,6 +39,9 @@ pub struct Known {
     pub phase: String,
     /// The node that it is bound to; none = it waits.
     pub node: Option<String>,
+    /// That node is no agent's.
+    #[serde(default)]
+    pub is_elsewhere: bool,
     /// The claim of this framework that stands for it and its equals while they wait.
     pub claim: Option<String>,
     /// What is in its way, the most telling first.
@@ -89,6 +92,7 @@ pub(crate) async fn pod(
     Ok(Json(Known {
         phase: phase.unwrap_or_else(|| "Pending".to_owned()),
         node: node_of(&pod).map(str::to_owned),
+        is_elsewhere: node_of(&pod).is_some_and(|node| !shared.is_ours(node)),
         claim,
         obstacles: obstacles(&pod, &shared.config.session.name),
     }))
@@ -103,7 +107,7 @@ fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
 
 /// What is in the way of a pod by its own fields and the scheduler's words.
 fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
-    let mut all = Vec::new();
+    let mut all = troubles(pod);
     let (Some(spec), false) = (&pod.spec, is_over(pod)) else {
         return all;
     };
@@ -134,6 +138,36 @@ fn obstacles(pod: &Pod, framework: &str) -> Vec<Obstacle> {
     }
     all.extend(said(pod));
     all
+}
+
+/// What its node has written of a pod that it has refused, or whose containers do not begin.
+fn troubles(pod: &Pod) -> Vec<Obstacle> {
+    let Some(status) = &pod.status else {
+        return Vec::new();
+    };
+    let steps = status.init_container_statuses.iter().flatten();
+    let waiting = steps
+        .chain(status.container_statuses.iter().flatten())
+        .filter_map(|one| {
+            let waiting = one.state.as_ref()?.waiting.as_ref()?;
+            let reason = waiting
+                .reason
+                .as_deref()
+                .filter(|it| !["ContainerCreating", "PodInitializing"].contains(it))?;
+            let text = waiting.message.as_deref().unwrap_or_default();
+            Some(obstacle(
+                Code::NotReady,
+                format!("container {}: {reason} {text}", one.name),
+            ))
+        });
+    let refused = status.reason.as_ref().zip(status.message.as_ref());
+    let refused =
+        refused.map(|(reason, text)| obstacle(Code::AlreadyTerminal, format!("{reason}: {text}")));
+    refused
+        .filter(|_| is_over(pod))
+        .into_iter()
+        .chain(waiting)
+        .collect()
 }
 
 /// The scheduler's own words. The first code of ours in them is what the extender has answered;

@@ -49,6 +49,8 @@ pub struct Supplies {
     /// How long the run may take from its beginning; zero = as long as it wants, `None` = what was
     /// said before.
     pub time_limit: Option<Span>,
+    /// By the container's name: its image from now on. One that runs in another begins anew.
+    pub images: BTreeMap<String, String>,
 }
 
 /// A container that joins a group to look at it. It begins once, when the others have begun, and
@@ -155,6 +157,7 @@ impl NodeClient {
             containers: supplies.containers,
             logins: supplies.logins,
             claims: supplies.claims,
+            images: supplies.images,
             guests: supplies.guests.iter().map(write_guest).collect(),
             time_limit_ms: supplies.time_limit.map(|limit| limit.0),
         };

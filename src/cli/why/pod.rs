@@ -25,7 +25,17 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
-        return placed(client, task, &title).await;
+        let mut answer = placed(client, task, &title).await?;
+        // The masters know nothing of its containers, and answer without the framework too.
+        let known = known(client, namespace, name).await.unwrap_or_default();
+        let troubles = known
+            .obstacles
+            .into_iter()
+            .filter(|it| it.code == Code::NotReady.as_str());
+        answer
+            .reasons
+            .splice(..0, troubles.map(|it| reason(&it.code, "node", it.detail)));
+        return Ok(answer);
     }
     let known = match known(client, namespace, name).await {
         Ok(known) => known,
@@ -127,9 +137,17 @@ async fn waiting(
     let mut reasons: Vec<Reason> = obstacles
         .map(|it| reason(&it.code, "framework", it.detail.clone()))
         .collect();
-    if let Some(node) = &known.node {
-        let detail = format!("it is on {node}, which is no node of mete's");
-        reasons.push(reason("OK", "node", detail));
+    match &known.node {
+        Some(node) if known.is_elsewhere => reasons.push(reason(
+            "OK",
+            "node",
+            format!("it is on {node}, which is no node of mete's"),
+        )),
+        Some(node) if reasons.is_empty() => {
+            let detail = format!("it is bound to {node} and has no grant: mete node show {node}");
+            reasons.push(reason(Code::NotDecided.as_str(), "node", detail));
+        }
+        Some(_) | None => {}
     }
     let mut answer = match &known.claim {
         Some(claim) if known.node.is_none() => {

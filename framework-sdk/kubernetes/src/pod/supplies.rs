@@ -68,6 +68,12 @@ pub fn supplies_of(
     let limit = spec.active_deadline_seconds.unwrap_or(0);
     supplies.time_limit = Some(Span::seconds(u64::try_from(limit).unwrap_or(0)));
     for container in all(spec) {
+        supplies.images.extend(
+            container
+                .image
+                .clone()
+                .map(|image| (container.name.clone(), image)),
+        );
         let own = container_supplies(&ground, container).map_err(|missing| Missing {
             container: Some(container.name.clone()),
             ..missing
