@@ -2,7 +2,6 @@
 //! are, and which run is whose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -27,9 +26,6 @@ use crate::{demand, dra};
 /// A picture that is older says nothing of whether agents are alive.
 const FRESH: Duration = Duration::from_secs(30);
 
-/// An event that tells of nothing wrong waits so long for each that waits, and at the most.
-const LATER: (Duration, Duration) = (Duration::from_millis(400), Duration::from_secs(5));
-
 /// Doors in front of pods that are bound: one at a time through each.
 const DOORS: usize = 64;
 
@@ -43,8 +39,6 @@ pub(crate) struct Shared {
     /// ResourceClaims and what goes with them, once they are watched.
     pub(crate) dra: OnceLock<dra::Known>,
     recorder: Recorder,
-    /// Events that tell of nothing wrong and are not written yet.
-    unsaid: Arc<AtomicU32>,
     pub(crate) gatherer: Gatherer,
     places: Mutex<Places>,
     book: Mutex<Book>,
@@ -117,7 +111,6 @@ impl Shared {
         };
         Self {
             recorder: Recorder::new(client.clone(), reporter),
-            unsaid: Arc::default(),
             gatherer: Gatherer::new(client.clone()),
             config,
             client,
@@ -356,20 +349,7 @@ impl Shared {
             secondary: None,
         };
         let (recorder, pod) = (self.recorder.clone(), pod.object_ref(&()));
-        let unsaid = Arc::clone(&self.unsaid);
         tokio::spawn(async move {
-            if !is_warning {
-                // Where many pods start, their statuses go first: others wait for those.
-                let before = unsaid.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(
-                    LATER
-                        .0
-                        .saturating_mul(before.saturating_add(1))
-                        .min(LATER.1),
-                )
-                .await;
-                unsaid.fetch_sub(1, Ordering::Relaxed);
-            }
             if let Err(error) = recorder.publish(&event, &pod).await {
                 tracing::debug!(%error, reason = event.reason, "an event is not told");
             }
