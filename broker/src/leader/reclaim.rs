@@ -319,14 +319,12 @@ impl LeaderTerm {
         let open = state.open_tickets().filter(|it| it.claimant.is_some());
         self.reclaim.awake.extend(open.map(|ticket| ticket.id));
         self.take_back_less(state, now);
+        for cancel in sets::left_alone(state) {
+            self.log_reclaim(cancel, state, now);
+        }
         let limits = self.limits_passed(state, now);
         let wishes = self.wishes(state, now);
-        let mut verdicts = std::mem::take(&mut self.reclaim.verdicts);
-        verdicts.retain(|key, verdict| {
-            let waits = self.reasons.get(key.0, &key.1).is_some();
-            waits && (!verdict.is_owned || self.asks_for_its_own(state, key))
-        });
-        self.reclaim.verdicts = verdicts;
+        self.forget_verdicts(state);
         if limits.is_empty() && wishes.is_empty() {
             return;
         }
@@ -379,10 +377,19 @@ impl LeaderTerm {
         }
     }
 
+    /// Forgets what was said of claims that wait no more, or no more for the same.
+    fn forget_verdicts(&mut self, state: &State) {
+        let mut verdicts = std::mem::take(&mut self.reclaim.verdicts);
+        verdicts.retain(|key, verdict| {
+            let waits = self.reasons.get(key.0, &key.1).is_some();
+            waits && (!verdict.is_owned || self.asks_for_its_own(state, key))
+        });
+        self.reclaim.verdicts = verdicts;
+    }
+
     /// Makes tickets smaller by which their roles would get more than they own.
     pub(super) fn take_back_less(&mut self, state: &State, now: Now) {
-        let excess = excess::excess(state, &self.published.targets);
-        for smaller in excess.into_iter().chain(sets::left_alone(state)) {
+        for smaller in excess::excess(state, &self.published.targets) {
             self.log_reclaim(smaller, state, now);
         }
     }
