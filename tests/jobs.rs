@@ -324,6 +324,10 @@ fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
     let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
     until_running(&site, &runs);
     let wide = submit(&site, &["--gang", "5", "--time", "1h"], "true");
+    until("room to be kept for it", || {
+        let why = site.mete(&["why", "job", &wide]);
+        holds(why.stdout.contains("expected start in"), || why.to_string())
+    });
     let long = submit(&site, &["--time", "1h", "--time-min", "45m"], "true");
     let flags = ["--array", "0-1%1", "--time", "1h", "--time-min", "10m"];
     let script = "echo $METE_TIME_LIMIT > limit$METE_INDEX; until [ -e go ]; do sleep 0.05; done";
