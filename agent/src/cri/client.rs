@@ -361,7 +361,7 @@ impl Client {
         };
         let mut runtime = RuntimeServiceClient::new(channel.clone());
         let start = runtime.start_container(StartContainerRequest { container_id });
-        line.during(self.in_turn(start)).await.map(drop)
+        line.during(id, self.in_turn(start)).await.map(drop)
     }
 
     /// Gives a container other limits while it runs.

@@ -2,29 +2,40 @@
 //!
 //! A runtime gives up a call whose connection closes, and kills the container of a start that it
 //! gives up, even one that runs already. So a small process, the *holder*, has the connection open
-//! too. It neither reads nor writes: what became of a start is asked by the next agent.
+//! too. It neither reads nor writes there, and leaves when the runtime says that these containers
+//! are past their start.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use hyper_util::rt::TokioIo;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Uri;
 
-use super::client::SLOW;
+use super::api::ContainerState;
+use super::client::{Client, Failed, SLOW};
 use super::heirs::Heirs;
 
 /// What a shim is told that is to be the holder.
 pub(crate) const WORD: &str = "--hold";
 
-/// The agent's side: it dials, and tells the holder whether any start is under way.
+/// Between two questions of a holder whose agent is gone.
+const AGAIN: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 200_000_000,
+};
+
+/// The agent's side: it dials, and tells the holder in lines where the runtime is, and then `+ID`
+/// and `-ID` as the start of a container begins and ends.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
     socket: PathBuf,
@@ -34,7 +45,7 @@ pub(super) struct Line {
 
 #[derive(Debug, Default)]
 struct Held {
-    starts: usize,
+    starts: BTreeSet<String>,
     holder: Option<Holder>,
 }
 
@@ -42,6 +53,14 @@ struct Held {
 struct Holder {
     handle: OwnedFd,
     connection: UnixStream,
+}
+
+impl Held {
+    fn say(&self, line: &str) {
+        if let Some(holder) = &self.holder {
+            let _gone = (&holder.connection).write_all(format!("{line}\n").as_bytes());
+        }
+    }
 }
 
 impl Line {
@@ -55,10 +74,10 @@ impl Line {
 
     /// Has the connection held while `call` goes on. One that is dropped, as when the agent goes
     /// down, stays under way.
-    pub(super) async fn during<T>(&self, call: impl Future<Output = T>) -> T {
-        self.count(1);
+    pub(super) async fn during<T>(&self, id: &str, call: impl Future<Output = T>) -> T {
+        self.note(id, true);
         let answer = call.await;
-        self.count(-1);
+        self.note(id, false);
         answer
     }
 
@@ -75,12 +94,14 @@ impl Line {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn count(&self, more: isize) {
+    fn note(&self, id: &str, is_starting: bool) {
         let mut held = self.held();
-        held.starts = held.starts.saturating_add_signed(more);
-        let is_busy = held.starts > 0;
-        if let Some(holder) = &mut held.holder {
-            let _gone = holder.connection.write(&[u8::from(is_busy)]);
+        if is_starting {
+            held.starts.insert(id.to_owned());
+            held.say(&format!("+{id}"));
+        } else {
+            held.starts.remove(id);
+            held.say(&format!("-{id}"));
         }
     }
 
@@ -90,8 +111,12 @@ impl Line {
         connection.set_nonblocking(true)?;
         let names = ("mete-hold", OsStr::new(WORD));
         let handle = self.heirs.start(names, Some(theirs.as_fd()), stream)?;
-        self.held().holder = Some(Holder { handle, connection });
-        self.count(0);
+        let mut held = self.held();
+        held.holder = Some(Holder { handle, connection });
+        held.say(&self.socket.to_string_lossy());
+        held.starts
+            .iter()
+            .for_each(|id| held.say(&format!("+{id}")));
         Ok(())
     }
 }
@@ -125,10 +150,32 @@ impl Service<Uri> for Line {
 /// # Errors
 /// It cannot wait.
 pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()> {
-    let last_word = BufReader::new(agent).bytes().map_while(Result::ok).last();
-    if last_word == Some(1) {
-        let limit = SLOW.try_into().map_err(io::Error::other)?;
-        poll(&mut [PollFd::new(&runtime, PollFlags::RDHUP)], Some(&limit))?;
+    let mut lines = BufReader::new(agent).lines().map_while(Result::ok);
+    let socket = PathBuf::from(lines.next().unwrap_or_default());
+    let mut starts = BTreeSet::new();
+    for line in lines {
+        match line.strip_prefix('+') {
+            Some(id) => starts.insert(id.to_owned()),
+            None => starts.remove(line.trim_start_matches('-')),
+        };
+    }
+    let until = Instant::now() + SLOW;
+    let threads = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let client = threads
+        .block_on(async { Client::new(&socket) })
+        .map_err(io::Error::other)?;
+    let is_starting = |id: &str| match threads.block_on(client.status(id)) {
+        Ok(status) => status.state() == ContainerState::ContainerCreated,
+        Err(failed) => !matches!(failed, Failed::Unknown(_)),
+    };
+    for id in starts {
+        while Instant::now() < until && is_starting(&id) {
+            if poll(&mut [PollFd::new(&runtime, PollFlags::RDHUP)], Some(&AGAIN))? > 0 {
+                return Ok(());
+            }
+        }
     }
     Ok(())
 }

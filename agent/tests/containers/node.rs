@@ -205,9 +205,6 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
             [""; 0],
             "{release:?}: none is left"
         );
-        // Who holds the start of a killed agent stays two minutes, or as long as the daemon does.
-        // Containers would outlive it.
-        containerd.kill();
         // Whoever watched over them leaves with their agent, a moment later.
         let until = Instant::now() + PATIENCE;
         while !isolation().remove_top() {
