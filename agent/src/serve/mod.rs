@@ -3,6 +3,7 @@
 
 pub mod authority;
 pub mod node_api;
+pub mod podlogs;
 pub mod podresources;
 
 mod groups;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mete_model::{CpuSet, Device, DeviceId, DeviceShare, Inventory};
+use mete_model::{CpuSet, Device, DeviceId, DeviceShare, Inventory, TaskSpec};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
@@ -136,6 +136,17 @@ impl PodResourcesLister for PodResourcesApi {
     }
 }
 
+/// Namespace and name, if a task with these labels of its own is a pod.
+pub(super) fn pod_of(
+    labels: &BTreeMap<String, String>,
+    spec: &TaskSpec,
+) -> Option<(String, String)> {
+    let label = |name: &str| labels.get(name).or_else(|| spec.labels.get(name)).cloned();
+    label(NAMESPACE)
+        .zip(label(POD))
+        .filter(|_| spec.containers.is_some())
+}
+
 /// Everything that has begun and is not over, by pod.
 fn pods(
     rows: &[LedgerRow],
@@ -147,14 +158,8 @@ fn pods(
         .iter()
         .filter(|row| !row.waits && !row.phase.is_terminal());
     for row in live {
-        let label = |name: &str| {
-            let own = row.labels.get(name);
-            own.or_else(|| row.spec.labels.get(name)).cloned()
-        };
         let as_task = || (row.framework_name.clone(), row.key.run.task.to_string());
-        let pod = label(NAMESPACE)
-            .zip(label(POD))
-            .filter(|_| row.spec.containers.is_some());
+        let pod = pod_of(&row.labels, &row.spec);
         pods.entry(pod.unwrap_or_else(as_task))
             .or_default()
             .extend(containers(row, inventory, runtime));

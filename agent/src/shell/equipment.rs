@@ -22,7 +22,7 @@ use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Question;
 use crate::records::{Folded, given_devices};
-use crate::serve::podresources;
+use crate::serve::{podlogs, podresources};
 
 /// Words on their way to the loop at the most.
 const QUEUE: usize = 64;
@@ -85,15 +85,18 @@ impl Equipment {
         self.memory.clone()
     }
 
-    /// Serves plugins in a directory, and who has which device beside it; tells the loop of each
-    /// change of the devices. For ever.
+    /// Serves plugins in a directory, and what else is looked for at a kubelet: who has which
+    /// device, and the logs of pods below `home`. Tells the loop of each change of the devices. For
+    /// ever.
     pub(super) fn serve(
         &self,
         directory: Option<PathBuf>,
+        home: &Path,
         asker: mpsc::Sender<Question>,
         containers: CriRuntime,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let (devices, memory) = (self.devices.clone(), self.memory.clone());
+        let home = home.to_owned();
         let telling = tell(devices.clone(), memory, self.to_loop.clone());
         Box::pin(async move {
             // Also where none can register: who waits for one is told so.
@@ -103,10 +106,16 @@ impl Equipment {
                 always.await;
                 return;
             };
+            let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
+                "/var/log".into()
+            } else {
+                directory.with_file_name("log")
+            };
+            let logs = podlogs::keep(logs, home, containers.board());
             let socket = directory.with_file_name("pod-resources");
             let resources =
                 podresources::serve_or_say(socket.join("kubelet.sock"), asker, containers);
-            tokio::join!(always, devices.serve(directory), resources);
+            tokio::join!(always, devices.serve(directory), resources, logs);
         })
     }
 

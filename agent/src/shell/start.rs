@@ -235,7 +235,7 @@ pub async fn run(
     let equipment = Equipment::new(devices, memory, &found);
     let (asker, questions) = mpsc::channel(QUEUE);
     let (plugins, containers) = (equipment::directory(&config), runtimes.containers.clone());
-    let devices = equipment.serve(plugins, asker.clone(), containers.clone());
+    let devices = equipment.serve(plugins, &home, asker.clone(), containers.clone());
     let host = NodeHost::new(
         equipment,
         (runtimes.clone(), events),
