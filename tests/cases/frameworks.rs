@@ -197,3 +197,26 @@ fn a_session_stands_again_by_itself_after_the_master_was_killed() {
         }
     });
 }
+
+// Case Q95.
+#[test]
+fn a_driver_is_offered_nothing_before_its_workers_fit() {
+    let site = Site::dev(&[]);
+    runtime().block_on(async {
+        let mut raw = Raw::open(&site, "sets", "dev").await;
+        let small = || Claim::cpu_milli(10).memory_mib(16);
+        let set = |count| small().together(count).set_of(&["driver", "workers"], 2);
+        for (id, claim) in [
+            ("driver", set(1)),
+            ("workers", set(3).only_where("rack=none")),
+            ("later", small()),
+        ] {
+            raw.session.want(id, claim).await.expect("declared");
+        }
+        raw.offer("later").await;
+        assert!(raw.offers.is_empty(), "{:?}", raw.offers);
+        raw.session.want("workers", set(3)).await.expect("changed");
+        let (driver, workers) = (raw.offer("driver").await, raw.offer("workers").await);
+        assert!(driver.bundle.is_some() && driver.bundle == workers.bundle);
+    });
+}

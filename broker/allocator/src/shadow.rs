@@ -110,6 +110,21 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
     brighter
 }
 
+/// Says whether a claim could have room kept at once, and asks for more than its role waited
+/// for when these targets were worked out. By them it would get none, and others would pass it.
+#[must_use]
+pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> bool {
+    let claim = view.claim(*framework, id).filter(|it| view.is_due(it));
+    claim.is_some_and(|claim| {
+        let least = place::least(claim, view.members(*framework, id)).min(claim.remaining);
+        let role = targets.roles.get(&claim.role);
+        let wanted = times(&Charge::of_shape(&claim.shape), least);
+        wanted.iter().any(|(kind, wanted)| {
+            role.is_none_or(|it| it.demand.get(kind) < it.held.get(kind).saturating_add(wanted))
+        })
+    })
+}
+
 fn put(view: &mut View, key: Key, shadow: Option<Shadow>, brighter: &mut Vec<AgentId>) {
     let before = view.shadow(key.0, &key.1);
     let left = before.into_iter().flat_map(|before| before.places.keys());

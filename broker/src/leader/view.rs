@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_allocator::quota::Targets;
 use mete_allocator::{
     AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, RefusalView,
     RoleView, Site, View, shadow,
@@ -258,6 +259,12 @@ impl Kept {
     pub fn cast_shadows(&mut self, facts: shadow::Facts<'_>) {
         let brighter = shadow::cast(&mut self.view, self.dirty.all, facts);
         self.dirty.agents.extend(brighter);
+    }
+
+    /// Says whether these targets are too old for the shadow of a claim that has changed.
+    pub(super) fn is_ahead_of(&self, targets: &Targets) -> bool {
+        let mut changed = self.dirty.claims.iter();
+        changed.any(|key| shadow::is_ahead_of(targets, &self.view, key))
     }
 
     /// The view.
