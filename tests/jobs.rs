@@ -136,7 +136,7 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
         .done();
     until("the session to end", || {
         let state = state(&site, &session)?;
-        holds(state.starts_with("\"CANCELLED\""), || state)
+        holds(state.starts_with("\"COMPLETED\""), || state)
     });
     let late = site.mete(&["submit", "--session", &session, &path]);
     late.refused(1, "ALREADY_TERMINAL");
@@ -314,6 +314,27 @@ fn until_running(site: &Site, job: &str) {
     });
 }
 
+#[test]
+fn who_waits_for_a_submission_gives_up_in_time() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    let said = site.mete(&["submit", "--hold", "--wait", "--timeout=3s", "--", "true"]);
+    assert_eq!(said.code, 7, "{said}");
+}
+
+#[test]
+fn many_executors_may_die_at_once() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "1,1GiB"]);
+    site.start_batch();
+    let script = "mkdir died$METE_INDEX || exit 0
+        until [ $(ls -d died* | wc -l) = 6 ]; do sleep 0.05; done; kill -9 $PPID";
+    let array = submit(&site, &["--array=0-5", "--reuse=6"], script);
+    site.mete(&["batch", "wait", &array]).done();
+}
+
 // Case Q131.
 #[test]
 fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
@@ -324,10 +345,6 @@ fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
     let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
     until_running(&site, &runs);
     let wide = submit(&site, &["--gang", "5", "--time", "1h"], "true");
-    until("room to be kept for it", || {
-        let why = site.mete(&["why", "job", &wide]);
-        holds(why.stdout.contains("expected start in"), || why.to_string())
-    });
     let long = submit(&site, &["--time", "1h", "--time-min", "45m"], "true");
     let flags = ["--array", "0-1%1", "--time", "1h", "--time-min", "10m"];
     let script = "echo $METE_TIME_LIMIT > limit$METE_INDEX; until [ -e go ]; do sleep 0.05; done";

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::CommandFactory;
 use mete_model::Code;
+use tokio::runtime::Builder;
 
 use crate::args::batch::Batch;
 use crate::args::bench::Bench;
@@ -107,10 +108,18 @@ fn spoken_format(arguments: &[OsString]) -> Format {
 
 fn in_runtime(cli: Cli) -> Outcome<u8> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers(&cli.command, cores))
-        .enable_all()
-        .build();
+    let runtime = if matches!(
+        cli.command,
+        Command::Batch(crate::args::batch::Batch::Executor(_))
+    ) {
+        // It does one thing at a time: a second thread would only be woken for each.
+        Builder::new_current_thread().enable_all().build()
+    } else {
+        Builder::new_multi_thread()
+            .worker_threads(workers(&cli.command, cores))
+            .enable_all()
+            .build()
+    };
     let runtime = runtime.map_err(|error| {
         CliError::new(
             Code::Internal,
@@ -137,10 +146,7 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(command, Command::Master(Master::Start(_))) {
         cores.saturating_sub(1).max(1)
-    } else if matches!(
-        command,
-        Command::Bench(Bench::Commit(_)) | Command::Batch(crate::args::batch::Batch::Executor(_))
-    ) {
+    } else if matches!(command, Command::Bench(Bench::Commit(_))) {
         1
     } else {
         cores

@@ -302,7 +302,8 @@ impl Job {
         let cancelled = |element: &&Element| element.state == State::Cancelled;
         let mut cancelled = self.elements.iter().filter(cancelled);
         let was_away = |element: &Element| element.attempts == element.requeues;
-        (self.is_elastic() || self.spawns()) && self.counts.completed > 0 && cancelled.all(was_away)
+        let is_drained = self.spec.session.is_some_and(|it| it.closing);
+        (self.is_elastic() || is_drained) && self.counts.completed > 0 && cancelled.all(was_away)
     }
 
     /// The highest exit code, and a signal if any element ended by one.
@@ -348,8 +349,10 @@ impl Job {
         } else {
             0
         };
-        let needless = if self.spawns() && self.did_without_some() {
-            self.counts.cancelled
+        let needless = if self.spec.session.is_some() && self.counts.cancelled > 0 {
+            let all = self.elements.iter().enumerate();
+            let needless = all.filter(|(at, it)| it.state == State::Cancelled && !self.lists(*at));
+            u32::try_from(needless.count()).unwrap_or(u32::MAX)
         } else {
             0
         };
@@ -393,6 +396,14 @@ impl Job {
         image.into_iter().chain(self.spec.command.clone()).collect()
     }
 
+    /// Says whether an element is shown among its job's. A session has one for each executor that
+    /// it may ever start.
+    pub(crate) fn lists(&self, at: usize) -> bool {
+        let was_launched =
+            |it: &Element| it.attempts > 0 || it.present.as_ref().is_some_and(|it| it.attempt > 0);
+        self.spec.session.is_none() || self.elements.get(at).is_some_and(was_launched)
+    }
+
     /// One element as a message.
     #[must_use]
     pub fn element(&self, at: usize, framework: &str) -> Option<wire::Element> {
@@ -414,7 +425,11 @@ impl Job {
             node: present.node,
             agent_id: present.agent,
             node_address: present.node_address,
-            exit: element.exit.map(wire_exit),
+            // While it runs, that is of the attempt before.
+            exit: element
+                .exit
+                .filter(|_| state != wire::JobState::Running)
+                .map(wire_exit),
             reason: present.reason,
             message: present.message,
             started_ms: present.started.0,

@@ -442,6 +442,7 @@ impl BatchService for Api {
         };
         let response = self.shared.read(|queue| {
             let job = queue.find(name)?;
+            let mut listed = (from..job.elements.len()).filter(|at| job.lists(*at));
             let positions: Vec<usize> = match index {
                 Some(index) => {
                     let index = index.parse().ok().and_then(|index| job.position(index));
@@ -452,10 +453,10 @@ impl BatchService for Api {
                     };
                     vec![index.ok_or_else(missing)?]
                 }
-                None => (from..job.elements.len()).take(most).collect(),
+                None => listed.by_ref().take(most).collect(),
             };
             let next = positions.last().map_or(0, |at| at.saturating_add(1));
-            let more = index.is_none() && next > 0 && next < job.elements.len();
+            let more = index.is_none() && listed.next().is_some();
             let framework = self.shared.framework();
             Ok(wire::GetResponse {
                 row: Some(job.row()),

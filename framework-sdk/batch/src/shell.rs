@@ -15,6 +15,7 @@ use mete_sdk::{
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::timeout_at;
 
 use crate::element::Present;
 use crate::lines;
@@ -44,11 +45,15 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long to wait before the broker is asked again for what it refused or did not answer.
 const AGAIN: Duration = Duration::from_secs(1);
 
+/// Results of executors may wait for others until so long after the last turn: a write to the store
+/// costs more than a short task does.
+const TOGETHER: Duration = Duration::from_millis(10);
+
 /// Launches whose verdicts came.
 type Verdicts = Vec<LaunchVerdict>;
 
 /// Runs that make room, as the broker has answered, and until when.
-type Leaving = (Vec<RunId>, Timestamp);
+type Leaving = (TicketId, Vec<RunId>, Timestamp);
 
 pub(crate) struct Shell {
     session: Session,
@@ -56,8 +61,7 @@ pub(crate) struct Shell {
     /// Launches without a verdict yet, by job.
     in_flight: HashMap<String, u32>,
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
-    /// Tickets for which other runs were named, with their deadlines.
-    chosen: HashMap<TicketId, Timestamp>,
+    chosen: HashMap<TicketId, reclaim::Chosen>,
     leaving: (mpsc::Sender<Leaving>, mpsc::Receiver<Leaving>),
     plans: HashMap<String, Arc<Plan>>,
     loaded: bool,
@@ -157,16 +161,23 @@ impl Shell {
             let now = (self.now)();
             let next = self.shared.change(|queue| queue.release_delayed(now));
             let wait = self.longest_sleep(next);
+            let together = tokio::time::Instant::now() + TOGETHER;
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(Error::Closed) };
                     self.event(event, &mut events, &mut turn).await?;
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
-                Some((runs, deadline)) = self.leaving.1.recv() => self.leave(&runs, deadline),
+                Some(leaving) = self.leaving.1.recv() => self.answered(leaving),
                 Some(command) = commands.recv(), if self.loaded => {
                     self.command(command, &mut turn);
                     while let Ok(command) = commands.try_recv() {
+                        self.command(command, &mut turn);
+                    }
+                    while turn.replies.is_empty()
+                        && self.lines.expect_more()
+                        && let Ok(Some(command)) = timeout_at(together, commands.recv()).await
+                    {
                         self.command(command, &mut turn);
                     }
                 }

@@ -267,6 +267,12 @@ mod tests {
     }
 
     #[test]
+    fn an_indented_directive_is_not_dropped() {
+        let spec = read_text("#!/bin/sh\n  #SBATCH --array=0-3\necho\n").expect("a job");
+        assert_eq!(spec.array, "0-3");
+    }
+
+    #[test]
     fn lines_of_a_script_say_what_flags_say() {
         let text = "#!/bin/bash\n# a comment\n#BATCH --cpus 2 --memory 1GiB # enough\n\
                     #BATCH --env 'A=b c' --array 0-9%3\n#BATCHES are no lines of ours\necho\n";

@@ -124,6 +124,22 @@ fn ceilings(spec: &JobSpec) -> String {
     cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
 }
 
+/// How many elements a job has; that a session is an array too is nothing to its user.
+fn breadth(spec: &JobSpec) -> (&'static str, String) {
+    let Some(session) = spec.session else {
+        return ("array", spec.array.clone());
+    };
+    let end = if session.closing {
+        ", until its tasks are done"
+    } else {
+        ""
+    };
+    (
+        "executors",
+        format!("{} to {}{end}", session.min, session.max),
+    )
+}
+
 fn text(
     client: &Client,
     row: &JobRow,
@@ -162,7 +178,7 @@ fn text(
             ("runs in", row.in_session.clone())
         },
         ("at most", ceilings(spec)),
-        ("array", spec.array.clone()),
+        breadth(spec),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", waited),
         ("ran", list::ran(row)),

@@ -104,9 +104,6 @@ async fn one(
                         let Some(row) = change.row else { continue };
                         let running = until == WaitFor::Running && row.running > 0;
                         let enough = row.ended_ms != 0 || running;
-                        if !enough && row.running > 0 {
-                            progress.say(&state(&row));
-                        }
                         last = Some(row);
                         if enough {
                             break;
@@ -118,6 +115,9 @@ async fn one(
                     return Err(left(job));
                 }
                 _ = ticks.tick() => {
+                    if let Some(row) = last.as_ref().filter(|row| row.running > 0) {
+                        progress.say(&state(row));
+                    }
                     progress.tick();
                     // Why it waits is asked for now and then, and never waited for long.
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)

@@ -291,9 +291,9 @@ impl Queue {
                     .jobs
                     .retain(|job| self.jobs.get(job).is_some_and(|it| !it.is_over()));
                 let is_done = settings.closing && session.jobs.is_empty();
-                if is_done && settings.spawns && running > 0 {
+                if is_done && running > 0 {
                     // They leave by themselves, and so end well.
-                    settings.idle_ms = 1;
+                    (settings.idle_ms, settings.min) = (1, 0);
                 } else if is_done || session.failures >= MOST_FAILURES {
                     if !std::mem::replace(&mut session.stops, true) {
                         self.stop_session(&name, now);

@@ -1,11 +1,22 @@
 //! Notices that elements are to make room.
 
+use std::collections::BTreeSet;
+
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error, Reclaim, RunId, Session};
 use tokio::time::Instant;
 
-use super::Shell;
+use super::{Leaving, Shell};
 use crate::queue::Answer;
+
+/// A ticket for which other runs were named.
+pub(super) struct Chosen {
+    until: Timestamp,
+    /// The broker's answer is on its way.
+    is_open: bool,
+    /// Whom it had suggested.
+    spared: BTreeSet<RunId>,
+}
 
 impl Shell {
     /// Says which elements rather go than the suggested ones. They work until the deadline all the
@@ -19,7 +30,15 @@ impl Shell {
         let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let deadline = Timestamp(now.0.saturating_add(left));
         // It chooses once: those that it has told to leave cannot be told to stay.
-        self.chosen.retain(|_, until| *until >= now);
+        self.chosen.retain(|_, it| it.until >= now);
+        if self
+            .chosen
+            .get(&notice.ticket)
+            .is_some_and(|it| it.is_open && notice.runs.iter().all(|run| it.spared.contains(run)))
+        {
+            // Repeated before our choice was heard.
+            return;
+        }
         let answer = if self.chosen.contains_key(&notice.ticket) {
             Answer::Nothing
         } else {
@@ -27,7 +46,14 @@ impl Shell {
         };
         let is_open = matches!(answer, Answer::Others(_) | Answer::Elsewhere(_));
         if is_open {
-            self.chosen.insert(notice.ticket, deadline);
+            self.chosen.insert(
+                notice.ticket,
+                Chosen {
+                    until: deadline,
+                    is_open,
+                    spared: notice.runs.iter().cloned().collect(),
+                },
+            );
         } else {
             self.leave(&notice.runs, deadline);
         }
@@ -43,13 +69,21 @@ impl Shell {
                 }
             };
             if is_open {
-                let _loop_gone = leaving.send((runs, deadline)).await;
+                let _loop_gone = leaving.send((notice.ticket, runs, deadline)).await;
             }
         });
     }
 
+    /// The broker has said who makes room after our choice.
+    pub(super) fn answered(&mut self, (ticket, runs, deadline): Leaving) {
+        self.chosen
+            .entry(ticket)
+            .and_modify(|it| it.is_open = false);
+        self.leave(&runs, deadline);
+    }
+
     /// It is settled that these runs make room: they are warned, and executors get no more tasks.
-    pub(super) fn leave(&self, runs: &[RunId], deadline: Timestamp) {
+    fn leave(&self, runs: &[RunId], deadline: Timestamp) {
         self.shared.change(|queue| {
             queue.evicted_at(runs, deadline);
             queue.feed_no_more(runs);

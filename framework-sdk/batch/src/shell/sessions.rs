@@ -1,6 +1,7 @@
 //! Executors of sessions: what they say goes into the queue, what the queue says goes to them.
 
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::attach_response::What;
@@ -11,6 +12,9 @@ use super::Shell;
 use crate::executors::{Said, run_of};
 use crate::queue::Order;
 
+/// A task that has taken longer is not about to end.
+const SHORT: Duration = Duration::from_millis(100);
+
 /// An open stream to an executor.
 struct Line {
     stream: u64,
@@ -18,11 +22,23 @@ struct Line {
     /// Results up to this number are in the queue, and up to that one the executor knows it.
     heard: u64,
     told: u64,
+    /// When it was given the task that it has not answered yet.
+    fed: Option<Instant>,
 }
 
 /// All of them.
 #[derive(Default)]
 pub(super) struct Lines(HashMap<RunId, Line>);
+
+impl Lines {
+    /// Says whether results wait to be stored, and more than these are about to come.
+    pub(super) fn expect_more(&self) -> bool {
+        let waiting = self.0.values().filter(|it| it.told < it.heard).count();
+        let now = Instant::now();
+        let fed = self.0.values().filter_map(|it| it.fed);
+        waiting > 0 && fed.filter(|at| now.duration_since(*at) < SHORT).count() > waiting
+    }
+}
 
 fn assigned(run: &RunId) -> Option<wire::Assigned> {
     Some(wire::Assigned {
@@ -66,6 +82,7 @@ impl Shell {
                         words: line,
                         heard: heard.unwrap_or(0),
                         told: 0,
+                        fed: None,
                     };
                     self.lines.0.insert(run, line);
                 }
@@ -75,6 +92,7 @@ impl Shell {
                 let line = self.lines.0.get_mut(&run);
                 if let Some(line) = line.filter(|line| line.stream == stream) {
                     line.heard = line.heard.max(result.number);
+                    line.fed = None;
                     self.shared.change(|queue| queue.result(&run, &result, now));
                 }
             }
@@ -128,6 +146,9 @@ impl Shell {
 impl Line {
     fn say(&mut self, what: Option<What>) -> bool {
         self.told = self.heard;
+        if matches!(what, Some(What::Run(_))) {
+            self.fed = Some(Instant::now());
+        }
         let word = wire::AttachResponse {
             taken: self.told,
             what,

@@ -244,11 +244,16 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
     queue
         .alter(&session, &closing, false, NOW)
         .expect("it is open");
-    queue.release_delayed(NOW);
+    queue.release_delayed(Timestamp(NOW.0 + 1));
     let last = executors
         .iter()
         .find(|run| gone.iter().all(|(gone, _)| gone != *run));
-    assert_eq!(queue.take_kills().as_slice(), last.cloned().as_slice());
+    let last = last.expect("one stays");
+    assert_eq!(feed(&mut queue), [(last.clone(), Order::Leave)]);
+    queue.update(&finished(last), NOW);
+    queue.release_delayed(NOW);
+    let row = queue.find(&session).expect("it is known").row();
+    assert_eq!((row.state(), row.cancelled), (wire::JobState::Completed, 0));
 }
 
 #[test]
@@ -288,4 +293,16 @@ fn a_session_that_bears_no_failure_ends_with_the_first_and_gives_nothing_out_any
         let ended = if aborts { executors } else { Vec::new() };
         assert_eq!(queue.take_kills(), ended);
     }
+}
+
+#[test]
+fn only_executors_that_were_launched_are_listed() {
+    let (mut queue, session) = queue(wire::Session {
+        min: 2,
+        max: 2,
+        ..wire::Session::default()
+    });
+    executors(&mut queue, &session, 2);
+    let job = queue.find(&session).expect("it is open");
+    assert_eq!((0..100).filter(|at| job.lists(*at)).count(), 2);
 }

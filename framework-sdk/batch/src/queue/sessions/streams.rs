@@ -231,7 +231,9 @@ impl Queue {
         let work = session.executors.remove(&at).and_then(|it| it.work);
         // What uses too much memory takes its executor with it, and is to blame.
         let is_to_blame = work.is_some() && end.reason == Some(Code::OutOfMemory);
-        if end.phase == TaskPhase::Failed && !is_to_blame {
+        // One that loads nothing and came as far as a task can start: its tries are bounded.
+        let has_begun = work.is_some() && self.jobs.get(&number).is_some_and(Job::spawns);
+        if end.phase == TaskPhase::Failed && !is_to_blame && !has_begun {
             session.failures = session.failures.saturating_add(1);
             session.failure = end.reason.map(|code| (code, end.message.clone()));
         }
