@@ -193,6 +193,9 @@ fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
         ours["memory"]["workingSetBytes"].as_u64() > Some(0),
         "{ours}"
     );
+    let metrics = ask("metrics/cadvisor");
+    let named = format!("image={IMAGE:?},namespace=\"default\",pod={pod:?}");
+    assert_eq!(metrics.matches(&named).count(), 3, "{metrics}");
     let metrics = ask("metrics/resource");
     let named = format!("pod=\"{pod}\"");
     assert!(

@@ -219,6 +219,12 @@ impl Session {
         self.core.view().snapshot()
     }
 
+    /// The runs of a [`snapshot`](Self::snapshot) in no order and without a copy. The session
+    /// stands still meanwhile: a `visit` that calls it never returns.
+    pub fn for_each_run(&self, visit: impl FnMut(&RunInfo)) {
+        self.core.view().live_runs().for_each(visit);
+    }
+
     /// A run that is not over.
     #[must_use]
     pub fn run(&self, run: &RunId) -> Option<RunInfo> {

@@ -131,8 +131,7 @@ impl View {
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let live = self.runs.values().filter(|run| !run.ended);
-        let mut runs: Vec<&RunInfo> = live.map(|run| &run.info).collect();
+        let mut runs: Vec<&RunInfo> = self.live_runs().collect();
         runs.sort_unstable_by(|a, b| a.run.cmp(&b.run));
         Snapshot {
             runs: runs.into_iter().cloned().collect(),
@@ -140,6 +139,14 @@ impl View {
             suppressed_roles: self.suppressed.clone(),
             revision: self.revision,
         }
+    }
+
+    /// Runs that are not over, in no order.
+    pub(crate) fn live_runs(&self) -> impl Iterator<Item = &RunInfo> {
+        self.runs
+            .values()
+            .filter(|run| !run.ended)
+            .map(|run| &run.info)
     }
 
     /// What an offer for this claim may have been made for, the newest first.

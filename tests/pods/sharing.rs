@@ -20,7 +20,7 @@ fn each_container_has_its_own_device(stage: &Stage) {
     let all = [("a", gpu()), ("b", gpu()), ("side", json!({}))];
     stage.run(&pod(
         "two",
-        &all.map(|(name, wants)| container(name, "", wants)),
+        &all.map(|(name, wants)| container(name, &format!("echo I am {name}"), wants)),
     ));
     let cards = ["a", "b", "side"].map(|name| stage.exec("two", name, "echo $CARDS"));
     assert_eq!(cards, ["0", "1", ""]);
@@ -36,7 +36,49 @@ fn each_container_has_its_own_device(stage: &Stage) {
         );
         assert_eq!(told["containers"][1]["devices"][0]["device_ids"][0], "1");
     }
+    collectors_find_logs(stage);
     stage.delete("two");
+}
+
+fn collectors_find_logs(stage: &Stage) {
+    for name in ["a", "side"] {
+        let both = format!(
+            "cat log/pods/default_two_*/{name}/0.log log/containers/two_default_{name}-*.log"
+        );
+        until(&both, || {
+            let said = Command::new("sh")
+                .args(["-c", &both])
+                .current_dir(stage.site.path(""))
+                .output();
+            let said = String::from_utf8(said.expect("it runs").stdout).expect("text");
+            holds(
+                said.matches(&format!(" stdout F I am {name}\n")).count() == 2,
+                || said,
+            )
+        });
+    }
+}
+
+fn a_node_that_takes_nothing_says_so(stage: &Stage, name: &str) {
+    for (verb, is_tainted) in [("deactivate", true), ("reactivate", false)] {
+        stage.site.mete(&["node", verb, name, "--yes"]).done();
+        stage.until(&format!("node/{name}"), verb, |node| {
+            node["spec"]["taints"]
+                .to_string()
+                .contains("mete/unavailable")
+                == is_tainted
+        });
+    }
+}
+
+fn a_node_that_is_deleted_is_soon_there_again(stage: &Stage, name: &str) {
+    done(
+        &stage.plane,
+        &["delete", &format!("node/{name}"), "--wait=false"],
+    );
+    stage.until(&format!("node/{name}"), "to be back", |node| {
+        condition(node, "Ready")["status"] == "True"
+    });
 }
 
 fn what_no_node_can_run_says_why_and_is_no_demand(stage: &Stage) {
@@ -148,5 +190,8 @@ fn pods_have_what_they_ask_for_until_its_owner_does() {
     what_no_node_can_run_says_why_and_is_no_demand(&stage);
     pods_borrow_the_node(&mut stage);
     a_bind_may_be_repeated(&mut stage);
+    let node = crate::name_of(&get(&stage.plane, &["nodes"]).expect("one")["items"][0]);
+    a_node_that_takes_nothing_says_so(&stage, &node);
     as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(&stage);
+    a_node_that_is_deleted_is_soon_there_again(&stage, &node);
 }

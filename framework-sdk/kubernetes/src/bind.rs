@@ -13,6 +13,7 @@ use kube::api::PostParams;
 use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, TaskPhase};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::book::{is_waiting, node_of};
 use crate::dra::{self, Chosen};
@@ -27,6 +28,10 @@ const TRIES: u32 = 4;
 
 /// How long a verdict is waited for; below the time that the scheduler waits for us.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Grants that follow one another within this time leave together: one write of the masters, one
+/// round of their allocator. The scheduler does not wait for a bind before its next pod.
+const TOGETHER: Duration = Duration::from_millis(100);
 
 /// Labels of a pod's run: where the pod is found.
 pub(crate) const NAMESPACE: &str = "namespace";
@@ -171,7 +176,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
     let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
-    for _ in 0..TRIES {
+    for tried in 0..TRIES {
         let (mut run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = standing {
             let is_ending = info.phase == TaskPhase::Finishing || shared.is_left(&run);
@@ -204,7 +209,8 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::NotOffered,
             ) => {
                 shared.look.notify_one();
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                // In a large cluster the next picture takes longer.
+                tokio::time::sleep(Duration::from_millis(100 << tried)).await;
             }
             _ => return Err(format!("{}: {}", reason.code, reason.detail)),
         }
@@ -213,6 +219,16 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
         }
     }
     Err(last)
+}
+
+/// When a grant leaves that is wanted now: at once, unless others have just left.
+fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
+    let next = match *last {
+        Some(ahead) if ahead > now => ahead,
+        Some(past) => now.max(past + TOGETHER),
+        None => now,
+    };
+    *last.insert(next)
 }
 
 /// Sends the grant on its way. Nobody who gives up waiting takes it back: whoever asks next finds
@@ -241,7 +257,9 @@ async fn begin(
     locked(&shared.granting).insert(run.clone(), told);
     shared.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
+    let leaves = departure(&mut locked(&shared.departure), Instant::now());
     tokio::spawn(async move {
+        sleep_until(leaves).await;
         let granted = match shared.session.grant(grant).await {
             Ok(verdicts) => verdicts.into_iter().next().map_or_else(
                 || Err(Reason::new(Code::Internal, "no verdict came")),
@@ -358,4 +376,20 @@ async fn post(shared: &Shared, asked: &Asked, annotations: Value) -> Result<(), 
         true => Unbound::Surely(why),
         false => Unbound::Perhaps(why),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lone_grant_leaves_at_once_and_those_behind_it_together() {
+        let (begun, mut last) = (Instant::now(), None);
+        let leaves =
+            [0, 10, 90, 150, 900].map(|at| departure(&mut last, begun + Duration::from_millis(at)));
+        assert_eq!(
+            leaves.map(|at| (at - begun).as_millis()),
+            [0, 100, 100, 200, 900]
+        );
+    }
 }

@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use k8s_openapi::api::core::v1::Pod;
@@ -22,26 +25,68 @@ use crate::{advertised, pod, why};
 /// A pod, and the names of some ten thousand nodes.
 const MOST_BYTES: usize = 8 << 20;
 
+const NO_LEADER: &str = "NO_LEADER: no master says what is free";
+
+/// The scheduler stands still until it has the answer, so nothing is copied: names of nodes have no
+/// signs that JSON would escape.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Question {
-    pod: Pod,
-    node_names: Option<Vec<String>>,
+struct Question<'a, P> {
+    pod: P,
+    #[serde(borrow)]
+    node_names: Option<Vec<&'a str>>,
+}
+
+/// As much of a pod as it takes to find it in the book.
+#[derive(Debug, Deserialize)]
+struct Named {
+    metadata: Version,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Version {
+    uid: Option<String>,
+    resource_version: Option<String>,
+}
+
+type Answer<T> = Result<T, (StatusCode, String)>;
+
+impl<'a> Question<'a, Arc<Pod>> {
+    /// The pod is read only if the watch has not brought this very version.
+    fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
+        let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
+        let Question::<Named> { pod, node_names } = serde_json::from_slice(body).map_err(bad)?;
+        let Version {
+            uid,
+            resource_version,
+        } = pod.metadata;
+        let known = uid.and_then(|uid| shared.pod(&uid));
+        let pod = match known.filter(|it| it.metadata.resource_version == resource_version) {
+            Some(pod) => pod,
+            None => Arc::new(
+                serde_json::from_slice::<Question<'_, Pod>>(body)
+                    .map_err(bad)?
+                    .pod,
+            ),
+        };
+        Ok(Self { pod, node_names })
+    }
 }
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Filtered {
-    node_names: Vec<String>,
-    failed_nodes: BTreeMap<String, String>,
-    failed_and_unresolvable_nodes: BTreeMap<String, String>,
+struct Filtered<'a> {
+    node_names: Vec<&'a str>,
+    failed_nodes: BTreeMap<&'a str, String>,
+    failed_and_unresolvable_nodes: BTreeMap<&'a str, String>,
     error: String,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Scored {
-    host: String,
+struct Scored<'a> {
+    host: &'a str,
     score: u32,
 }
 
@@ -75,64 +120,56 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
     served.map_err(|error| Error::Listener(error.to_string()))
 }
 
-async fn filter(State(shared): State<Arc<Shared>>, Json(asked): Json<Question>) -> Json<Filtered> {
+async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
+    let asked = Question::read(&shared, &body)?;
+    Ok(Json(filtered(&shared, asked).await).into_response())
+}
+
+async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtered<'a> {
     let mut answer = Filtered::default();
     if !shared.has_begun() {
         "BUSY: the framework is beginning".clone_into(&mut answer.error);
-        return Json(answer);
+        return answer;
     }
     let Some(names) = asked.node_names else {
         "the extender has to be configured with nodeCacheCapable: true"
             .clone_into(&mut answer.error);
-        return Json(answer);
+        return answer;
     };
     if let Some(node) = names.iter().find(|name| shared.is_ours(name)) {
-        advertised::learn(&shared, &asked.pod, node).await;
+        advertised::learn(shared, &asked.pod, node).await;
     }
-    let shape = own_shape(&shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
+    let shape = own_shape(shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
     let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.is_fresh();
     let places = shared.places();
     for name in names {
-        if !shared.is_ours(&name) {
-            answer.node_names.push(name);
-            continue;
-        }
-        let shape = match &shape {
-            Ok(shape) => shape,
-            Err(why) => {
-                answer
-                    .failed_and_unresolvable_nodes
-                    .insert(name, why.clone());
-                continue;
-            }
+        let obstacle = match shape.as_ref().map(|shape| places.fit(name, shape)) {
+            Ok(Ok(_)) if is_fresh => None,
+            _ if !shared.is_ours(name) => None,
+            Ok(Ok(_)) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
+            Ok(Err(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
+            Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.clone())),
         };
-        match places.fit(&name, shape) {
-            Ok(_) if is_fresh => answer.node_names.push(name),
-            Ok(_) => {
-                let why = "NO_LEADER: no master says what is free";
-                answer.failed_nodes.insert(name, why.to_owned());
-            }
-            Err(obstacle) => {
-                answer.failed_nodes.insert(name, obstacle.to_string());
-            }
+        match obstacle {
+            Some((failed, why)) => drop(failed.insert(name, why)),
+            None => answer.node_names.push(name),
         }
     }
-    Json(answer)
+    answer
 }
 
-async fn prioritize(
-    State(shared): State<Arc<Shared>>,
-    Json(asked): Json<Question>,
-) -> Json<Vec<Scored>> {
+async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
+    let asked = Question::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
     let places = shared.places();
     let names = asked.node_names.unwrap_or_default().into_iter();
     let scored = names.map(|host| Scored {
-        score: places.score(&host, &shape),
+        score: places.score(host, &shape),
         host,
     });
-    Json(scored.collect())
+    // The scheduler adds what it is told, and takes long to read it.
+    Ok(Json(scored.filter(|it| it.score > 0).collect::<Vec<_>>()).into_response())
 }
 
 async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) -> Json<Bound> {
@@ -163,8 +200,8 @@ mod tests {
     #[test]
     fn the_words_are_those_of_the_scheduler() {
         let asked = r#"{"Pod":{"metadata":{"name":"a"}},"Nodes":null,"NodeNames":["n1"]}"#;
-        let asked: Question = serde_json::from_str(asked).expect("a question");
-        assert_eq!(asked.node_names.as_deref(), Some(&["n1".to_owned()][..]));
+        let asked: Question<'_, Pod> = serde_json::from_str(asked).expect("a question");
+        assert_eq!(asked.node_names.as_deref(), Some(&["n1"][..]));
         let asked = r#"{"PodName":"a","PodNamespace":"b","PodUID":"c","Node":"d"}"#;
         let asked: Binding = serde_json::from_str(asked).expect("a binding");
         assert_eq!(asked.pod_uid, "c");

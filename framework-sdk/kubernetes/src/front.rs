@@ -39,7 +39,10 @@ impl Front {
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
-        tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
+        // An imagined agent has no address.
+        if !agent.is_empty() {
+            tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
+        }
         let mut door = None;
         if let Some(serving) = serving {
             match serve(shared, serving, (node, agent), &mut tasks).await {

@@ -42,18 +42,22 @@ pub(crate) struct Lease {
     renewed: Option<Instant>,
     /// Of the object as it was written last.
     version: Option<String>,
+    own_uid: Option<String>,
+    /// It had to be made anew, as happens when its node is deleted.
+    was_gone: bool,
     /// That it has run out.
     is_told: bool,
 }
 
 impl Lease {
     /// The agent is alive now; the node object has this UID. Says whether the lease has run out
-    /// since the last time.
+    /// or was taken away since the last time.
     pub(crate) fn lives(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
         self.heard = Some(Instant::now());
         let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LATE);
-        has_lapsed && !std::mem::replace(&mut self.is_told, true)
+        std::mem::take(&mut self.was_gone)
+            || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
     }
 
     fn is_due(&self) -> bool {
@@ -73,6 +77,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
                     if let Some(lease) = shared.leases().get_mut(&name) {
                         lease.renewed = Some(Instant::now());
                         lease.is_told = false;
+                        lease.was_gone |=
+                            lease.own_uid.is_some() && lease.own_uid != written.metadata.uid;
+                        lease.own_uid = written.metadata.uid;
                         lease.version = written.metadata.resource_version;
                     }
                 }

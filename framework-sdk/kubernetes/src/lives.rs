@@ -162,12 +162,16 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
     // Whoever binds it now is done before it is said that it waits on.
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
+    let is_here = |pod: &Pod| node_of(pod).is_some_and(|node| shared.is_ours(node));
+    if shared.pod(uid).is_some_and(|pod| is_here(&pod)) {
+        shared.book().again(uid.to_owned());
+        return Ok(());
+    }
     if update.is_terminal() {
         let (namespace, name) = place_of(pod);
         let found = shared.pods_in(namespace).get_opt(name).await;
         let found = found.map_err(|error| error.to_string())?;
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
-        let is_here = |found: &Pod| node_of(found).is_some_and(|node| shared.is_ours(node));
         if let Some(found) = found.filter(is_here) {
             shared.book().note(&found);
             return Err("it was bound meanwhile".to_owned());

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Service, Taint};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use mete_sdk::model::AgentId;
 use mete_sdk::model::constraints::TAINT;
 use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
@@ -40,6 +41,9 @@ const AT_ONCE: usize = 32;
 /// Between writes of the same node, at least and at most.
 const WRITE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(240));
 
+/// The rest between two looks at all nodes grows by this with each.
+const PER_NODE: Duration = Duration::from_millis(1);
+
 /// An agent that has been away for so long does not come back by itself.
 const FORGET: Duration = Duration::from_secs(600);
 
@@ -50,6 +54,8 @@ struct Kept {
     place: Option<Place>,
     object: Value,
     amounts: Value,
+    /// Of what both were made last: the place, and what we held there.
+    shown: Option<(Place, Resources)>,
     /// Those of its taints that are ours.
     taints: Vec<Taint>,
     /// Since when it has been ready without a break.
@@ -91,7 +97,8 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         kept.extend(written.into_iter().flatten());
         shared.begin();
         // Each write lets the scheduler try again: what changes together is written together.
-        rest(took, Duration::from_millis(100)).await;
+        let for_all = PER_NODE.saturating_mul(u32::try_from(kept.len()).unwrap_or(u32::MAX));
+        rest(took, for_all.clamp(WRITE.0 / 10, WRITE.0)).await;
     }
 }
 
@@ -155,6 +162,32 @@ async fn serving(shared: &Shared) -> Option<Serving> {
 }
 
 impl Kept {
+    /// Its agent is there now.
+    fn lives(&mut self, shared: &Shared, name: &str) {
+        let was_away = self.alive.elapsed() > LATE;
+        self.alive = Instant::now();
+        let has_lapsed = shared
+            .leases()
+            .entry(name.to_owned())
+            .or_default()
+            .lives(&self.uid);
+        if was_away || has_lapsed {
+            // Others may have said meanwhile that it is not ready, or have deleted it.
+            self.since = second(Timestamp::now());
+            self.written = None;
+        }
+    }
+
+    /// Says whether there is nothing to write, which holds for most nodes at most times.
+    fn shows(&self, place: &Place, held: &Resources) -> bool {
+        let is_recent = self.written.is_some_and(|at| at.elapsed() < WRITE.1);
+        is_recent
+            && self
+                .shown
+                .as_ref()
+                .is_some_and(|it| it.0 == *place && it.1 == *held)
+    }
+
     fn found(node: Node) -> Self {
         Self {
             taints: taints_of(&node).0,
@@ -162,6 +195,7 @@ impl Kept {
             place: None,
             object: Value::Null,
             amounts: Value::Null,
+            shown: None,
             since: second(Timestamp::now()),
             written: None,
             touched: None,
@@ -173,34 +207,40 @@ impl Kept {
 
 /// Everything that there may be to write.
 fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
-    let mut held: BTreeMap<String, Resources> = BTreeMap::new();
+    let mut held: BTreeMap<AgentId, Resources> = BTreeMap::new();
     let mut alive = BTreeSet::new();
-    for info in shared.session.snapshot().runs {
-        if let Some(name) = Shared::node_of(&info) {
-            held.entry(name.clone()).or_default().add(&info.resources);
+    shared.session.for_each_run(|info| {
+        if let Some(agent) = info.agent {
+            held.entry(agent).or_default().add(&info.resources);
             if info.agent_condition == AgentCondition::Ready {
-                alive.insert(name);
+                alive.insert(agent);
             }
         }
-    }
+    });
     let places = shared.places();
     let names = places.nodes().keys().chain(kept.keys()).cloned();
     let names: BTreeSet<String> = names.collect();
     let looks = names.into_iter().map(|name| {
         let kept = kept.remove(&name);
         // An agent on which nothing may be started is alive all the same: its runs tell.
-        let last = kept.as_ref().and_then(|kept| kept.place.clone());
-        let last = last.filter(|_| alive.contains(&name)).map(|mut place| {
+        let last = || {
+            let mut place = kept
+                .as_ref()?
+                .place
+                .clone()
+                .filter(|it| alive.contains(&it.agent.agent))?;
             place.room = Resources::default();
-            place
-                .agent
-                .labels
-                .insert(format!("{TAINT}unavailable"), String::new());
-            place
-        });
+            let labels = &mut Arc::make_mut(&mut place.agent).labels;
+            labels.insert(format!("{TAINT}unavailable"), String::new());
+            Some(place)
+        };
+        let place = places.nodes().get(&name).cloned().or_else(last);
         Look {
-            place: places.nodes().get(&name).cloned().or(last),
-            held: held.remove(&name).unwrap_or_default(),
+            held: place
+                .as_ref()
+                .and_then(|it| held.remove(&it.agent.agent))
+                .unwrap_or_default(),
+            place,
             name,
             kept,
         }
@@ -241,17 +281,9 @@ async fn one(
             }
         },
     };
-    let was_away = kept.alive.elapsed() > LATE;
-    kept.alive = Instant::now();
-    let has_lapsed = shared
-        .leases()
-        .entry(name.clone())
-        .or_default()
-        .lives(&kept.uid);
-    if was_away || has_lapsed {
-        // Others may have said meanwhile that it is not ready.
-        kept.since = second(Timestamp::now());
-        kept.written = None;
+    kept.lives(shared, &name);
+    if kept.shows(&place, &held) {
+        return Some((name, kept));
     }
     let agent = &place.agent.node_address;
     let front = match kept.front.take().filter(|front| front.agent == *agent) {
@@ -336,6 +368,7 @@ async fn write(
     let nodes: Api<Node> = Api::all(client.clone());
     let params = PatchParams::apply(MANAGER).force();
 
+    kept.shown = None;
     let last = kept.written.map(|at| at.elapsed());
     if last.is_some() && kept.touched.is_some_and(|at| at.elapsed() < WRITE.0) {
         return Ok(());
@@ -352,6 +385,7 @@ async fn write(
         kept.touched = Some(Instant::now());
     }
     if amounts == kept.amounts && last.is_some_and(|last| last < WRITE.1) {
+        kept.shown = Some((place.clone(), held.clone()));
         return Ok(());
     }
     let door = kept.front.as_ref().and_then(|front| front.door);

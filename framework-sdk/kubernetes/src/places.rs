@@ -5,8 +5,9 @@
 //! is on offer to this framework is free for it, whichever pod it was offered for: a grant that
 //! names it is the accept, and the broker takes the offer back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::container::RUNTIME;
@@ -18,9 +19,9 @@ use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, Shape, Spot};
 const LONGEST_NAME: usize = 253;
 
 /// One agent as a node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    pub(crate) agent: FreeAgent,
+    pub(crate) agent: Arc<FreeAgent>,
     /// What the next pod may have: free or on offer to us, and not on its way to another pod.
     pub(crate) room: Resources,
     /// Tasks that are on offer to us there.
@@ -60,7 +61,7 @@ struct Taken {
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
-    nodes: BTreeMap<String, Place>,
+    nodes: HashMap<String, Place>,
     names: BTreeMap<AgentId, String>,
     offers: BTreeMap<OfferId, Offer>,
     taken: BTreeMap<RunId, Taken>,
@@ -79,16 +80,20 @@ impl Places {
         self.taken
             .retain(|_, taken| taken.granted.is_none_or(|at| at >= looks));
         self.names.clear();
-        self.nodes.clear();
+        let mut before = std::mem::take(&mut self.nodes);
         for agent in view.agents() {
             if !agent.labels.contains_key(RUNTIME) {
                 continue;
             }
             let name = node_name(&agent.node, agent.agent);
             self.names.insert(agent.agent, name.clone());
+            let same = before
+                .remove(&name)
+                .map(|it| it.agent)
+                .filter(|it| **it == *agent);
             let place = Place {
                 room: agent.free.clone(),
-                agent: agent.clone(),
+                agent: same.unwrap_or_else(|| Arc::new(agent.clone())),
                 offered: 0,
             };
             self.nodes.insert(name, place);
@@ -149,7 +154,7 @@ impl Places {
     }
 
     /// All nodes by name.
-    pub(crate) fn nodes(&self) -> &BTreeMap<String, Place> {
+    pub(crate) fn nodes(&self) -> &HashMap<String, Place> {
         &self.nodes
     }
 

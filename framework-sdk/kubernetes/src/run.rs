@@ -147,18 +147,21 @@ pub async fn run(
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
-    // On their own: no walk over all pods makes a lease late.
+    // On their own: no walk over all pods makes a lease late, or keeps the scheduler waiting.
     let mut beside = tokio::task::JoinSet::new();
     let own = Arc::clone(&shared);
-    beside.spawn(async move { tokio::join!(leases::run(&own), standby::hold(&own)) });
+    beside.spawn(async move {
+        tokio::join!(leases::run(&own), standby::hold(&own));
+        Err(mete_sdk::Error::Closed.into())
+    });
+    beside.spawn(extender::serve(Arc::clone(&shared), listener));
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = listen(&shared, events) => ended,
-        ended = extender::serve(Arc::clone(&shared), listener) => ended,
         () = look(&shared) => Ok(()),
         () = Box::pin(dra::run(&shared, watching.clone())) => Ok(()),
         () = watch(&shared, watching) => Ok(()),
-        _ = beside.join_next() => Err(mete_sdk::Error::Closed.into()),
+        Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = demand::run(&shared) => Ok(()),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)) => Ok(()),

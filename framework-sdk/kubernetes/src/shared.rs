@@ -27,7 +27,7 @@ use crate::{demand, dra};
 const FRESH: Duration = Duration::from_secs(30);
 
 /// Doors in front of pods that are bound: one at a time through each.
-const DOORS: usize = 64;
+const DOORS: usize = 256;
 
 /// See the module.
 pub(crate) struct Shared {
@@ -80,6 +80,8 @@ pub(crate) struct Shared {
     pub(crate) advertised: Mutex<BTreeSet<ClassPath>>,
     /// Grants on their way.
     pub(crate) granting: Mutex<BTreeMap<RunId, Granting>>,
+    /// When the last of them left, or the next ones will.
+    pub(crate) departure: Mutex<Option<tokio::time::Instant>>,
     doors: [tokio::sync::Mutex<()>; DOORS],
     /// The broker has told which runs there are.
     known: watch::Sender<bool>,
@@ -134,6 +136,7 @@ impl Shared {
             reports: Mutex::default(),
             ours: Mutex::default(),
             granting: Mutex::default(),
+            departure: Mutex::default(),
             advertised: Mutex::default(),
             sizes: Mutex::default(),
             paused: Mutex::default(),
@@ -491,10 +494,10 @@ impl Shared {
 }
 
 /// Rests after a walk over all pods or nodes that took so long: at least `least`, and in a large
-/// cluster so long that such walks take a twentieth of a core.
+/// cluster so long that such walks take a fiftieth of a core.
 pub(crate) async fn rest(took: Duration, least: Duration) {
     const MOST: Duration = Duration::from_secs(2);
-    tokio::time::sleep(took.saturating_mul(20).min(MOST).max(least)).await;
+    tokio::time::sleep(took.saturating_mul(50).min(MOST).max(least)).await;
 }
 
 async fn until(holds: &watch::Sender<bool>) {

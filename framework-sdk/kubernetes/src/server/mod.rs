@@ -4,7 +4,7 @@
 //! access    who may ask: a certificate of the apiserver's own authority, then its own rules
 //! logs      /containerLogs
 //! streams   /exec, /attach, /portForward: passed on to the container runtime as they come
-//! stats     /stats/summary, /metrics/resource
+//! stats     /stats/summary, /metrics/resource, /metrics/cadvisor
 //! ```
 //!
 //! Each virtual node has a port of its own. Bytes come from its agent; the runtime's streams are
@@ -226,6 +226,7 @@ impl Server {
                 self.logs(found, container, &Query::of(&request)).await
             }
             ["stats", "summary"] => self.summary().await,
+            ["metrics", "cadvisor"] => self.cadvisor().await,
             ["metrics", "resource"] if is_read => self.metrics().await,
             [what @ ("exec" | "attach"), namespace, pod, rest @ ..] => {
                 let (uid, container) = match rest {

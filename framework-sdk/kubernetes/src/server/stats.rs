@@ -1,4 +1,4 @@
-//! What a node and its pods use, in the two forms in which Kubernetes' own tools ask for it.
+//! What a node and its pods use, in the forms in which Kubernetes' own tools ask for it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -126,6 +126,32 @@ impl Server {
         Ok(whole(StatusCode::OK, "application/json", text.to_string()))
     }
 
+    /// `/metrics/cadvisor`: CPU and memory. Dashboards tell a container from its pod as a whole by
+    /// `container` and `image`, which are empty for that.
+    pub(super) async fn cadvisor(&self) -> Result<Answer, Refusal> {
+        let (usage, uses) = self.uses().await?;
+        let mut cpu = Family::counter("container_cpu_usage_seconds_total", "CPU time");
+        let mut memory = Family::gauge("container_memory_usage_bytes", "Memory, caches too");
+        let mut working = Family::gauge("container_memory_working_set_bytes", "Memory in use");
+        for (pod, group) in &uses {
+            let [namespace, name, _] = names(pod);
+            let each = group
+                .containers
+                .iter()
+                .map(|(name, used)| (name.as_str(), used));
+            for (container, used) in each.chain(group.all.iter().map(|all| ("", all))) {
+                let image = image(pod, container);
+                let labels = format!(
+                    "container={container:?},image={image:?},namespace={namespace:?},pod={name:?}"
+                );
+                cpu.add(&labels, &seconds(used.cpu_ns), usage.at_ms);
+                memory.add(&labels, &used.memory_bytes.to_string(), usage.at_ms);
+                working.add(&labels, &used.working_set_bytes.to_string(), usage.at_ms);
+            }
+        }
+        Ok(scraped([cpu, memory, working]))
+    }
+
     /// `/metrics/resource`.
     pub(super) async fn metrics(&self) -> Result<Answer, Refusal> {
         let (usage, uses) = self.uses().await?;
@@ -167,9 +193,27 @@ impl Server {
             pod_memory,
             errors,
         ];
-        let text: String = all.into_iter().map(|family| family.0).collect();
-        Ok(whole(StatusCode::OK, "text/plain; version=0.0.4", text))
+        Ok(scraped(all))
     }
+}
+
+fn scraped(all: impl IntoIterator<Item = Family>) -> Answer {
+    let text: String = all.into_iter().map(|family| family.0).collect();
+    whole(StatusCode::OK, "text/plain; version=0.0.4", text)
+}
+
+/// A container's image by the pod's spec, where any text may stand: without what no name has.
+fn image(pod: &Pod, container: &str) -> String {
+    let spec = pod.spec.iter();
+    let mut all = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
+    let image = all
+        .find(|it| it.name == container)
+        .and_then(|it| it.image.as_deref());
+    image
+        .unwrap_or_default()
+        .chars()
+        .filter(char::is_ascii_graphic)
+        .collect()
 }
 
 /// When a container began, in Unix seconds, by the pod's status.
