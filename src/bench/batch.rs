@@ -42,7 +42,7 @@ const FOR_XARGS: u32 = 10_000;
 /// Tasks for Slurm, the same.
 const FOR_SLURM: u32 = 2_000;
 
-/// Grants of the second array, whose elements reuse them.
+/// Grants of the array whose elements reuse them.
 const REUSE: u32 = 32;
 
 /// Measures.
@@ -60,10 +60,6 @@ pub async fn run(flags: &Batch) -> Outcome<Figures> {
     if flags.agents == 0 {
         let rate = slurm::rate(&home.0, flags.tasks.min(FOR_SLURM)).await?;
         figures.put("slurm_tasks_per_s", rate.map(decimal));
-        figures.put(
-            "xargs_tasks_per_s",
-            decimal(xargs(flags.tasks.min(FOR_XARGS)).await?),
-        );
     }
     Ok(figures)
 }
@@ -89,10 +85,12 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
         until_ready(&client, begun).await?;
     }
     let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;
-    let (submitted, rate) = array(&client, flags, 0).await?;
-    figures.put("submit_ms", decimal(submitted.as_secs_f64() * 1000.0));
-    figures.put("tasks_per_s", decimal(rate));
     if flags.agents == 0 {
+        // First, or it would pay for the removal of the other one's directories; and between two
+        // runs of xargs, since a shared machine has another speed some minutes later. The faster
+        // one counts.
+        let floor = || xargs(flags.tasks.min(FOR_XARGS));
+        let before = floor().await?;
         let (_, rate) = array(&client, flags, REUSE).await?;
         figures.put("reuse_tasks_per_s", decimal(rate));
         let is_idle =
@@ -104,7 +102,11 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
             is_idle,
         )
         .await?;
+        figures.put("xargs_tasks_per_s", decimal(before.max(floor().await?)));
     }
+    let (submitted, rate) = array(&client, flags, 0).await?;
+    figures.put("submit_ms", decimal(submitted.as_secs_f64() * 1000.0));
+    figures.put("tasks_per_s", decimal(rate));
     let memory = framework.id().map_or(0, super::peak_mib_of);
     figures.put("framework_mib", memory);
     figures.put("master_mib", masters.peak_mib());
@@ -127,7 +129,8 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
     let submitted = begun.elapsed();
     let (mut done, mut moved) = (0, Instant::now());
     while done < flags.tasks {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        // A look takes from what is measured; the end is seen half a percent late at the most.
+        tokio::time::sleep(LOOK_AGAIN.max(begun.elapsed() / 200)).await;
         let request = GetRequest {
             job: job.clone(),
             page_size: 1,

@@ -232,23 +232,27 @@ impl Drop for Fakes {
     }
 }
 
+/// How long an imagined task usually takes to run.
+pub(super) const SOON: Duration = Duration::from_millis(5);
+
 impl Fakes {
     /// Starts so many, and waits until all are registered.
     ///
     /// # Errors
     /// `TIMED_OUT`.
     pub(super) async fn start(masters: &Masters, count: u32, unsaid: FakeTask) -> Outcome<Self> {
-        Self::start_with(masters, count, unsaid, machine::imagined).await
+        Self::start_with(masters, count, (SOON, unsaid), machine::imagined).await
     }
 
-    /// The same on nodes that have what `has` says of their numbers, from 1.
+    /// The same on nodes that have what `has` says of their numbers, from 1, and where a task
+    /// takes `start_delay` to run.
     ///
     /// # Errors
     /// `TIMED_OUT`.
     pub(super) async fn start_with(
         masters: &Masters,
         count: u32,
-        unsaid: FakeTask,
+        (start_delay, unsaid): (Duration, FakeTask),
         has: fn(u32) -> Inventory,
     ) -> Outcome<Self> {
         let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
@@ -261,7 +265,7 @@ impl Fakes {
                 inventory: has(number),
                 masters: masters.addresses.clone(),
                 dial: dial.clone(),
-                start_delay: Duration::from_millis(5),
+                start_delay,
                 beacon: Duration::from_secs(3),
                 clock: wall_clock,
             };

@@ -24,7 +24,10 @@ fn failed(error: &rcgen::Error) -> CliError {
 /// A file cannot be written.
 pub(super) fn make(directory: &Path, addresses: &[IpAddr]) -> Outcome {
     let put = |name: &str, text: &str| write(&directory.join(name), text);
-    let key = || KeyPair::generate().map_err(|error| failed(&error));
+    // The API server checks a client's certificate with each call: on a larger curve that is a
+    // third of all that it does.
+    let key =
+        || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error));
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -40,7 +40,9 @@ const SERVER: [(&str, &str); 17] = [
 ];
 
 /// What the controllers are told; nodes that are silent are noticed as usual.
-const CONTROLLERS: [(&str, &str); 8] = [
+const CONTROLLERS: [(&str, &str); 9] = [
+    // With the usual 20 calls a second, a thousand new nodes keep their taints for minutes.
+    ("kube-api-qps", "200"),
     ("kubeconfig", "admin.kubeconfig"),
     ("authentication-kubeconfig", "admin.kubeconfig"),
     ("authorization-kubeconfig", "admin.kubeconfig"),

@@ -3,6 +3,7 @@
 //! The control plane is real, and so are the master and the framework; the agents are imagined. All
 //! pods of a turn are there before a scheduler is, so that its own rate is measured: from the first
 //! pod that it binds to the last. With our extender and without it, by turns, on the same nodes.
+//! A turn is over when each of its pods has a grant and a status: nothing falls into the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -11,11 +12,10 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mete_model::task::FakeTask;
-use mete_model::{Code, Inventory, TaskPhase, container};
-use mete_proto::admin::v1::GetStatusRequest;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::Child;
-use tokio::time::timeout;
+use mete_model::{Code, Inventory, container};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout};
+use tokio::time::timeout_at;
 use uuid::Uuid;
 
 use super::ours::framework;
@@ -23,7 +23,7 @@ use super::pods::list_of;
 use crate::args::bench::Kubernetes;
 use crate::bench::masters::{Fakes, Masters};
 use crate::bench::{Figures, decimal, float, percentile, resident_mib_of, usage};
-use crate::cli::support::client::admin;
+
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 use crate::daemon::{machine, stop_signal};
@@ -48,13 +48,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// Pods of one call.
 const PODS_OF_A_CALL: u32 = 250;
 
-/// Phases of a task that is not over.
-const LIVE: [TaskPhase; 4] = [
-    TaskPhase::Staging,
-    TaskPhase::Starting,
-    TaskPhase::Running,
-    TaskPhase::Finishing,
-];
+/// No pod comes to run: a node takes seconds for that, which are none of the scheduler's.
+const NEVER: Duration = Duration::from_hours(24);
 
 /// Measures.
 ///
@@ -89,16 +84,15 @@ async fn measure(
     let plane = ControlPlane::start(programs, &home.join("plane")).await?;
     let masters = Masters::start(home, 1).await?;
     masters.make_role_of("kubernetes").await?;
-    let _fakes = Fakes::start_with(&masters, nodes, FakeTask::default(), node).await?;
+    let _fakes = Fakes::start_with(&masters, nodes, (NEVER, FakeTask::default()), node).await?;
     let extender = format!("127.0.0.1:{}", free_port()?);
     let begun = Instant::now();
     let framework = framework(&plane, &masters, home, &extender, false)?;
     let mut site = Site {
         plane: &plane,
-        masters: &masters,
+
         framework,
         extender: &extender,
-        bound: 0,
     };
     site.wait_for_nodes(nodes).await?;
     let ready = begun.elapsed();
@@ -138,11 +132,9 @@ async fn measure(
 
 struct Site<'a> {
     plane: &'a ControlPlane,
-    masters: &'a Masters,
+
     framework: Part,
     extender: &'a str,
-    /// Pods that stay: the next ones find them.
-    bound: u64,
 }
 
 impl Site<'_> {
@@ -163,9 +155,10 @@ impl Site<'_> {
     async fn wait_for_nodes(&mut self, count: u32) -> Outcome {
         let all = usize::try_from(count).unwrap_or(usize::MAX);
         let are_ready = async |site: &Self| {
-            let list = site.plane.kubectl(&["get", "nodes", "--no-headers"]);
-            let list = list.await?;
-            let ready = list.lines().filter(|line| line.contains(" Ready "));
+            // A node is born with a taint, which a controller takes away when it is ready.
+            let taints = ["get", "nodes", "-o", "custom-columns=T:.spec.taints"];
+            let list = site.plane.kubectl(&taints).await?;
+            let ready = list.lines().filter(|line| line.trim() == "<none>");
             Ok(ready.count() >= all)
         };
         self.until("all nodes to be ready", are_ready).await
@@ -196,59 +189,86 @@ impl Site<'_> {
             let pods = list_of(&mark, from..to, |_| {}).to_string();
             self.plane.fed(&["create", "-f", "-"], &pods).await?;
         }
+        let mut pods = Turn::of(self.plane, &mark, count);
+        // Its list takes a while, and is through before the first pod is bound.
+        pods.until_all(Step::Made).await?;
         let scheduler = self.plane.scheduler(asks.then_some(self.extender))?;
-        let bound = timeout(PATIENCE, self.bind_all(&mark, count)).await;
-        let took = bound.unwrap_or_else(|_late| {
-            let sentence = format!("{count} pods are not bound in {} s", PATIENCE.as_secs());
-            Err(scheduler.told(CliError::new(Code::TimedOut, sentence)))
-        })?;
+        let took = pods
+            .until_all(Step::Bound)
+            .await
+            .map_err(|it| scheduler.told(it))?;
         drop(scheduler);
-        self.bound += u64::from(count);
-        self.settled().await?;
+        pods.until_all(Step::Taken)
+            .await
+            .map_err(|it| self.framework.told(it))?;
         Ok(took)
     }
+}
 
-    /// From the first pod that is bound to the last.
-    async fn bind_all(&self, mark: &str, count: u32) -> Outcome<Duration> {
-        let all = usize::try_from(count).unwrap_or(usize::MAX);
-        let (mut bound, mut first) = (BTreeSet::new(), None);
-        while bound.len() < all {
-            let pods = ["pods", "-l", &format!("load={mark}")];
-            let mut watch = watch(self.plane, &pods, "N:.metadata.name,S:.spec.nodeName")?;
-            let Some(lines) = watch.stdout.take() else {
-                continue;
-            };
-            let mut lines = BufReader::new(lines).lines();
-            // The API server ends the watch of whoever reads too slowly; the next one begins with
-            // what there is.
-            while bound.len() < all
-                && let Ok(Some(line)) = lines.next_line().await
-            {
-                let mut words = line.split_whitespace();
-                let (name, node) = (words.next(), words.next());
-                if let Some(name) = name.filter(|_| node.is_some_and(|node| node != "<none>")) {
-                    first.get_or_insert_with(Instant::now);
-                    bound.insert(name.to_owned());
-                }
+/// How far a pod has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Made,
+    Bound,
+    /// It has its grant, and its status says so.
+    Taken,
+}
+
+/// The pods of a turn, as a watch tells of them.
+struct Turn<'a> {
+    plane: &'a ControlPlane,
+    label: String,
+    count: usize,
+    watch: Option<Watch>,
+    past: BTreeMap<Step, BTreeSet<String>>,
+}
+
+impl<'a> Turn<'a> {
+    fn of(plane: &'a ControlPlane, mark: &str, count: u32) -> Self {
+        Self {
+            plane,
+            label: format!("load={mark}"),
+            count: usize::try_from(count).unwrap_or(usize::MAX),
+            watch: None,
+            past: BTreeMap::new(),
+        }
+    }
+
+    /// From the first pod that has come so far to the last.
+    async fn until_all(&mut self, step: Step) -> Outcome<Duration> {
+        let (until, mut first) = (Instant::now() + PATIENCE, None);
+        while self.past.get(&step).map_or(0, BTreeSet::len) < self.count {
+            timeout_at(until.into(), self.hear())
+                .await
+                .map_err(|_late| {
+                    let sentence = format!("some pods are not {step:?} after {PATIENCE:?}");
+                    CliError::new(Code::TimedOut, sentence)
+                })??;
+            if self.past.contains_key(&step) {
+                first.get_or_insert_with(Instant::now);
             }
         }
         Ok(first.map(|first| first.elapsed()).unwrap_or_default())
     }
 
-    /// Waits until every pod so far has its grant: those that a scheduler binds without us are
-    /// admitted behind it.
-    async fn settled(&mut self) -> Outcome {
-        let all = self.bound;
-        let are_granted = async |site: &Self| {
-            let call = |channel| async move {
-                admin(channel).get_status(GetStatusRequest::default()).await
-            };
-            let status = site.masters.client().call(call).await?;
-            let live = LIVE.map(|phase| status.tasks.get(phase.word()));
-            Ok(live.into_iter().flatten().sum::<u64>() >= all)
-        };
-        self.until("all pods to have their grants", are_granted)
-            .await
+    async fn hear(&mut self) -> Outcome {
+        // The API server ends the watch of whoever reads too slowly; the next one begins with what
+        // there is.
+        if let Some(watch) = &mut self.watch
+            && let Some(line) = watch.next().await
+        {
+            let name = line.split_whitespace().next().unwrap_or_default();
+            let steps = line
+                .split_whitespace()
+                .zip([Step::Made, Step::Bound, Step::Taken]);
+            for (_, step) in steps.filter(|(word, _)| *word != "<none>") {
+                self.past.entry(step).or_default().insert(name.to_owned());
+            }
+        } else {
+            let columns = "N:.metadata.name,B:.spec.nodeName,T:.status.startTime";
+            self.watch = Some(watch(self.plane, &["pods", "-l", &self.label], columns)?);
+        }
+        Ok(())
     }
 }
 
@@ -268,11 +288,8 @@ impl Leases {
         let columns = "N:.metadata.name,R:.spec.renewTime,D:.spec.leaseDurationSeconds";
         loop {
             let mut watch = watch(plane, &["leases", "-n", "kube-node-lease"], columns)?;
-            if let Some(lines) = watch.stdout.take() {
-                let mut lines = BufReader::new(lines).lines();
-                while let Ok(Some(line)) = lines.next_line().await {
-                    self.hear(&line, Timestamp::now().as_second());
-                }
+            while let Some(line) = watch.next().await {
+                self.hear(&line, Timestamp::now().as_second());
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
@@ -300,8 +317,20 @@ impl Leases {
     }
 }
 
+/// A kubectl that watches until this is dropped.
+struct Watch {
+    lines: Option<Lines<BufReader<ChildStdout>>>,
+    _process: Child,
+}
+
+impl Watch {
+    async fn next(&mut self) -> Option<String> {
+        self.lines.as_mut()?.next_line().await.ok()?
+    }
+}
+
 /// Tells these columns of each object, and again whenever one changes.
-fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Child> {
+fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Watch> {
     let columns = format!("custom-columns={columns}");
     // A list in pieces cannot be watched.
     let watch = [
@@ -313,7 +342,11 @@ fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Child> {
         &columns,
     ];
     let watch = plane.command(&[&watch[..], what].concat()).spawn();
-    watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))
+    let mut process = watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))?;
+    Ok(Watch {
+        lines: process.stdout.take().map(|it| BufReader::new(it).lines()),
+        _process: process,
+    })
 }
 
 #[cfg(test)]

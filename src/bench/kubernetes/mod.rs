@@ -17,6 +17,7 @@ use super::node::pods::ByHand;
 use super::{Figures, decimal, percentile, usage};
 use crate::args::bench::Kubernetes;
 use crate::cli::support::error::{CliError, Outcome};
+use crate::cli::support::print::note;
 use crate::daemon::stop_signal;
 use crate::plane::containers::{Containers, IMAGE};
 use crate::plane::control::ControlPlane;
@@ -119,6 +120,7 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
                     count: size.pods,
                 };
                 let Measured { rate, .. } = many.measure(&sides.plane).await?;
+                note(&format!("round {round}: {rate:.2} pods/s on {node}"));
                 rates[side].push(rate);
             }
             sides.kubelet.check()?;

@@ -17,7 +17,7 @@ use mete_sdk::{Claim, Runner};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
-use super::super::masters::{Fakes, Masters};
+use super::super::masters::{Fakes, Masters, SOON};
 use super::super::{Figures, Home, decimal};
 use super::leaf::Leaf;
 use super::plain::{Job, Policy, Ran, mean_wait, schedule, summary};
@@ -153,7 +153,7 @@ pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     } else {
         (u32::try_from(PARENTS).unwrap_or(0), of_a_parent)
     };
-    let fakes = Fakes::start_with(&masters, nodes, FakeTask::default(), has).await?;
+    let fakes = Fakes::start_with(&masters, nodes, (SOON, FakeTask::default()), has).await?;
     let roles = PARENTS * LEAVES;
     let jobs: Vec<Vec<Job>> = (0..roles).map(|role| asked(role, flags.seconds)).collect();
     let before = masters.cpu_seconds();
