@@ -260,6 +260,8 @@ fn quoted(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     fn read_text(text: &str) -> Outcome<JobSpec> {
@@ -267,9 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn an_indented_directive_is_not_dropped() {
-        let spec = read_text("#!/bin/sh\n  #SBATCH --array=0-3\necho\n").expect("a job");
-        assert_eq!(spec.array, "0-3");
+    fn an_indented_directive_is_not_read_as_with_slurm_and_that_is_said() {
+        let text = "#!/bin/sh\n  #SBATCH --array=0-3\necho\n";
+        assert_eq!(read_text(text).expect("a job").array, "");
+        let found = directives(text, "#SBATCH").expect("closed quotes");
+        let notes = slurm::translate(text, &found, &BTreeMap::new()).notes;
+        let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("blanks");
+        assert!(notes.iter().any(is_said), "{notes:?}");
     }
 
     #[test]
