@@ -2,14 +2,56 @@
 
 #![expect(
     unsafe_code,
-    reason = "the allocator's settings are C functions, and its crate has no others"
+    reason = "an allocator is unsafe to implement, and its settings are C functions"
 )]
 
-use std::ffi::{c_int, c_long};
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::ffi::{CStr, c_char, c_int, c_long};
+use std::sync::LazyLock;
 
-/// Masters and agents allocate on many threads and free on others; see decision 0006.
+use mimalloc::MiMalloc;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
+
+/// What an agent sets for its shims.
+const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
+
+/// Found out with the first allocation, and without one.
+// SAFETY: the name ends with NUL, and nothing in this program changes its environment.
+static IS_SMALL: LazyLock<bool> =
+    LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
+
+/// Masters and agents allocate on many threads and free on others, and have mimalloc for that
+/// (decision 0006). It gives each size pages of its own, which a shim would fault in anew in each
+/// of its copies; so that has the C library's.
+struct Allocator;
+
+macro_rules! by_either {
+    ($($call:tt)*) => {
+        // SAFETY: the caller's promises are passed on.
+        unsafe { if *IS_SMALL { System.$($call)* } else { MiMalloc.$($call)* } }
+    };
+}
+
+// SAFETY: all calls of a process go to the same allocator.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        by_either!(alloc(layout))
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        by_either!(alloc_zeroed(layout))
+    }
+
+    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        by_either!(dealloc(at, layout));
+    }
+
+    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        by_either!(realloc(at, layout, size))
+    }
+}
 
 /// The number of the setting that says after how many milliseconds free memory goes back.
 const PURGE_DELAY: c_int = 15;
@@ -18,6 +60,8 @@ const PURGE_DELAY: c_int = 15;
 const KEPT: c_long = 60_000;
 
 unsafe extern "C" {
+    fn getenv(name: *const c_char) -> *const c_char;
+
     /// Sets what the environment has not set. For the time before there are threads.
     safe fn mi_option_set_default(option: c_int, value: c_long);
 }

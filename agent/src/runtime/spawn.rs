@@ -154,9 +154,9 @@ pub struct Detached<'a> {
 /// connection.
 pub const EXEC_FAILED: u32 = u32::MAX;
 
-/// Keeps the allocator from beginning with huge pages: the 4 MiB that they come to would be mapped
-/// and unmapped page by page with each of the three copies that a run takes.
-const SMALL_HEAP: &CStr = c"MIMALLOC_ARENA_EAGER_COMMIT=0";
+/// Asks the program for an allocator that touches few pages: each is paid for again by each of the
+/// three copies that a run takes.
+const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP=1";
 
 /// Everything the child of [`detached`] needs, made before it is born.
 struct Becoming<'a> {
