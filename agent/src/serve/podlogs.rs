@@ -121,10 +121,6 @@ impl Links {
     }
 
     fn make(&self, log: &Log) {
-        let before = self.root.join(&log.of_pod).read_link();
-        if before.is_ok_and(|it| it == log.file) {
-            return;
-        }
         for link in [&log.of_pod, &log.of_container].map(|it| self.root.join(it)) {
             if let Err(error) = self.link(&link, &log.file) {
                 tracing::warn!(%error, link = %link.display(), "collectors will miss a log");
@@ -133,10 +129,11 @@ impl Links {
     }
 
     fn link(&self, link: &Path, file: &Path) -> io::Result<()> {
-        link.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        // After a boot a pod has another run.
-        if self.own_target(link).is_some() {
-            std::fs::remove_file(link)?;
+        match self.own_target(link) {
+            Some(before) if before == file => return Ok(()),
+            // After a boot a pod has another run.
+            Some(_) => std::fs::remove_file(link)?,
+            None => link.parent().map_or(Ok(()), std::fs::create_dir_all)?,
         }
         symlink(file, link)
     }
