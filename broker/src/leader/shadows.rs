@@ -17,8 +17,9 @@ const RUNS_OF_ROLES: usize = 16_384;
 impl LeaderTerm {
     /// Brings what is kept up to date, before a round gives it away.
     pub(super) fn cast_shadows(&mut self, state: &State, now: Now) {
-        if self.kept.is_ahead_of(&self.published.targets) {
+        if self.kept.note_ahead_of(&self.published.targets) {
             self.renew_targets(state, now);
+            self.kept.caught_up(&self.published.targets);
         }
         // What is on offer is as good as running: the next claim is planned behind it.
         let book = &self.book;

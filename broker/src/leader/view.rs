@@ -125,6 +125,8 @@ pub struct Kept {
     view: View,
     dirty: Dirty,
     changes: Changes,
+    /// Claims for which the targets were worked out anew, and that may still be ahead of them.
+    ahead: BTreeSet<(FrameworkId, ClaimId)>,
 }
 
 impl Kept {
@@ -136,6 +138,7 @@ impl Kept {
             view.patch(patch);
         }
         Self {
+            ahead: BTreeSet::new(),
             view,
             dirty: Dirty {
                 all: true,
@@ -261,10 +264,20 @@ impl Kept {
         self.dirty.agents.extend(brighter);
     }
 
-    /// Says whether these targets are too old for the shadow of a claim that has changed.
-    pub(super) fn is_ahead_of(&self, targets: &Targets) -> bool {
-        let mut changed = self.dirty.claims.iter();
-        changed.any(|key| shadow::is_ahead_of(targets, &self.view, key))
+    /// Says whether these targets are too old for the shadow of a claim that has changed; for each
+    /// claim once, since one that a limit holds back is ahead of new targets too.
+    pub(super) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
+        let before = self.ahead.len();
+        let changed = self.dirty.claims.iter();
+        let ahead = changed.filter(|key| shadow::is_ahead_of(targets, &self.view, key));
+        self.ahead.extend(ahead.cloned());
+        self.ahead.len() > before
+    }
+
+    /// Forgets the claims that these targets know of.
+    pub(super) fn caught_up(&mut self, targets: &Targets) {
+        self.ahead
+            .retain(|key| shadow::is_ahead_of(targets, &self.view, key));
     }
 
     /// The view.

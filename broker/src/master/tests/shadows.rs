@@ -59,3 +59,29 @@ fn what_becomes_free_is_kept_for_a_large_task_that_has_waited_long_enough() {
     assert_eq!(later.get("large"), None, "{later:?}");
     assert!(later.contains_key("small"), "{later:?}");
 }
+
+#[test]
+fn no_task_passes_a_large_one_that_came_a_moment_before_it() {
+    let mut world = World::new();
+    let mut agent = world.agent("n1", 4000);
+    let mut framework = world.framework("f", &["a"]);
+    let mut first = claim("first", "a", 3000, 1);
+    first.expected_runtime = Some(Span::minutes(1));
+    world.demand(&mut framework, vec![first]);
+    let offer = framework.offers()[0].0;
+    world.accept(&mut framework, &[offer], vec![launch("t", "first", 3000)]);
+    world.pass_alive(1000, &mut [&mut agent]);
+    // Has the targets worked out, so that their pause begins now.
+    world.set_role("other");
+    let mut large = claim("large", "a", 4000, 1);
+    large.terms = ClaimTerms {
+        reserve_after: Some(Span::ZERO),
+        ..ClaimTerms::default()
+    }
+    .into();
+
+    world.demand(&mut framework, vec![large]);
+    world.demand(&mut framework, vec![claim("small", "a", 1000, 1)]);
+
+    assert_eq!(framework.offers(), []);
+}
