@@ -142,6 +142,27 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
     late.refused(1, "ALREADY_TERMINAL");
 }
 
+#[test]
+fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
+    let site = Site::dev(&[]);
+    let loads = format!("echo >{}; exec sleep 1000", site.arg("work/loads"));
+    let session = [
+        ["batch", "session", "start", "slow"],
+        ["--min=1", "--max=1", "--cpus=0.1", "--memory=16MiB"],
+        ["--", "sh", "-c", &loads],
+    ];
+    let session = site.mete(&session.concat()).done();
+    until("the program to load", || {
+        holds(site.path("work/loads").exists(), String::new)
+    });
+    site.mete(&["batch", "session", "stop", "--drain", &session])
+        .done();
+    until("the session to end", || {
+        let state = state(&site, &session)?;
+        holds(state.starts_with("\"COMPLETED\""), || state)
+    });
+}
+
 // Case 123.
 #[test]
 fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {

@@ -96,18 +96,26 @@ async fn spawn_each(
     orders: &mut mpsc::Receiver<Order>,
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
-    loop {
-        let task = match orders.recv().await {
-            Some(Order::Run(task)) => task,
-            Some(Order::Abandon(_)) => continue,
-            Some(Order::Leave) | None => return Ok(()),
-        };
+    while let Some(task) = next_order(orders).await {
         let end = one(process::run(command, &task), &task, orders).await;
         // Its next try may begin as soon as the result is heard.
         process::sweep().await?;
         desk.result(end.result);
         if end.leaves {
-            return Ok(());
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The next task; `None` = it is to leave.
+async fn next_order(orders: &mut mpsc::Receiver<Order>) -> Option<RunTask> {
+    loop {
+        match orders.recv().await? {
+            Order::Run(task) => return Some(task),
+            // It was over when that was said.
+            Order::Abandon(_) => {}
+            Order::Leave => return None,
         }
     }
 }
@@ -142,24 +150,39 @@ impl Keeper {
         Ok(())
     }
 
+    /// The next task, once the program is ready for it; `None` = there is none any more. A program
+    /// that still loads is not waited for then.
+    async fn next_task(&mut self, orders: &mut mpsc::Receiver<Order>) -> Outcome<Option<RunTask>> {
+        let mut next = std::pin::pin!(next_order(orders));
+        loop {
+            let early = {
+                let mut start = std::pin::pin!(self.start());
+                tokio::select! {
+                    started = &mut start => started.map(|()| None)?,
+                    task = &mut next => match task {
+                        Some(task) => start.await.map(|()| Some(task))?,
+                        None => return Ok(None),
+                    },
+                }
+            };
+            let Some(program) = self.program.as_mut().filter(|_| early.is_none()) else {
+                return Ok(early);
+            };
+            tokio::select! {
+                task = &mut next => return Ok(task),
+                why = program.ended() => note(&format!("the program ended with nothing to do: {why}")),
+            }
+            self.program = None;
+        }
+    }
+
     async fn work(&mut self, desk: &Desk, orders: &mut mpsc::Receiver<Order>) -> Outcome {
         loop {
-            self.start().await?;
+            let Some(task) = self.next_task(orders).await? else {
+                return Ok(());
+            };
             let Some(program) = &mut self.program else {
                 continue;
-            };
-            let task = tokio::select! {
-                order = orders.recv() => match order {
-                    Some(Order::Run(task)) => task,
-                    // It was over when that was said.
-                    Some(Order::Abandon(_)) => continue,
-                    Some(Order::Leave) | None => return Ok(()),
-                },
-                why = program.ended() => {
-                    note(&format!("the program ended with nothing to do: {why}"));
-                    self.program = None;
-                    continue;
-                }
             };
             let end = one(program.ask(&task), &task, orders).await;
             if end.lives {
