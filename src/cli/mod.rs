@@ -16,7 +16,7 @@ use tokio::runtime::Builder;
 
 use crate::args::batch::Batch;
 use crate::args::bench::Bench;
-use crate::args::daemon::{Agent, Master, Service};
+use crate::args::daemon::{Agent, Kube, Master, Service};
 use crate::args::globals::Color;
 use crate::args::objects::Quota;
 use crate::args::{Cli, Command, Globals};
@@ -142,9 +142,13 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 
 /// Threads that serve streams and calls. A master keeps one core for its loop: threads that take
 /// it away from the loop, and wake each other for single messages, cost more than they bring.
+/// So does the Kubernetes framework, for its walks over pods and nodes.
 /// Clients that measure commits have one thread: what they take is not there for the servers.
 fn workers(command: &Command, cores: usize) -> usize {
-    if matches!(command, Command::Master(Master::Start(_))) {
+    if matches!(
+        command,
+        Command::Master(Master::Start(_)) | Command::Kube(Kube::Start(_))
+    ) {
         cores.saturating_sub(1).max(1)
     } else if matches!(command, Command::Bench(Bench::Commit(_))) {
         1

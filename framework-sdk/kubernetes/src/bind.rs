@@ -69,7 +69,6 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &Asked) -> Result<(), Stri
     if !shared.is_ours(&asked.node) {
         return post(shared, asked, json!({})).await.map_err(Unbound::why);
     }
-    shared.book().note(&pod);
     let run = commit(shared, &pod, &asked.node).await?;
     let granted = shared.session.run(&run).map(|info| info.resources);
     let granted = granted.unwrap_or_default();
@@ -114,6 +113,7 @@ async fn waiting(shared: &Shared, asked: &Asked) -> Result<Arc<Pod>, String> {
     found
         .map_err(|error| format!("{}: the pod cannot be read: {error}", Code::Busy))?
         .filter(|pod| pod.metadata.uid.as_deref() == Some(&asked.uid))
+        .inspect(|pod| shared.book().note(pod))
         .map(Arc::new)
         .ok_or_else(|| format!("{}: the pod is gone", Code::NotFound))
 }
@@ -209,8 +209,10 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::NotOffered,
             ) => {
                 shared.look.notify_one();
-                // In a large cluster the next picture takes longer.
-                tokio::time::sleep(Duration::from_millis(100 << tried)).await;
+                if tried + 1 < TRIES {
+                    // In a large cluster the next picture takes longer, up to a second.
+                    tokio::time::sleep(Duration::from_millis(200 << tried)).await;
+                }
             }
             _ => return Err(format!("{}: {}", reason.code, reason.detail)),
         }

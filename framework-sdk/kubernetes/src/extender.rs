@@ -142,13 +142,13 @@ async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtere
     let shape = own_shape(shared, &asked.pod).map_err(|why| format!("INVALID: {why}"));
     let shape = shape.and_then(|shape| pod::unsupported(&asked.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.is_fresh();
-    let places = shared.places();
+    let misfits = shape.map(|shape| shared.places().misfits(&names, &shape));
     for name in names {
-        let obstacle = match shape.as_ref().map(|shape| places.fit(name, shape)) {
-            Ok(Ok(_)) if is_fresh => None,
+        let obstacle = match misfits.as_ref().map(|misfits| misfits.get(name)) {
+            Ok(None) if is_fresh => None,
             _ if !shared.is_ours(name) => None,
-            Ok(Ok(_)) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
-            Ok(Err(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
+            Ok(None) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
+            Ok(Some(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
             Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.clone())),
         };
         match obstacle {
@@ -162,14 +162,11 @@ async fn filtered<'a>(shared: &Shared, asked: Question<'a, Arc<Pod>>) -> Filtere
 async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
     let asked = Question::read(&shared, &body)?;
     let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
-    let places = shared.places();
-    let names = asked.node_names.unwrap_or_default().into_iter();
-    let scored = names.map(|host| Scored {
-        score: places.score(host, &shape),
-        host,
-    });
-    // The scheduler adds what it is told, and takes long to read it.
-    Ok(Json(scored.filter(|it| it.score > 0).collect::<Vec<_>>()).into_response())
+    let names = asked.node_names.unwrap_or_default();
+    // The scheduler adds what it is told, and would take long to read of nodes that get nothing.
+    let scores = shared.places().scores(names, &shape).into_iter();
+    let scored = scores.map(|(host, score)| Scored { host, score });
+    Ok(Json(scored.collect::<Vec<_>>()).into_response())
 }
 
 async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) -> Json<Bound> {

@@ -1,6 +1,7 @@
 //! Renews the leases of nodes whose agents are alive. Nothing else is waited for here: a lease that
 //! runs out costs a node its pods.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use kube::{Api, Client};
 use serde::Deserialize as _;
 use serde_json::json;
 
+use crate::demand::hash;
 use crate::nodes::MANAGER;
 use crate::shared::Shared;
 
@@ -60,18 +62,22 @@ impl Lease {
             || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
     }
 
-    fn is_due(&self) -> bool {
-        let is_heard = self.heard.is_some_and(|at| at.elapsed() < HEARD);
-        is_heard && self.renewed.is_none_or(|at| at.elapsed() >= RENEW)
+    /// Each has a moment of its own within [`RENEW`], by its name: the leases of nodes that were
+    /// made together would otherwise all be written in the same second for ever.
+    fn is_due(&self, name: &str, (begun, now): (Instant, Instant)) -> bool {
+        let period = RENEW.as_millis();
+        let turn = |at: Instant| ((at - begun).as_millis() + u128::from(hash(name))) / period;
+        let is_heard = self.heard.is_some_and(|at| now - at < HEARD);
+        is_heard && self.renewed.is_none_or(|at| turn(at) < turn(now))
     }
 }
 
 /// See the module.
 pub(crate) async fn run(shared: &Arc<Shared>) {
+    let begun = Instant::now();
     loop {
-        let due = shared.leases().clone().into_iter();
-        let due = due.filter(|(_, lease)| lease.is_due());
-        let renewed = due.map(|(name, lease)| async move {
+        let due = due(&shared.leases(), (begun, Instant::now()));
+        let renewed = due.into_iter().map(|(name, lease)| async move {
             match renew(&shared.client, &name, &lease).await {
                 Ok(written) => {
                     if let Some(lease) = shared.leases().get_mut(&name) {
@@ -90,6 +96,11 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         renewed.collect::<Vec<()>>().await;
         tokio::time::sleep(LOOK).await;
     }
+}
+
+fn due(all: &BTreeMap<String, Lease>, times: (Instant, Instant)) -> Vec<(String, Lease)> {
+    let due = all.iter().filter(|(name, lease)| lease.is_due(name, times));
+    due.map(|(name, it)| (name.clone(), it.clone())).collect()
 }
 
 async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseObject> {
@@ -120,4 +131,31 @@ async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseO
     }
     let params = PatchParams::apply(MANAGER).force();
     leases.patch(name, &params, &Patch::Apply(&lease)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_that_were_made_together_are_renewed_apart_and_each_in_time() {
+        let begun = Instant::now();
+        let lease = Lease {
+            heard: Some(begun),
+            renewed: Some(begun),
+            ..Lease::default()
+        };
+        let names = (0..1_000).map(|number| format!("node-{number}"));
+        let mut all: BTreeMap<_, _> = names.map(|name| (name, lease.clone())).collect();
+        for look in 1..40 {
+            let now = begun + LOOK * look;
+            let due = due(&all, (begun, now));
+            assert!(due.len() < 200, "{} at once", due.len());
+            for (name, _) in due {
+                all.entry(name).or_default().renewed = Some(now);
+            }
+            let oldest = all.values().filter_map(|it| it.renewed).min();
+            assert!(now - oldest.expect("renewed") <= RENEW);
+        }
+    }
 }

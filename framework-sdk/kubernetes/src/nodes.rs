@@ -44,6 +44,10 @@ const WRITE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// The rest between two looks at all nodes grows by this with each.
 const PER_NODE: Duration = Duration::from_millis(1);
 
+/// While a grant is on its way, what is free and what is held on its node do not add up. So long is
+/// waited for that to pass, before the node is written as it seems.
+const SETTLE: Duration = Duration::from_secs(2);
+
 /// An agent that has been away for so long does not come back by itself.
 const FORGET: Duration = Duration::from_secs(600);
 
@@ -63,6 +67,8 @@ struct Kept {
     /// Its status, and any part of it.
     written: Option<Instant>,
     touched: Option<Instant>,
+    /// Since when grants have been on their way there without a break.
+    unsettled: Option<Instant>,
     alive: Instant,
     /// What stands behind it while its agent is there.
     front: Option<Front>,
@@ -73,6 +79,7 @@ struct Look {
     name: String,
     place: Option<Place>,
     held: Resources,
+    is_settled: bool,
     kept: Option<Kept>,
 }
 
@@ -188,6 +195,12 @@ impl Kept {
                 .is_some_and(|it| it.0 == *place && it.1 == *held)
     }
 
+    /// Says whether it is better written a moment later.
+    fn settles(&mut self, is_settled: bool) -> bool {
+        self.unsettled = (!is_settled).then(|| self.unsettled.unwrap_or_else(Instant::now));
+        self.written.is_some() && self.unsettled.is_some_and(|at| at.elapsed() < SETTLE)
+    }
+
     fn found(node: Node) -> Self {
         Self {
             taints: taints_of(&node).0,
@@ -199,6 +212,7 @@ impl Kept {
             since: second(Timestamp::now()),
             written: None,
             touched: None,
+            unsettled: None,
             alive: Instant::now(),
             front: None,
         }
@@ -220,6 +234,7 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
     let places = shared.places();
     let names = places.nodes().keys().chain(kept.keys()).cloned();
     let names: BTreeSet<String> = names.collect();
+    let unsettled = places.unsettled();
     let looks = names.into_iter().map(|name| {
         let kept = kept.remove(&name);
         // An agent on which nothing may be started is alive all the same: its runs tell.
@@ -240,6 +255,7 @@ fn looks(shared: &Shared, kept: &mut BTreeMap<String, Kept>) -> Vec<Look> {
                 .as_ref()
                 .and_then(|it| held.remove(&it.agent.agent))
                 .unwrap_or_default(),
+            is_settled: place.iter().all(|it| !unsettled.contains(&it.agent.agent)),
             place,
             name,
             kept,
@@ -258,6 +274,7 @@ async fn one(
         name,
         place,
         held,
+        is_settled,
         kept,
     } = look;
     let Some(place) = place else {
@@ -282,7 +299,7 @@ async fn one(
         },
     };
     kept.lives(shared, &name);
-    if kept.shows(&place, &held) {
+    if kept.settles(is_settled) || kept.shows(&place, &held) {
         return Some((name, kept));
     }
     let agent = &place.agent.node_address;
@@ -380,7 +397,12 @@ async fn write(
     }
     let (object, amounts) = (applied(name, place), amounts(place, held, common));
     if object != kept.object {
-        nodes.patch(name, &params, &Patch::Apply(&object)).await?;
+        let node = nodes.patch(name, &params, &Patch::Apply(&object)).await?;
+        if node.metadata.uid.as_ref() != Some(&kept.uid) {
+            // It had been deleted, and this has made it anew: all else of it is written next time.
+            *kept = Kept::found(node);
+            return Ok(());
+        }
         kept.object = object;
         kept.touched = Some(Instant::now());
     }

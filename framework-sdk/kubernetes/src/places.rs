@@ -5,15 +5,16 @@
 //! is on offer to this framework is free for it, whichever pod it was offered for: a grant that
 //! names it is the accept, and the broker takes the offer back.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
-use mete_sdk::{FreeAgent, FreeView, Offer, Resources, RunId, Shape, Spot};
+use mete_sdk::{FreeAgent, Offer, Resources, RunId, Shape, Spot};
 
 /// Longest name of a node.
 const LONGEST_NAME: usize = 253;
@@ -58,6 +59,27 @@ struct Taken {
     granted: Option<u64>,
 }
 
+/// Nodes on which the shape that was asked about last is known to fit. The scheduler asks about
+/// hundreds of nodes for each pod and waits for the answer; to read each of them from memory again
+/// is most of that time.
+#[derive(Debug, Default)]
+struct Fitting {
+    shape: Shape,
+    /// Hashes of their names, which lie together. Two that are equal cost a bind that is refused.
+    nodes: HashSet<u64>,
+}
+
+impl Fitting {
+    fn key(&self, node: &str) -> u64 {
+        self.nodes.hasher().hash_one(node)
+    }
+
+    /// The node has less room than it had, or may have.
+    fn forget(&mut self, node: &str) {
+        self.nodes.remove(&self.key(node));
+    }
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
@@ -66,6 +88,7 @@ pub(crate) struct Places {
     offers: BTreeMap<OfferId, Offer>,
     taken: BTreeMap<RunId, Taken>,
     looks: u64,
+    fitting: Fitting,
 }
 
 impl Places {
@@ -75,22 +98,20 @@ impl Places {
     }
 
     /// The look is over, and this is what it saw.
-    pub(crate) fn seen(&mut self, view: &FreeView) {
+    pub(crate) fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) {
         let looks = self.looks;
         self.taken
             .retain(|_, taken| taken.granted.is_none_or(|at| at >= looks));
         self.names.clear();
-        let mut before = std::mem::take(&mut self.nodes);
-        for agent in view.agents() {
+        let before = std::mem::take(&mut self.nodes);
+        for agent in agents {
             if !agent.labels.contains_key(RUNTIME) {
                 continue;
             }
             let name = node_name(&agent.node, agent.agent);
             self.names.insert(agent.agent, name.clone());
-            let same = before
-                .remove(&name)
-                .map(|it| it.agent)
-                .filter(|it| **it == *agent);
+            let same = before.get(&name).map(|it| &it.agent);
+            let same = same.filter(|it| ***it == *agent).cloned();
             let place = Place {
                 room: agent.free.clone(),
                 agent: same.unwrap_or_else(|| Arc::new(agent.clone())),
@@ -105,6 +126,12 @@ impl Places {
                 && let Some(place) = self.nodes.get_mut(name)
             {
                 place.room.saturating_subtract(&taken.resources);
+            }
+        }
+        for (name, old) in &before {
+            let is_same = |new: &Place| Arc::ptr_eq(&new.agent, &old.agent) && new.room == old.room;
+            if !self.nodes.get(name).is_some_and(is_same) {
+                self.fitting.forget(name);
             }
         }
     }
@@ -149,8 +176,16 @@ impl Places {
         ends
     }
 
+    /// To change it.
     fn place_of(&mut self, agent: AgentId) -> Option<&mut Place> {
-        self.nodes.get_mut(self.names.get(&agent)?)
+        let name = self.names.get(&agent)?;
+        self.fitting.forget(name);
+        self.nodes.get_mut(name)
+    }
+
+    /// Agents of which room is taken for a grant that no look has seen yet.
+    pub(crate) fn unsettled(&self) -> BTreeSet<AgentId> {
+        self.taken.values().map(|taken| taken.agent).collect()
     }
 
     /// All nodes by name.
@@ -172,15 +207,54 @@ impl Places {
     }
 
     /// Says whether a pod of this shape can be there now.
-    pub(crate) fn fit(&self, node: &str, shape: &Shape) -> Result<Resources, Obstacle> {
+    fn fit(&self, node: &str, shape: &Shape) -> Result<Resources, Obstacle> {
         let place = self.nodes.get(node).ok_or(Obstacle::Away)?;
         let topology = place.agent.topology.as_deref();
         fit_on(shape, &place.room, topology).map_err(Obstacle::Short)
     }
 
-    /// How well a pod of this shape lies there, 0 to 10: where there is an offer, and where the
-    /// fewest cores are left beside it, so that large holes stay large.
-    pub(crate) fn score(&self, node: &str, shape: &Shape) -> u32 {
+    /// Those of these nodes on which a pod of this shape cannot be now, each with why not.
+    pub(crate) fn misfits<'a>(
+        &mut self,
+        nodes: &[&'a str],
+        shape: &Shape,
+    ) -> BTreeMap<&'a str, Obstacle> {
+        if self.fitting.shape != *shape {
+            self.fitting.shape.clone_from(shape);
+            self.fitting.nodes.clear();
+        }
+        let mut misfits = BTreeMap::new();
+        for node in nodes {
+            let key = self.fitting.key(node);
+            if self.fitting.nodes.contains(&key) {
+                continue;
+            }
+            match self.fit(node, shape) {
+                Ok(_) => drop(self.fitting.nodes.insert(key)),
+                Err(obstacle) => drop(misfits.insert(*node, obstacle)),
+            }
+        }
+        misfits
+    }
+
+    /// How well a pod of this shape lies on these nodes, 1 to 10; those with 0 are left out. Best is
+    /// where there is an offer, and where the fewest cores are left beside it, so that large holes
+    /// stay large.
+    pub(crate) fn scores<'a>(&self, mut nodes: Vec<&'a str>, shape: &Shape) -> Vec<(&'a str, u32)> {
+        if shape.cores == 0 {
+            // Offers alone count, and they are on few nodes.
+            let offered = self
+                .offers
+                .values()
+                .filter_map(|it| self.names.get(&it.agent));
+            let offered: HashSet<&str> = offered.map(String::as_str).collect();
+            nodes.retain(|node| offered.contains(node));
+        }
+        let scores = nodes.into_iter().map(|it| (it, self.score(it, shape)));
+        scores.filter(|(_, score)| *score > 0).collect()
+    }
+
+    fn score(&self, node: &str, shape: &Shape) -> u32 {
         let Some(place) = self.nodes.get(node) else {
             return 0;
         };
@@ -204,6 +278,7 @@ impl Places {
         devices: &[DeviceShare],
     ) -> Result<Spot, Obstacle> {
         self.put_back(run);
+        self.fitting.forget(node);
         let place = self.nodes.get_mut(node).ok_or(Obstacle::Away)?;
         let named = Resources {
             counters: place.room.counters.of(devices),
@@ -280,7 +355,55 @@ pub(crate) fn node_name(node: &str, agent: AgentId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mete_sdk::TaskId;
+    use mete_sdk::model::MilliCpu;
+
     use super::*;
+
+    fn agent(cpu_milli: u64) -> FreeAgent {
+        let free = Resources {
+            cpu: MilliCpu(cpu_milli),
+            ..Resources::default()
+        };
+        FreeAgent {
+            agent: "0a1b2c3d-0000-4000-8000-000000000000"
+                .parse()
+                .expect("an id"),
+            node: "a".to_owned(),
+            node_address: String::new(),
+            topology_epoch: 1,
+            total: free.clone(),
+            free,
+            topology: None,
+            devices: Vec::new(),
+            labels: [(RUNTIME.to_owned(), "any".to_owned())].into(),
+        }
+    }
+
+    #[test]
+    fn a_node_that_had_room_a_moment_ago_does_not_pass_for_that() {
+        let [small, large] = [600, 1_200].map(|milli| Shape {
+            cpu: MilliCpu(milli),
+            ..Shape::default()
+        });
+        let run = RunId::new(TaskId::new("pod").expect("a name"), 1);
+        let fits = |places: &mut Places, shape| places.misfits(&["a"], shape).is_empty();
+        let mut places = Places::default();
+        places.seen([&agent(1_000)]);
+
+        assert!(fits(&mut places, &small) && !fits(&mut places, &large));
+        assert!(fits(&mut places, &small));
+        places.take(&run, "a", &small, &[]).expect("room");
+        assert!(!fits(&mut places, &small), "another pod has it");
+        places.put_back(&run);
+        assert!(fits(&mut places, &small));
+        places.seen([&agent(500)]);
+        assert!(!fits(&mut places, &small), "another framework has it");
+        places.seen([&agent(1_000)]);
+        assert!(fits(&mut places, &small));
+        places.seen([]);
+        assert_eq!(places.misfits(&["a"], &small)["a"], Obstacle::Away);
+    }
 
     #[test]
     fn names_that_kubernetes_takes_stay_and_others_stay_apart() {

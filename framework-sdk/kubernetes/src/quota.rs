@@ -149,6 +149,9 @@ mod tests {
             kind: kind.to_owned(),
             limit,
             used,
+            target: used * 2,
+            borrowed: used * 3,
+            lent: used * 4,
             ..RoleNumbers::default()
         };
         let role = Role {
@@ -165,6 +168,11 @@ mod tests {
         let hard = json!({ "requests.cpu": "1500m", "requests.nvidia.example/gpu": "2" });
         assert_eq!(quota["spec"]["hard"], hard);
         let used = "cpu=200m,memory=4096,nvidia.example/gpu=1";
-        assert_eq!(quota["metadata"]["annotations"]["mete/used"], used);
+        let notes = &quota["metadata"]["annotations"];
+        assert_eq!(notes["mete/used"], used);
+        for (name, cpu) in [("target", 400), ("borrowed", 600), ("lent", 800)] {
+            let told = notes[format!("mete/{name}")].as_str().unwrap_or_default();
+            assert!(told.starts_with(&format!("cpu={cpu}m,")), "{name}: {told}");
+        }
     }
 }

@@ -147,7 +147,7 @@ pub async fn run(
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
-    // On their own: no walk over all pods makes a lease late, or keeps the scheduler waiting.
+    // On their own: a walk over all pods or nodes holds them up only while it has what they read.
     let mut beside = tokio::task::JoinSet::new();
     let own = Arc::clone(&shared);
     beside.spawn(async move {
@@ -232,7 +232,8 @@ async fn look(shared: &Shared) {
         }
         let asked = tokio::time::timeout(LOOK.1, shared.look.notified());
         if asked.await.is_ok() {
-            rest(took, LOOK.0).await;
+            // Who asks never waits longer than if he had not.
+            let _rested = tokio::time::timeout(LOOK.1, rest(took, LOOK.0)).await;
         }
     }
 }

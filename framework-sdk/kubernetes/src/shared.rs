@@ -187,7 +187,7 @@ impl Shared {
 
     /// Notes what is free now.
     pub(crate) fn seen(&self, view: &FreeView) {
-        self.places().seen(view);
+        self.places().seen(view.agents());
         *locked(&self.seen) = Some(Instant::now());
         self.nodes_changed.notify_one();
     }

@@ -1,8 +1,7 @@
 //! Fetches what a pod needs beside itself. Tokens are asked for as the pod's own: they end with it.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -10,14 +9,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
+use super::answers::{Answers, LATELY};
 use super::objects::{Objects, TokenWanted, wants_of};
-use crate::shared::locked;
 
 /// Whom pods believe that the API server is who it says.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
-
-/// For so long one answer about it serves all pods of a namespace.
-const LATELY: Duration = Duration::from_secs(1);
 
 /// The longest that a token is used, and the part of its life after which there is a new one.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
@@ -36,8 +32,8 @@ pub struct GatherError {
 /// Fetches the objects of pods.
 pub struct Gatherer {
     client: Client,
-    /// By namespace, with when it was fetched.
-    authorities: Mutex<BTreeMap<String, (Instant, ConfigMap)>>,
+    authorities: Answers<ConfigMap>,
+    services: Answers<Vec<Service>>,
 }
 
 impl std::fmt::Debug for Gatherer {
@@ -60,23 +56,16 @@ impl Gatherer {
     pub fn new(client: Client) -> Self {
         Self {
             client,
-            authorities: Mutex::default(),
+            authorities: Answers::default(),
+            services: Answers::default(),
         }
     }
 
     /// Every pod has it, and it hardly ever changes: what was fetched a moment ago will do.
     async fn authority(&self, maps: &Api<ConfigMap>, namespace: &str) -> Option<ConfigMap> {
-        let known = {
-            let mut all = locked(&self.authorities);
-            all.retain(|_, (at, _)| at.elapsed() < LATELY);
-            all.get(namespace).cloned()
-        };
-        if let Some((_, map)) = known {
-            return Some(map);
-        }
-        let map = maps.get_with(AUTHORITY, &GetParams::any()).await.ok()?;
-        locked(&self.authorities).insert(namespace.to_owned(), (Instant::now(), map.clone()));
-        Some(map)
+        let from_memory = GetParams::any();
+        let fetch = Box::pin(maps.get_with(AUTHORITY, &from_memory));
+        self.authorities.get(namespace, LATELY, fetch).await.ok()
     }
 
     /// Everything that a pod wants, as it is now. Tokens that are good still are not asked for
@@ -124,15 +113,16 @@ impl Gatherer {
             objects.trust = listed.map_err(failed("ClusterTrustBundles"))?.items;
         }
         if wants.services {
-            objects.services = self.services(namespace).await?;
+            // No older ones: a service that was made just before a pod is among its variables.
+            let fetch = Box::pin(self.services(namespace));
+            objects.services = self.services.get(namespace, Duration::ZERO, fetch).await?;
         }
         Ok(objects)
     }
 
     async fn services(&self, namespace: &str) -> Result<Vec<Service>, GatherError> {
         let own: Api<Service> = Api::namespaced(self.client.clone(), namespace);
-        // Nodes hear of services a moment later, everywhere: its memory will do here too.
-        let own = own.list(&ListParams::default().match_any()).await;
+        let own = own.list(&ListParams::default()).await;
         let mut services = own.map_err(failed("services"))?.items;
         if namespace != "default" {
             let others: Api<Service> = Api::namespaced(self.client.clone(), "default");

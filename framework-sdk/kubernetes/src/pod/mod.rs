@@ -10,6 +10,7 @@
 //!
 //! All of it is a function of what it is given, but for `gather`.
 
+mod answers;
 mod credential;
 mod device;
 mod environment;

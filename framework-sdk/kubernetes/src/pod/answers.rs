@@ -1,0 +1,78 @@
+//! One answer of the API server for the pods of a namespace that ask the same at about one time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use crate::shared::locked;
+
+/// The oldest that an answer may be.
+pub(super) const LATELY: Duration = Duration::from_secs(1);
+
+/// The last answer, and when it was asked for. Whoever asks anew holds it.
+type Last<T> = Arc<tokio::sync::Mutex<Option<(Instant, T)>>>;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Answers<T>(Mutex<BTreeMap<String, Last<T>>>);
+
+impl<T: Clone> Answers<T> {
+    /// An answer that was asked for at most `age` before this call, up to [`LATELY`]; else what
+    /// `fetch` gives.
+    ///
+    /// # Errors
+    /// That of `fetch`, which serves nobody else.
+    pub(super) async fn get<E>(
+        &self,
+        namespace: &str,
+        age: Duration,
+        fetch: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let wanted = Instant::now();
+        let last = self.of(namespace);
+        // A call that hangs holds up no other for long.
+        let Ok(mut last) = tokio::time::timeout(LATELY, last.lock()).await else {
+            return fetch.await;
+        };
+        if let Some((asked, answer)) = &*last
+            && *asked + age >= wanted
+        {
+            return Ok(answer.clone());
+        }
+        let asked = Instant::now();
+        Ok(last.insert((asked, fetch.await?)).1.clone())
+    }
+
+    fn of(&self, namespace: &str) -> Last<T> {
+        let is_old = |last: &Option<(Instant, T)>| last.iter().all(|it| it.0.elapsed() > LATELY);
+        let mut all = locked(&self.0);
+        all.retain(|_, it| Arc::strong_count(it) > 1 || !it.try_lock().is_ok_and(|it| is_old(&it)));
+        Arc::clone(all.entry(namespace.to_owned()).or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_comes_while_another_asks_shares_the_next_answer_and_never_gets_an_older_one() {
+        let (answers, calls) = (Answers::default(), Cell::new(0));
+        let fetch = async || {
+            calls.set(calls.get() + 1);
+            tokio::task::yield_now().await;
+            Ok::<u32, ()>(calls.get())
+        };
+        let get = |namespace, age| answers.get(namespace, age, fetch());
+
+        let together = join_all([(); 4].map(|()| get("a", Duration::ZERO))).await;
+
+        assert_eq!(together, [Ok(1), Ok(2), Ok(2), Ok(2)]);
+        assert_eq!(get("a", Duration::ZERO).await, Ok(3));
+        assert_eq!(get("b", LATELY).await, Ok(4));
+    }
+}
