@@ -29,7 +29,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;
 
 use mete_test_host::containers::{Containerd, IMAGE, Release};
-use mete_test_host::control_plane::ControlPlane;
+use mete_test_host::control_plane::{self, ControlPlane};
 use serde_json::{Value, json};
 use support::{Site, holds, kube, until};
 
@@ -328,9 +328,15 @@ fn a_namespace_with_a_role(plane: &ControlPlane) {
     );
     until("its use to be told", || {
         let quota = get(plane, &["resourcequota", "mete", "-n", "shop"])?;
-        let used = quota["metadata"]["annotations"]["mete/used"].as_str();
-        let is_told = used.is_some_and(|used| used.contains("cpu=100m"));
-        holds(is_told, || quota.to_string())
+        let notes = &quota["metadata"]["annotations"];
+        let note = |name: &str| notes[format!("mete/{name}")].as_str().unwrap_or_default();
+        // It owns nothing, so all that it has is borrowed.
+        let is_told = ["used", "borrowed", "target"].map(|name| note(name).contains("cpu=100m"));
+        let revision = note("revision").parse::<u64>();
+        holds(
+            is_told == [true; 3] && revision.is_ok_and(|it| it > 0),
+            || quota.to_string(),
+        )
     });
     done(plane, &["delete", "namespace", "shop"]);
 }
@@ -455,6 +461,21 @@ fn tasks(site: &Site) -> usize {
     let tasks = site.json(&["task", "list"]);
     let tasks = tasks.items().iter();
     tasks.filter(|task| task["phase"] == "RUNNING").count()
+}
+
+#[test]
+fn the_demo_keeps_its_promises() {
+    let site = Site::new();
+    // It needs what that needs.
+    let can = Containerd::start(Release::Packaged, &site.path("containerd")).map(drop);
+    let Some(programs) = can.and_then(|()| control_plane::programs()) else {
+        return;
+    };
+    let programs = programs.display().to_string();
+    // Below the site's own, paths of sockets would be too long.
+    let given = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
+    let told = support::ask::run(&site, &["demo", "--kubernetes"], &given);
+    assert!(told.done().ends_with("as promised; bye"), "{told}");
 }
 
 #[test]

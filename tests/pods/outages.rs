@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::scripted::{Plugin, device};
 use crate::stage::{PATIENCE, Stage, condition, container, first, pod};
-use crate::support::{holds, until, within};
+use crate::support::relay::Relay;
+use crate::support::{free_port, holds, until, within};
 use crate::{done, get, is_running, tasks};
 
 fn plain(name: &str, script: &str) -> Value {
@@ -354,6 +355,34 @@ fn pods_outlast_whatever_carries_them() {
     first_plugin.die();
     pods_begin_anew_after_a_reboot_when_their_devices_are_back(&mut stage);
     a_teardown_leaves_no_task_and_no_node(&stage);
+}
+
+/// Case F29, as long as Kubernetes has not given the pod up.
+#[test]
+fn a_pod_goes_on_while_its_agent_is_cut_off() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    let site = &mut stage.site;
+    let relay = Relay::new(site.root());
+    let way = relay.carry("master", free_port(), site.address());
+    for (name, flag) in [("master", "advertise"), ("n1", "master")] {
+        site.daemon(name).args.push(format!("--{flag}={way}"));
+        site.restart(name);
+    }
+    site.wait_for_agent("n1");
+    let before = stage.run(&plain("stays", ""));
+
+    relay.cut_both("n1", "master");
+    stage.site.wait_for_node("n1", "unreachable");
+    assert_eq!(stage.exec("stays", "main", "echo here"), "here");
+    relay.heal();
+
+    stage.site.wait_for_node("n1", "ready");
+    stage.run(&plain("after", ""));
+    let after = stage.until("pod/stays", "to be ready", is_running);
+    assert_eq!(first(&after)["containerID"], first(&before)["containerID"]);
+    assert_eq!(tasks(&stage.site), 2);
 }
 
 /// Case F7.

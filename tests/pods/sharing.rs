@@ -100,9 +100,57 @@ fn what_no_node_can_run_says_why_and_is_no_demand(stage: &Stage) {
     stage.delete("never");
 }
 
+fn a_container_begins_when_its_sidecar_has_started(stage: &Stage) {
+    let mut side = container("side", "sleep 2; echo up >/both/word", json!({}));
+    side["restartPolicy"] = "Always".into();
+    side["startupProbe"] = json!({
+        "exec": { "command": ["cat", "/both/word"] }, "periodSeconds": 1, "failureThreshold": 100,
+    });
+    let mut main = container("main", "cat /both/word >/both/seen 2>&1", json!({}));
+    for one in [&mut side, &mut main] {
+        one["volumeMounts"] = json!([{ "name": "both", "mountPath": "/both" }]);
+    }
+    let mut pair = pod("pair", &[main]);
+    pair["spec"]["initContainers"] = json!([side]);
+    pair["spec"]["volumes"] = json!([{ "name": "both", "emptyDir": {} }]);
+    let pair = stage.run(&pair);
+    let side = &pair["status"]["initContainerStatuses"][0];
+    assert!(side["state"]["running"].is_object(), "{side}");
+    until("the word of the sidecar", || {
+        let seen = stage.exec("pair", "side", "cat /both/seen || true");
+        holds(seen == "up", || seen)
+    });
+    stage.delete("pair");
+}
+
+/// An array borrows both CPUs, of which Kubernetes owns one.
+fn elements_leave_for_a_pod_whose_role_owns_their_place(stage: &Stage) {
+    let site = &stage.site;
+    let owns = |cpu| site.mete(&["quota", "set", "kubernetes", cpu, "--grace=2s"]);
+    owns("--guarantee=cpu=1").done();
+    let array = ["submit", "--array=0-3", "--cpus=0.5", "--memory=16MiB"];
+    let array = site.mete(&[&array[..], &["--", "sleep", "1000"]].concat());
+    let array = array.done();
+    let until_running = |count: u32| {
+        until(&format!("{count} elements to run"), || {
+            let jobs = site.json(&["batch", "list", "-A"]);
+            let row = jobs.find("job", &array)?;
+            holds(row["running"] == count, || row.to_string())
+        });
+    };
+    until_running(4);
+    let one = json!({ "requests": { "cpu": "1" } });
+    stage.run(&pod("owner", &[container("main", "", one)]));
+    until_running(2);
+    stage.delete("owner");
+    until_running(4);
+    site.mete(&["batch", "cancel", &array, "--yes"]).done();
+    until_running(0);
+    owns("--guarantee=cpu=0").done();
+}
+
 /// Four pods borrow half a CPU each of the two that batch owns.
-fn pods_borrow_the_node(stage: &mut Stage) {
-    stage.site.start_batch();
+fn pods_borrow_the_node(stage: &Stage) {
     let grace = format!("--grace={}s", GRACE.as_secs());
     stage
         .site
@@ -188,7 +236,10 @@ fn pods_have_what_they_ask_for_until_its_owner_does() {
     };
     each_container_has_its_own_device(&stage);
     what_no_node_can_run_says_why_and_is_no_demand(&stage);
-    pods_borrow_the_node(&mut stage);
+    a_container_begins_when_its_sidecar_has_started(&stage);
+    stage.site.start_batch();
+    elements_leave_for_a_pod_whose_role_owns_their_place(&stage);
+    pods_borrow_the_node(&stage);
     a_bind_may_be_repeated(&mut stage);
     let node = crate::name_of(&get(&stage.plane, &["nodes"]).expect("one")["items"][0]);
     a_node_that_takes_nothing_says_so(&stage, &node);

@@ -428,7 +428,9 @@ fn free_port() -> u16 {
 }
 
 /// Where `cargo xtask setup` has put the programs.
-fn programs() -> Option<PathBuf> {
+/// The folder of its programs; `None` = they are not there, and that is said.
+#[must_use]
+pub fn programs() -> Option<PathBuf> {
     let server = built("kubernetes", "kube-apiserver");
     if server.is_file() {
         return server.parent().map(Path::to_owned);
