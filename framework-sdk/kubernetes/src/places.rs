@@ -237,9 +237,9 @@ impl Places {
         misfits
     }
 
-    /// How well a pod of this shape lies on these nodes, 1 to 10; those with 0 are left out. Best is
-    /// where there is an offer, and where the fewest cores are left beside it, so that large holes
-    /// stay large.
+    /// How well a pod of this shape lies on these nodes, 1 to 10; those with 0 are left out. Best
+    /// is where there is an offer, and where the fewest cores are left beside it, so that large
+    /// holes stay large.
     pub(crate) fn scores<'a>(&self, mut nodes: Vec<&'a str>, shape: &Shape) -> Vec<(&'a str, u32)> {
         if shape.cores == 0 {
             // Offers alone count, and they are on few nodes.

@@ -168,10 +168,11 @@ impl Keeper {
             let Some(program) = self.program.as_mut().filter(|_| early.is_none()) else {
                 return Ok(early);
             };
-            tokio::select! {
+            let why = tokio::select! {
                 task = &mut next => return Ok(task),
-                why = program.ended() => note(&format!("the program ended with nothing to do: {why}")),
-            }
+                why = program.ended() => why,
+            };
+            note(&format!("the program ended with nothing to do: {why}"));
             self.program = None;
         }
     }
