@@ -19,7 +19,6 @@ impl LeaderTerm {
     pub(super) fn cast_shadows(&mut self, state: &State, now: Now) {
         if self.kept.note_ahead_of(&self.published.targets) {
             self.renew_targets(state, now);
-            self.kept.caught_up(&self.published.targets);
         }
         // What is on offer is as good as running: the next claim is planned behind it.
         let book = &self.book;

@@ -69,6 +69,7 @@ impl LeaderTerm {
         self.published.at = Some(now.monotonic);
         self.published.is_stale = false;
         let targets = targets(self.kept.view());
+        self.kept.caught_up(&targets);
         self.published.put(targets, state.revision());
     }
 
