@@ -120,6 +120,14 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
         let sentence = format!("{}, {fault}", path.display());
         CliError::new(Code::Usage, sentence)
     };
+    if text
+        .split_once('\n')
+        .is_some_and(|(first, _)| first.ends_with('\r'))
+    {
+        let fault = "line 1: it ends with CR LF, and a shell takes each CR for a part of a word; \
+                     save the script with the line ends of Unix";
+        return Err(faulty(fault.to_owned()));
+    }
     let theirs = translate(path, text)?;
     if let Some(theirs) = &theirs {
         report(path, theirs, lenient)?;
@@ -300,6 +308,7 @@ mod tests {
     fn a_mistake_in_a_line_names_it() {
         for (text, line, what) in [
             ("#!/bin/sh\n#BATCH --cpu 2\n", "line 2", "--cpu"),
+            ("#!/bin/sh\r\necho\r\n", "line 1", "CR LF"),
             ("#!/bin/sh\n\n#BATCH --env 'A=1\n", "line 3", "not closed"),
             (
                 "#!/bin/sh\necho\n#BATCH --cpus 2\n",
