@@ -34,6 +34,8 @@ pub(crate) enum Said {
     },
     /// A task has ended.
     Result(Box<wire::TaskResult>),
+    /// Its program has begun to load, or is through with that.
+    Loading(bool),
     /// The stream is over.
     Gone,
 }
@@ -83,6 +85,7 @@ impl ExecutorService for Executors {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let (line, told) = mpsc::channel(MOST_WORDS);
         let (reply, answer) = oneshot::channel();
+        let mut loading = ready.loading;
         let here = Said::Here { ready, line, reply };
         self.say(&run, stream, here).await?;
         let answer = answer.await.map_err(|_closed| service::stopping())?;
@@ -90,10 +93,14 @@ impl ExecutorService for Executors {
         let commands = self.shared.commands();
         tokio::spawn(async move {
             while let Ok(Ok(Some(word))) = tokio::time::timeout(SILENCE, words.message()).await {
-                let Some(What::Result(result)) = word.what else {
-                    continue;
+                let said = match word.what {
+                    Some(What::Result(result)) => Said::Result(Box::new(result)),
+                    Some(What::Heartbeat(beat)) if beat.loading != loading => {
+                        loading = beat.loading;
+                        Said::Loading(loading)
+                    }
+                    Some(What::Heartbeat(_) | What::Ready(_)) | None => continue,
                 };
-                let said = Said::Result(Box::new(result));
                 let command = Command::Executor(run.clone(), stream, said);
                 if commands.send(command).await.is_err() {
                     return;

@@ -56,7 +56,7 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
             flags,
         };
         // It is there while it loads: a framework that begins anew waits for all executors.
-        let (desk, mut orders) = Desk::open(client, own);
+        let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
         let given_up = if keeper.flags.spawn {
             let failed = spawn_each(&keeper.flags.command, &desk, &mut orders)
                 .await
@@ -131,7 +131,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    async fn start(&mut self) -> Outcome {
+    async fn start(&mut self, desk: &Desk) -> Outcome {
         while self.program.is_none() {
             if self.starts >= MOST_STARTS {
                 let sentence = format!("the program failed {MOST_STARTS} times in a row");
@@ -143,7 +143,10 @@ impl Keeper {
             self.starts += 1;
             self.done = 0;
             match Program::start(&self.flags.command).await {
-                Ok(program) => self.program = Some(program),
+                Ok(program) => {
+                    self.program = Some(program);
+                    desk.loading(false);
+                }
                 Err(why) => note(&format!("the program is not ready: {why}")),
             }
         }
@@ -152,11 +155,15 @@ impl Keeper {
 
     /// The next task, once the program is ready for it; `None` = there is none any more. A program
     /// that still loads is not waited for then.
-    async fn next_task(&mut self, orders: &mut mpsc::Receiver<Order>) -> Outcome<Option<RunTask>> {
+    async fn next_task(
+        &mut self,
+        desk: &Desk,
+        orders: &mut mpsc::Receiver<Order>,
+    ) -> Outcome<Option<RunTask>> {
         let mut next = std::pin::pin!(next_order(orders));
         loop {
             let early = {
-                let mut start = std::pin::pin!(self.start());
+                let mut start = std::pin::pin!(self.start(desk));
                 tokio::select! {
                     started = &mut start => started.map(|()| None)?,
                     task = &mut next => match task {
@@ -174,12 +181,13 @@ impl Keeper {
             };
             note(&format!("the program ended with nothing to do: {why}"));
             self.program = None;
+            desk.loading(true);
         }
     }
 
     async fn work(&mut self, desk: &Desk, orders: &mut mpsc::Receiver<Order>) -> Outcome {
         loop {
-            let Some(task) = self.next_task(orders).await? else {
+            let Some(task) = self.next_task(desk, orders).await? else {
                 return Ok(());
             };
             let Some(program) = &mut self.program else {
@@ -196,6 +204,7 @@ impl Keeper {
             let is_worn = self.flags.recycle > 0 && self.done >= self.flags.recycle;
             if !end.lives || is_worn {
                 let program = self.program.take();
+                desk.loading(true);
                 if let Some(program) = program.filter(|_| end.lives) {
                     program.leave().await;
                 }

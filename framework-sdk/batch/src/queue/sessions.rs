@@ -65,6 +65,8 @@ struct Executor {
     work: Option<RunId>,
     /// Since when it works on that, has nothing to do, or is not heard of.
     since: Timestamp,
+    /// Its program is not ready: tasks go to others meanwhile.
+    loads: bool,
     /// It gets nothing more.
     leaves: bool,
     /// It ran before this queue was read, and has not said yet what it works on.

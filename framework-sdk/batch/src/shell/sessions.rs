@@ -74,7 +74,8 @@ impl Shell {
                     for result in &ready.results {
                         queue.result(&run, result, now);
                     }
-                    queue.attach(&run, work, now)
+                    let attached = queue.attach(&run, work, now);
+                    attached.map(|()| queue.loads(&run, ready.loading, now))
                 });
                 if answer.is_ok() {
                     let line = Line {
@@ -94,6 +95,11 @@ impl Shell {
                     line.heard = line.heard.max(result.number);
                     line.fed = None;
                     self.shared.change(|queue| queue.result(&run, &result, now));
+                }
+            }
+            Said::Loading(loads) => {
+                if self.lines.0.get(&run).is_some_and(|it| it.stream == stream) {
+                    self.shared.change(|queue| queue.loads(&run, loads, now));
                 }
             }
             Said::Gone => {

@@ -306,3 +306,32 @@ fn only_executors_that_were_launched_are_listed() {
     let job = queue.find(&session).expect("it is open");
     assert_eq!((0..100).filter(|at| job.lists(*at)).count(), 2);
 }
+
+#[test]
+fn a_task_waits_for_whoever_is_ready_first() {
+    let (mut queue, session) = queue(max(2));
+    submit(&mut queue, &session, 2, 0);
+    let both = executors(&mut queue, &session, 2);
+    queue.loads(&both[0], true, NOW);
+
+    let (executor, task) = given(&mut queue);
+    queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
+
+    assert_eq!(executor, both[1]);
+    assert_eq!(given(&mut queue).0, both[1]);
+}
+
+#[test]
+fn tasks_that_end_their_executors_end_no_session() {
+    let (mut queue, session) = queue(max(1));
+    submit(&mut queue, &session, 8, 0);
+    for _ in 0..8 {
+        executors(&mut queue, &session, 1);
+        let (executor, task) = given(&mut queue);
+        queue.result(&executor, &result(&task, wire::Outcome::Crashed), NOW);
+        let (failed, exit) = (Some(Code::ExitCode), Some(Exit::Code(1)));
+        queue.update(&ended(&executor, TaskPhase::Failed, failed, exit), NOW);
+        queue.release_delayed(NOW);
+    }
+    submit(&mut queue, &session, 1, 0);
+}

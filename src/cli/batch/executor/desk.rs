@@ -42,9 +42,25 @@ pub(super) enum Order {
 #[derive(Debug, Default)]
 struct Papers {
     work: Option<Assigned>,
+    /// The program is not ready.
+    loading: bool,
     /// Results that nobody has said to have.
     results: VecDeque<TaskResult>,
     last: u64,
+}
+
+impl Papers {
+    /// What a stream has not carried yet, given the last result and `loading` that it has. That
+    /// goes first: a result is answered with the next task.
+    fn news(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
+        let has_changed = std::mem::replace(loading, self.loading) != self.loading;
+        let beat = has_changed.then_some(Up::Heartbeat(Heartbeat { loading: *loading }));
+        let before = std::mem::replace(sent, self.last);
+        let new = self.results.iter().filter(|result| result.number > before);
+        beat.into_iter()
+            .chain(new.cloned().map(Up::Result))
+            .collect()
+    }
 }
 
 /// The papers, and the stream on which they are read.
@@ -56,11 +72,18 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    /// Says that the executor is ready, and what it hears then.
-    pub(super) fn open(client: &Client, own: Assigned) -> (Self, mpsc::Receiver<Order>) {
+    /// Says that the executor is there, and what it hears then.
+    pub(super) fn open(
+        client: &Client,
+        own: Assigned,
+        has_program: bool,
+    ) -> (Self, mpsc::Receiver<Order>) {
         let (orders, told) = mpsc::channel(16);
         let papers = Arc::new(watch::Sender::new(()));
-        let inside = Arc::new(Mutex::new(Papers::default()));
+        let inside = Arc::new(Mutex::new(Papers {
+            loading: has_program,
+            ..Papers::default()
+        }));
         let talk = Talk {
             client: client.clone(),
             own,
@@ -77,6 +100,12 @@ impl Desk {
             _talking: talking,
         };
         (desk, told)
+    }
+
+    /// The program is not ready from now on, or it is.
+    pub(super) fn loading(&self, loading: bool) {
+        change(&self.inside, |papers| papers.loading = loading);
+        self.papers.send_replace(());
     }
 
     /// A task is over.
@@ -143,8 +172,10 @@ impl Talk {
             attempt: self.own.attempt,
             work: papers.work.clone(),
             results: papers.results.iter().cloned().collect(),
+            loading: papers.loading,
         });
         let mut sent = ready.results.last().map_or(0, |result| result.number);
+        let mut loading = ready.loading;
         // The channel is new, and has room.
         let _ = up.try_send(say(Up::Ready(ready)));
         let mut client = ExecutorServiceClient::new(channel);
@@ -166,19 +197,15 @@ impl Talk {
                 },
                 // The sender lives as long as this does.
                 _ = news.changed() => {
-                    let new = change(&self.inside, |papers| {
-                        let new = papers.results.iter().filter(|result| result.number > sent);
-                        new.cloned().collect::<Vec<_>>()
-                    });
-                    for result in new {
-                        sent = result.number;
-                        if up.send(say(Up::Result(result))).await.is_err() {
+                    let new = change(&self.inside, |papers| papers.news(&mut sent, &mut loading));
+                    for word in new {
+                        if up.send(say(word)).await.is_err() {
                             return Ok(());
                         }
                     }
                 }
                 _ = beat.tick() => {
-                    if up.send(say(Up::Heartbeat(Heartbeat {}))).await.is_err() {
+                    if up.send(say(Up::Heartbeat(Heartbeat { loading }))).await.is_err() {
                         return Ok(());
                     }
                 }

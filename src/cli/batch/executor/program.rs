@@ -4,8 +4,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mete_proto::batch::v1::RunTask;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
@@ -38,7 +40,7 @@ struct Said {
     /// The task that it answers, if it says so.
     task: Option<String>,
     ok: Option<bool>,
-    output: Value,
+    output: Option<Box<RawValue>>,
     error: Value,
 }
 
@@ -46,6 +48,8 @@ struct Said {
 #[derive(Debug)]
 pub(super) struct Program {
     child: Child,
+    /// Its group, which may outlast it.
+    group: Option<Pid>,
     /// Closed by dropping it, and by nothing else.
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
@@ -53,10 +57,9 @@ pub(super) struct Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok());
-        if let Some(pid) = pid.and_then(rustix::process::Pid::from_raw) {
+        if let Some(group) = self.group {
             // Nobody is left in a group that has ended.
-            let _ = rustix::process::kill_process_group(pid, rustix::process::Signal::KILL);
+            let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
@@ -74,7 +77,9 @@ impl Program {
             .map_err(|error| format!("start {name}: {error}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (input, output) = pipes.ok_or("it has no pipes")?;
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let mut program = Self {
+            group: pid.and_then(Pid::from_raw),
             child,
             input: Some(input),
             output: BufReader::new(output),
@@ -96,7 +101,8 @@ impl Program {
     /// Gives it a task, and waits for the answer.
     pub(super) async fn ask(&mut self, task: &RunTask) -> Answer {
         let work = task.work.clone().unwrap_or_default();
-        let input: Value = match serde_json::from_str(&task.input) {
+        // As it is written: numbers keep all their digits.
+        let input: &RawValue = match serde_json::from_str(&task.input) {
             Ok(input) => input,
             Err(error) => return Answer::Failed(format!("its input is no JSON: {error}")),
         };
@@ -104,7 +110,8 @@ impl Program {
             let why = "the program said more than one line for the task before";
             return Answer::Lost(why.to_owned());
         }
-        let line = json!({"task": work.task, "attempt": work.attempt, "input": input});
+        let (name, attempt) = (Value::from(work.task.as_str()), work.attempt);
+        let line = format!(r#"{{"task":{name},"attempt":{attempt},"input":{input}}}"#);
         if let Err(error) = self.tell(&format!("{line}\n")).await {
             return Answer::Lost(format!("the program takes no task: {error}"));
         }
@@ -116,7 +123,12 @@ impl Program {
             return Answer::Lost("the program answered another task".to_owned());
         }
         match (said.ok, said.error) {
-            (Some(true), _) => Answer::Done(said.output.to_string()),
+            (Some(true), _) => Answer::Done(
+                said.output
+                    .as_deref()
+                    .map_or("null", RawValue::get)
+                    .to_owned(),
+            ),
             (Some(false), Value::String(error)) => Answer::Failed(error),
             (Some(false), error) => Answer::Failed(error.to_string()),
             (None, _) => Answer::Lost("the program's answer has no \"ok\"".to_owned()),
@@ -158,6 +170,7 @@ impl Program {
 #[cfg(test)]
 mod tests {
     use mete_proto::batch::v1::Assigned;
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     use super::*;
 
@@ -185,16 +198,34 @@ mod tests {
               *) echo \"{\\\"ok\\\":true,\\\"output\\\":$line}\";;
             esac; done";
         let mut program = start(script).await.expect("ready");
-        let Answer::Done(output) = program.ask(&task("{\"b\":7,\"a\":1}")).await else {
+        let Answer::Done(output) = program
+            .ask(&task(r#"{"b":12345678901234567890123,"a":1.10}"#))
+            .await
+        else {
             panic!("it is done");
         };
-        let line = r#"{"task":"t-1/0","attempt":1,"input":{"b":7,"a":1}}"#;
+        let line = r#"{"task":"t-1/0","attempt":1,"input":{"b":12345678901234567890123,"a":1.10}}"#;
         assert_eq!(output, line);
         let failed = program.ask(&task("\"bad\"")).await;
         assert!(matches!(failed, Answer::Failed(why) if why == "bad"));
         let lost = program.ask(&task("\"odd\"")).await;
         assert!(matches!(lost, Answer::Lost(why) if why.contains("said 'odd'")));
         program.leave().await;
+    }
+
+    #[tokio::test]
+    async fn what_a_program_has_started_ends_with_it_also_after_a_crash() {
+        let script = "echo '{\"ready\":true}'; sleep 1000 & exit 1";
+        let mut program = start(script).await.expect("ready");
+        program.ended().await;
+        // What was left has the pipe open for as long as it lives.
+        let pipe = rustix::io::dup(program.output.get_ref()).expect("a descriptor");
+
+        drop(program);
+
+        let minute = Timespec::try_from(Duration::from_secs(60)).expect("a time");
+        let closed = poll(&mut [PollFd::new(&pipe, PollFlags::HUP)], Some(&minute));
+        assert_eq!(closed, Ok(1));
     }
 
     #[tokio::test]

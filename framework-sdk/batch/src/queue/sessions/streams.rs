@@ -35,6 +35,7 @@ impl Queue {
                         here: false,
                         work: None,
                         since: now,
+                        loads: false,
                         leaves: false,
                         unheard: true,
                     },
@@ -79,6 +80,7 @@ impl Queue {
             here: true,
             work: work.clone(),
             since: now,
+            loads: false,
             leaves,
             unheard: false,
         };
@@ -120,6 +122,13 @@ impl Queue {
         true
     }
 
+    /// The program of an executor that is there has begun to load, or is through with that.
+    pub fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
+        if let Some((_, _, executor)) = self.executor(run) {
+            (executor.loads, executor.since) = (loads, now);
+        }
+    }
+
     /// An executor's stream is over; it may come again.
     pub fn detach(&mut self, run: &RunId, now: Timestamp) {
         if let Some((_, _, executor)) = self.executor(run) {
@@ -138,10 +147,9 @@ impl Queue {
             && executor.work.as_ref() == Some(&run)
         {
             (executor.work, executor.since) = (None, now);
-            if (result.outcome() == wire::Outcome::Ok
-                || self.jobs.get(&number).is_some_and(Job::spawns))
-                && let Some(session) = self.sessions.open.get_mut(&number)
-            {
+            // Its executors can begin. What a task does to them spends the tries of that task,
+            // and ends no session for the others.
+            if let Some(session) = self.sessions.open.get_mut(&number) {
                 session.failures = 0;
             }
         }
@@ -351,7 +359,7 @@ impl Queue {
         let is_idle = |(at, it): &(&usize, &Executor)| {
             // One that is being ended begins nothing.
             let runs = job.elements.get(**at).map(|element| element.state) == Some(State::Running);
-            runs && it.here && it.work.is_none() && !it.leaves
+            runs && it.here && it.work.is_none() && !it.loads && !it.leaves
         };
         let (at, _) = executors.iter().find(is_idle)?;
         let place = job.elements.get(*at)?.present.as_deref().cloned();
