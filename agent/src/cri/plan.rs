@@ -282,6 +282,9 @@ fn sandbox(agent: &str, launch: &Launch, group: &ContainerGroup) -> PodSandboxCo
             security_context: Some(LinuxSandboxSecurityContext {
                 namespace_options: Some(namespaces(group)),
                 privileged: group.all().any(|container| container.security.privileged),
+                // A container that sees the pause process can ptrace it and so bypass its own
+                // filter. Without a shared PID namespace a filter would only slow the start.
+                seccomp: profile("runtime/default").filter(|_| group.shared.group_processes),
             }),
             sysctls: group.sysctls.clone(),
         }),

@@ -54,6 +54,29 @@ fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_r
 }
 
 #[test]
+fn containers_that_see_the_process_of_their_sandbox_find_it_behind_a_filter() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let script = "awk '/Seccomp_filters/ { print $2 }' /proc/1/status /proc/self/status";
+        let mut group = ContainerGroup {
+            containers: vec![container("main", script)],
+            ..ContainerGroup::default()
+        };
+        group.shared.group_processes = true;
+
+        assert_eq!(node.run("sees", group).await.ending, Ending::Code(0));
+
+        // The machine may have filters of its own, which both inherit.
+        let said = node.output("sees", "main");
+        let filters: Vec<u32> = said.lines().flat_map(str::parse).collect();
+        assert!(
+            matches!(filters[..], [its, own] if its == own + 1),
+            "{said}"
+        );
+    });
+}
+
+#[test]
 fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
