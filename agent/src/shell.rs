@@ -166,6 +166,7 @@ impl NodeHost {
             | crate::core::Ending::PrepareFailed(_)
             | crate::core::Ending::LaunchTimeout(_)
             | crate::core::Ending::NeverStarted
+            | crate::core::Ending::Abandoned
             | crate::core::Ending::SupervisorLost
             | crate::core::Ending::Unknown
             | crate::core::Ending::Rebooted) => (other.to_string(), None),

@@ -128,15 +128,27 @@ impl AgentCore {
             (Some(FoundState::NeverStarted) | None, Some(_)) => {
                 self.ended(&key, &RunEnd::bare(Ending::NeverStarted), now, actions);
             }
-            (Some(FoundState::NeverStarted), None) => {
-                actions.push(Action::Release(key.clone()));
-                self.prepare_later(&key);
-            }
+            (Some(FoundState::NeverStarted), None) => self.prepare_again(&key, actions),
             (None, None) if self.was_started(&start) => {
                 self.ended(&key, &RunEnd::bare(Ending::Unknown), now, actions);
             }
             (None, None) => self.prepare_later(&key),
         }
+    }
+
+    /// Whether an adopted run has turned out to be one that never started, and is still wanted.
+    pub(super) fn may_begin_again(&self, key: &RunKey, end: &RunEnd) -> bool {
+        let is_wanted = |task: &Task| {
+            let is_known = task.quarantined.is_none();
+            is_known && task.phase < TaskPhase::Running && task.kill.is_none() && !task.discarded
+        };
+        end.ending == Ending::Abandoned && self.tasks.get(key).is_some_and(is_wanted)
+    }
+
+    /// Releases the run's directory and cgroup, then prepares it from scratch.
+    pub(super) fn prepare_again(&mut self, key: &RunKey, actions: &mut Vec<Action>) {
+        actions.push(Action::Release(key.clone()));
+        self.prepare_later(key);
     }
 
     /// Prepared once everything that was recorded or found has its place in the ledger.

@@ -23,6 +23,8 @@ pub enum Ending {
     LaunchTimeout(String),
     /// Stopped before any of it ran.
     NeverStarted,
+    /// The previous agent process died while preparing the run. Nothing of it ran.
+    Abandoned,
     /// The process that watched over it died.
     SupervisorLost,
     /// Nobody saw it.
@@ -41,6 +43,7 @@ impl fmt::Display for Ending {
             }
             Self::LaunchTimeout(stage) => write!(f, "not running in time; stage: {stage}"),
             Self::NeverStarted => f.write_str("stopped before its first instruction"),
+            Self::Abandoned => f.write_str("its agent died while preparing it"),
             Self::SupervisorLost => f.write_str("the process that watched over it died"),
             Self::Unknown => f.write_str("nobody saw how it ended"),
             Self::Rebooted => f.write_str("the node was started anew"),
@@ -107,6 +110,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         | Ending::PrepareFailed(_)
         | Ending::LaunchTimeout(_)
         | Ending::NeverStarted
+        | Ending::Abandoned
         | Ending::SupervisorLost
         | Ending::Unknown
         | Ending::Rebooted => None,
@@ -156,6 +160,7 @@ fn ended_by_the_kill(end: &RunEnd) -> bool {
     match end.ending {
         Ending::Code(_) | Ending::Signal(_) => end.stop_asked,
         Ending::NeverStarted
+        | Ending::Abandoned
         | Ending::ExecFailed(_)
         | Ending::MemoryTooSmall(_)
         | Ending::PrepareFailed(_)
@@ -196,7 +201,9 @@ fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
         Ending::ExecFailed(_) => failed(Code::ExecFailed, text),
         // The task's own doing like every other end of this code: another node changes nothing.
         Ending::MemoryTooSmall(_) => failed(Code::OutOfMemory, text),
-        Ending::PrepareFailed(_) | Ending::NeverStarted => failed(Code::PrepareFailed, text),
+        Ending::PrepareFailed(_) | Ending::NeverStarted | Ending::Abandoned => {
+            failed(Code::PrepareFailed, text)
+        }
         Ending::LaunchTimeout(_) => failed(Code::LaunchTimeout, text),
         Ending::SupervisorLost => failed(Code::SupervisorLost, text),
         Ending::Unknown => failed(Code::ExitUnknown, text),

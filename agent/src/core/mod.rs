@@ -118,6 +118,10 @@ impl AgentCore {
                 self.devices_failed(&key, devices, now, &mut actions);
             }
             Event::Stuck { key, message } => self.stuck(&key, message, now, &mut actions),
+            Event::Ended { key, end } if self.may_begin_again(&key, &end) => {
+                self.prepare_again(&key, &mut actions);
+                self.retry_waiting(now, &mut actions);
+            }
             Event::Ended { key, end } => self.ended(&key, &end, now, &mut actions),
             Event::DiskPressure(pressure) => self.disk_pressure = pressure,
             Event::Inventory(inventory) => self.replace_inventory(*inventory, &mut actions),

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::*;
 
+mod abandoned;
 mod resize;
 
 const NOW: Timestamp = Timestamp(1_000);

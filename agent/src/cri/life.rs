@@ -476,6 +476,7 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
         | Ending::MemoryTooSmall { .. }
         | Ending::PrepareTimeout { .. }
         | Ending::NeverStarted
+        | Ending::Abandoned
         | Ending::SupervisorLost
         | Ending::Unknown
         | Ending::Rebooted => return ("RunContainerError", format!("{why:?}")),

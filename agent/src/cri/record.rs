@@ -140,7 +140,7 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
         Ending::MemoryTooSmall { text } => failure("", 0, text),
         Ending::PrepareTimeout { stage } => failure(stage, 0, ""),
         Ending::NeverStarted => Some(exit_record::How::NeverStarted(true)),
-        Ending::SupervisorLost | Ending::Unknown | Ending::Rebooted => None,
+        Ending::Abandoned | Ending::SupervisorLost | Ending::Unknown | Ending::Rebooted => None,
     };
     ContainerEnd {
         record: Some(ExitRecord {

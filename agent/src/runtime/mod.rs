@@ -235,6 +235,9 @@ pub enum Ending {
     },
     /// Stopped at or before the gate: no user instruction ran.
     NeverStarted,
+    /// The previous agent process died before a shim took the run over. No user instruction ran,
+    /// so it may be prepared again.
+    Abandoned,
     /// The shim died alone and its task with it; code `SUPERVISOR_LOST`.
     SupervisorLost,
     /// The end was not seen by anybody; code `EXIT_UNKNOWN`.

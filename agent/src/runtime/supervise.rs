@@ -52,6 +52,8 @@ struct Run {
     broken: Option<String>,
     /// Whether directory and cgroup are this run's: not after a launch that was refused.
     own: bool,
+    /// Prepared by an earlier agent process.
+    adopted: bool,
 }
 
 /// How a conversation with a shim ended.
@@ -86,6 +88,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
 /// A run of an earlier agent process.
 pub(crate) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName) {
     let mut run = Run::new(shared, desk, name);
+    run.adopted = true;
     let (directory, name) = (run.directory.clone(), run.name.clone());
     let shared = Arc::clone(&run.shared);
     let state = run
@@ -100,7 +103,7 @@ pub(crate) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName)
             run.follow(None).await
         }
         Some(FoundState::Ended(ended)) => ended,
-        Some(FoundState::NeverStarted) => Ended::bare(Ending::NeverStarted),
+        Some(FoundState::NeverStarted) => run.lost().await,
         Some(FoundState::Lost(Ending::Rebooted)) => Ended::bare(Ending::Rebooted),
         Some(FoundState::Lost(ending)) => run.end_leftovers(ending).await,
         None => Ended::bare(Ending::Unknown),
@@ -136,6 +139,7 @@ impl Run {
             told: [false; 3],
             broken: None,
             own: true,
+            adopted: false,
         }
     }
 
@@ -466,6 +470,11 @@ impl Run {
                 let text = match (self.broken.take(), errors) {
                     (Some(broken), errors) if errors.is_empty() => broken,
                     (Some(broken), errors) => format!("{broken}: {errors}"),
+                    // A queued fork request holds the run's lock too, and the resulting shim
+                    // exits when the agent that should receive its pid is gone.
+                    (None, errors) if errors.is_empty() && self.adopted => {
+                        return Ended::bare(Ending::Abandoned);
+                    }
                     (None, errors) if errors.is_empty() => {
                         "it ended without a word; see the kernel's log".to_owned()
                     }

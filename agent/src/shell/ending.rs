@@ -18,6 +18,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         }
         Ending::PrepareTimeout { stage } => core::Ending::LaunchTimeout(stage.clone()),
         Ending::NeverStarted => core::Ending::NeverStarted,
+        Ending::Abandoned => core::Ending::Abandoned,
         Ending::SupervisorLost => core::Ending::SupervisorLost,
         Ending::Unknown => core::Ending::Unknown,
         Ending::Rebooted => core::Ending::Rebooted,
@@ -34,6 +35,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         | Ending::MemoryTooSmall { .. }
         | Ending::PrepareTimeout { .. }
         | Ending::NeverStarted
+        | Ending::Abandoned
         | Ending::SupervisorLost
         | Ending::Unknown
         | Ending::Rebooted => false,

@@ -11,9 +11,10 @@ use mete_proto::convert::{At, Faults, read_resources};
 use mete_proto::node::v1::LedgerRequest;
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_test_host::lacks;
+use rustix::process::Signal;
 
-use crate::leader::{Leader, Wanted, until};
-use crate::node::{SHIM, kill, processes_with};
+use crate::leader::{Leader, Truth, Wanted, until};
+use crate::node::{SHIM, kill, processes_with, signal, wait_for};
 
 /// Runs at one time.
 const AT_ONCE: usize = 8;
@@ -27,6 +28,14 @@ impl Agent {
         command.args(["node", &home.to_string_lossy(), leader]);
         Self(command.spawn().expect("the agent starts"))
     }
+
+    /// While no shim is being made: a new one looks the same for a moment.
+    fn fork_server(&self) -> u32 {
+        let parent = format!("PPid:\t{}", self.0.id());
+        let mut all = processes_with("--fork-server").into_iter();
+        let found = all.find(|pid| has_status(*pid, &parent));
+        found.expect("it has started a run")
+    }
 }
 
 impl Drop for Agent {
@@ -34,6 +43,11 @@ impl Drop for Agent {
         kill(self.0.id());
         self.0.wait().expect("our child");
     }
+}
+
+fn has_status(pid: u32, line: &str) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| status.lines().any(|it| it == line))
 }
 
 /// Numbers without an order, the same for the same seed.
@@ -146,6 +160,70 @@ async fn story(home: &Path, cores: &[u32], kills: u32, mut dice: Dice) {
     assert!(left.is_empty(), "{left:?}");
     assert!(Checkpoint::identity(&home.join("state")).is_some());
     remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
+}
+
+/// A queued fork request holds the lock of its run, so the next agent adopts the run as alive.
+/// The resulting shim then finds its own agent gone and exits.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_next() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let home = directory.path();
+    let work = home.join("work");
+    std::fs::create_dir(&work).expect("writable");
+    let leader = Leader::default();
+    let address = leader.listen().await;
+    let start = |number: u8| {
+        let script = format!("echo ran >> {}/t{number}; exit {number}", work.display());
+        let wanted = Wanted {
+            script,
+            ..Wanted::default()
+        };
+        leader.start(&format!("t{number}"), wanted);
+    };
+    let all_ended = |truth: &Truth| truth.runs.values().all(|run| run.phase.is_terminal());
+
+    let agent = Agent::start(home, &address);
+    start(1);
+    until(&leader, "the first run ends", all_ended).await;
+    let held_up = HeldUp::new(agent.fork_server()).await;
+    start(2);
+    wait_for("a shim is ordered", || held_up.has_order()).await;
+    drop(agent);
+    leader.truth().welcomed = 0;
+
+    let agent = Agent::start(home, &address);
+    until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+    drop(held_up);
+    until(&leader, "the second run ends", all_ended).await;
+    check(&leader, home);
+    drop(agent);
+    remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
+}
+
+/// A fork server that does not get to run until this is dropped.
+struct HeldUp(u32);
+
+impl HeldUp {
+    async fn new(pid: u32) -> Self {
+        signal(pid, Signal::STOP);
+        let held_up = Self(pid);
+        wait_for("it stops", || has_status(pid, "State:\tT (stopped)")).await;
+        held_up
+    }
+
+    /// The kernel counts the descriptors that wait in its connection.
+    fn has_order(&self) -> bool {
+        let facts = std::fs::read_to_string(format!("/proc/{}/fdinfo/3", self.0));
+        let facts = facts.expect("it lives");
+        let waiting = facts.lines().find_map(|line| line.strip_prefix("scm_fds:"));
+        waiting.expect("a kernel since 5.6").trim() != "0"
+    }
+}
+
+impl Drop for HeldUp {
+    fn drop(&mut self) {
+        signal(self.0, Signal::CONT);
+    }
 }
 
 /// Each run ran once and ended as it did, whoever was there to see it.

@@ -154,6 +154,7 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
                 | Ending::NeverStarted
                 | Ending::SupervisorLost
                 | Ending::Unknown
+                | Ending::Abandoned
                 | Ending::Rebooted) => panic!("{task}: {other:?}"),
             }
         }

@@ -197,10 +197,14 @@ pub(crate) fn left_of(directory: &Path, run: &RunName) -> Vec<String> {
 }
 
 pub(crate) fn kill(pid: u32) {
+    signal(pid, rustix::process::Signal::KILL);
+}
+
+pub(crate) fn signal(pid: u32, signal: rustix::process::Signal) {
     let pid = i32::try_from(pid)
         .ok()
         .and_then(rustix::process::Pid::from_raw);
-    let _gone = rustix::process::kill_process(pid.expect("a pid"), rustix::process::Signal::KILL);
+    let _gone = rustix::process::kill_process(pid.expect("a pid"), signal);
 }
 
 /// Runs a story with and without control groups.
