@@ -130,25 +130,14 @@ fn a_group(site: &Site) {
 fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
     for release in Release::ALL {
         let mut site = Site::new();
-        let Some(containerd) = Containerd::start(release, &site.path("containerd")) else {
+        let Some(containerd) = one_node(&mut site, release) else {
             return;
         };
-        site.start_master();
-        let socket = containerd.socket().display().to_string();
-        site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
-        site.start_batch();
-        let [slow, begun, go] = ["work/slow", "work/begun", "work/go"].map(|it| site.path(it));
+        let [slow, begun] = ["work/slow", "work/begun"].map(|it| site.path(it));
         containerd.delay_starts(&slow);
-        let mount = format!("{}:/own", site.arg("work"));
-        let script = "echo once >> /own/begun; until [ -e /own/go ]; do sleep 0.05; done; exit 7";
         for is_killed in [true, false] {
             std::fs::write(&slow, "").expect("a file");
-            let flags = [
-                "submit", "--cpus", "0.1", "--image", IMAGE, "--mount", &mount,
-            ];
-            let job = site
-                .mete(&[&flags[..], &["--", "sh", "-c", script]].concat())
-                .done();
+            let job = submit_one_that_waits(&site);
             until("the container to run", || {
                 holds(begun.exists(), || "not yet".to_owned())
             });
@@ -159,20 +148,90 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
                 site.daemon("n1").stop();
             }
             site.restart("n1");
-            until("the next agent to be there", || {
-                let said = site.daemon("n1").said();
-                holds(said.contains("is registered"), || said.clone())
-            });
+            is_back(&mut site);
             std::fs::remove_file(&slow).expect("there");
-            task(&site, |task| task["phase"] == "RUNNING");
-            std::fs::write(&go, "").expect("a file");
-            let ended = site.mete(&["batch", "wait", &job, "--timeout", "60s"]);
-            assert_eq!(ended.code, 7, "{release:?}: {ended}");
-            let lives = std::fs::read_to_string(&begun).expect("there");
-            assert_eq!(lives, "once\n", "{release:?}, killed: {is_killed}");
-            for file in [&begun, &go] {
-                std::fs::remove_file(file).expect("there");
-            }
+            has_run_once(&site, &job, &format!("{release:?}, killed: {is_killed}"));
         }
+    }
+}
+
+#[test]
+fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
+    for release in Release::ALL {
+        let mut site = Site::new();
+        let Some(containerd) = one_node(&mut site, release) else {
+            return;
+        };
+        let [next, held] = ["work/next", "work/held"].map(|it| site.path(it));
+        containerd.delay_sandboxes(&next, &held);
+        let submit = |site: &Site| {
+            std::fs::write(&next, "").expect("a file");
+            let job = submit_one_that_waits(site);
+            until("its sandbox to be under way", || {
+                holds(held.exists(), || containerd.log())
+            });
+            job
+        };
+        let made = || containerd.log().matches("returns sandbox id").count();
+        let complete = |all: usize| {
+            std::fs::remove_file(&held).expect("there");
+            until("the sandbox to be completed", || {
+                holds(made() >= all, || containerd.log())
+            });
+        };
+
+        let job = submit(&site);
+        site.kill("n1");
+        complete(1);
+        site.restart("n1");
+        has_run_once(&site, &job, &format!("{release:?}, completed"));
+
+        let job = submit(&site);
+        site.kill("n1");
+        site.restart("n1");
+        is_back(&mut site);
+        complete(2);
+        has_run_once(&site, &job, &format!("{release:?}, waited for"));
+        assert_eq!(made(), 2, "{release:?}: a sandbox for each");
+        assert_eq!(containerd.containers(), [""; 0], "{release:?}");
+    }
+}
+
+fn is_back(site: &mut Site) {
+    until("the next agent to be there", || {
+        let said = site.daemon("n1").said();
+        holds(said.contains("is registered"), || said.clone())
+    });
+}
+
+/// A cluster for batch with the node `n1`; gives its container runtime.
+fn one_node(site: &mut Site, release: Release) -> Option<Containerd> {
+    let containerd = Containerd::start(release, &site.path("containerd"))?;
+    site.start_master();
+    let socket = containerd.socket().display().to_string();
+    site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
+    site.start_batch();
+    Some(containerd)
+}
+
+/// A job that writes the file `work/begun`, and waits for [`has_run_once`].
+fn submit_one_that_waits(site: &Site) -> String {
+    let mount = format!("{}:/own", site.arg("work"));
+    let script = "echo once >> /own/begun; until [ -e /own/go ]; do sleep 0.05; done; exit 7";
+    let flags = ["submit", "--cpus", "0.1", "--image", IMAGE];
+    site.mete(&[&flags[..], &["--mount", &mount, "--", "sh", "-c", script]].concat())
+        .done()
+}
+
+fn has_run_once(site: &Site, job: &str, case: &str) {
+    let [begun, go] = ["work/begun", "work/go"].map(|it| site.path(it));
+    task(site, |task| task["phase"] == "RUNNING");
+    std::fs::write(&go, "").expect("a file");
+    let ended = site.mete(&["batch", "wait", job, "--timeout", "60s"]);
+    assert_eq!(ended.code, 7, "{case}: {ended}");
+    let lives = std::fs::read_to_string(&begun).expect("there");
+    assert_eq!(lives, "once\n", "{case}");
+    for file in [begun, go] {
+        std::fs::remove_file(file).expect("there");
     }
 }

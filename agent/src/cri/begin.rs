@@ -8,7 +8,7 @@ use mete_model::ContainerGroup;
 use mete_model::container::GroupNetwork;
 use mete_proto::internal::v1::{ContainerBegun, ContainerStep};
 use prost::Message;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::api::{
     ContainerConfig, ContainerState, ContainerStatus, ImageSpec, KeyValue, PodSandbox,
@@ -16,6 +16,7 @@ use super::api::{
 };
 use super::client::Failed;
 use super::clock;
+use super::line::CREATE_TIMEOUT;
 use super::plan::{cores_of, held, labels_of_run, plan};
 use super::record::Record;
 use super::run::{AGAIN, Halt, PATIENCE, Run};
@@ -169,6 +170,32 @@ pub(super) fn may_have_run(text: &str) -> bool {
 }
 
 impl Run {
+    /// Waits for a `RunPodSandbox` call of the previous agent process. The runtime lists a sandbox
+    /// only once it is complete; going on before that would create a second one, or leak the first.
+    pub(super) async fn await_earlier_sandbox(&self) {
+        let progress = &self.progress;
+        let has_gone_on = progress.sandbox_ms != 0 || !progress.begun.is_empty();
+        if progress.sandbox == 0 || has_gone_on || progress.end.is_some() {
+            return;
+        }
+        let labels = labels_of_run(&self.shared.agent, self.name.as_str());
+        let is_listed = async || {
+            let found = self.client.sandboxes(labels.clone()).await;
+            found.is_ok_and(|found| found.iter().any(|it| self.is_last(it)))
+        };
+        let listed = async {
+            while !is_listed().await {
+                sleep(AGAIN).await;
+            }
+        };
+        let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
+    }
+
+    /// Whether this is the sandbox of the latest attempt.
+    fn is_last(&self, sandbox: &PodSandbox) -> bool {
+        sandbox.metadata.as_ref().map(|of| of.attempt) == Some(self.progress.sandbox)
+    }
+
     /// The ready sandbox of this run; made if there is none and nothing has begun.
     pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
         "make the sandbox".clone_into(&mut self.stage);
@@ -180,10 +207,8 @@ impl Run {
                 async move { client.sandboxes(labels).await }
             });
             let found = found.await?.map_err(|failed| self.failed(&failed))?;
-            let attempt = self.progress.sandbox;
             let is_it = |sandbox: &&PodSandbox| {
-                let is_last = sandbox.metadata.as_ref().map(|of| of.attempt) == Some(attempt);
-                is_last && sandbox.state() == PodSandboxState::SandboxReady
+                self.is_last(sandbox) && sandbox.state() == PodSandboxState::SandboxReady
             };
             if let Some(ready) = found.iter().find(is_it) {
                 self.check_place()?;
@@ -198,6 +223,15 @@ impl Run {
                 let remove = async move { client.remove_sandbox(&sandbox.id).await };
                 let _again_below = self.carry_out(remove).await?;
             }
+            // One on the node's network waits for no plugin: it may be the plugin's own.
+            let place = match self.group.network {
+                GroupNetwork::Own => {
+                    let client = self.client.clone();
+                    let place = async move { client.place_for_sandbox().await };
+                    self.attend(place).await?
+                }
+                GroupNetwork::Host => None,
+            };
             // Never a name twice, whatever became of the call before: containerd may keep both, and
             // then does not start any more.
             self.progress.sandbox = self.progress.sandbox.saturating_add(1);
@@ -208,15 +242,6 @@ impl Run {
             let mut config = self.sandbox.clone();
             config.metadata.get_or_insert_default().attempt = self.progress.sandbox;
             let (client, handler) = (self.client.clone(), self.group.handler.clone());
-            // One on the node's network waits for no plugin: it may be the plugin's own.
-            let place = match self.group.network {
-                GroupNetwork::Own => {
-                    let client = self.client.clone();
-                    let place = async move { client.place_for_sandbox().await };
-                    self.attend(place).await?
-                }
-                GroupNetwork::Host => None,
-            };
             let made = async move {
                 let _place = place;
                 client.run_sandbox(config, handler).await

@@ -115,8 +115,8 @@ pub(super) struct Client {
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
     content: ContentClient<Channel>,
-    /// For starts; who only looks has none.
-    starts: Option<(Arc<Line>, Channel)>,
+    /// For create and start calls; a read-only client has none.
+    line: Option<(Arc<Line>, RuntimeServiceClient<Channel>)>,
     turns: Arc<Semaphore>,
     sandboxes: Arc<Semaphore>,
 }
@@ -151,17 +151,17 @@ impl Client {
                 .max_decoding_message_size(MOST_ANSWER),
             images: ImageServiceClient::new(channel.clone()),
             content: ContentClient::new(channel),
-            starts: None,
+            line: None,
             turns: Arc::new(Semaphore::new(MOST_SLOW)),
             sandboxes: Arc::new(Semaphore::new(MOST_SANDBOXES)),
         })
     }
 
-    /// The same, which starts containers on this line.
+    /// Sends create and start calls over this connection.
     pub(super) fn starting_on(mut self, line: Line) -> Self {
         let endpoint = Endpoint::from_static("http://localhost").connect_timeout(QUICK);
         let channel = endpoint.connect_with_connector_lazy(line.clone());
-        self.starts = Some((Arc::new(line), channel));
+        self.line = Some((Arc::new(line), RuntimeServiceClient::new(channel)));
         self
     }
 
@@ -172,9 +172,15 @@ impl Client {
 
     /// No more containers will be started.
     pub(super) fn leave(&self) {
-        if let Some((line, _)) = &self.starts {
+        if let Some((line, _)) = &self.line {
             line.end();
         }
+    }
+
+    /// The connection for create and start calls, and a client on it.
+    fn line(&self) -> Result<(Arc<Line>, RuntimeServiceClient<Channel>), Failed> {
+        let only_looks = || Failed::Refused("this client only looks".to_owned());
+        self.line.clone().ok_or_else(only_looks)
     }
 
     /// A call that starts or removes something, when its turn has come.
@@ -316,12 +322,12 @@ impl Client {
         config: PodSandboxConfig,
         runtime_handler: String,
     ) -> Result<String, Failed> {
-        let mut line = self.runtime.clone();
-        let run = line.run_pod_sandbox(RunPodSandboxRequest {
+        let (line, mut runtime) = self.line()?;
+        let run = runtime.run_pod_sandbox(RunPodSandboxRequest {
             config: Some(config),
             runtime_handler,
         });
-        Ok(self.in_turn(run).await?.pod_sandbox_id)
+        Ok(line.during(None, self.in_turn(run)).await?.pod_sandbox_id)
     }
 
     /// Ends and removes a sandbox with all that is in it. One that is not there is removed.
@@ -347,21 +353,16 @@ impl Client {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        let mut line = self.runtime.clone();
-        Ok(self
-            .in_turn(line.create_container(request))
-            .await?
-            .container_id)
+        let (line, mut runtime) = self.line()?;
+        let create = self.in_turn(runtime.create_container(request));
+        Ok(line.during(None, create).await?.container_id)
     }
 
     pub(super) async fn start(&self, id: &str) -> Result<(), Failed> {
         let container_id = id.to_owned();
-        let Some((line, channel)) = &self.starts else {
-            return Err(Failed::Refused("this client only looks".to_owned()));
-        };
-        let mut runtime = RuntimeServiceClient::new(channel.clone());
+        let (line, mut runtime) = self.line()?;
         let start = runtime.start_container(StartContainerRequest { container_id });
-        line.during(id, self.in_turn(start)).await.map(drop)
+        line.during(Some(id), self.in_turn(start)).await.map(drop)
     }
 
     /// Gives a container other limits while it runs.

@@ -1,9 +1,9 @@
-//! The connection on which containers are started. It outlives the agent (decision 0112).
+//! The CRI connection for calls that create or start something. It outlives the agent.
 //!
-//! A runtime gives up a call whose connection closes, and kills the container of a start that it
-//! gives up, even one that runs already. So a small process, the *holder*, has the connection open
-//! too. It neither reads nor writes there, and leaves when the runtime says that these containers
-//! are past their start.
+//! containerd cancels a call whose connection closes. A cancelled start kills the container, even
+//! one that already runs, and a cancelled `RunPodSandbox` can leave a container that CRI no longer
+//! lists. So a small process, the *holder*, keeps the connection open too. It neither reads nor
+//! writes there, and exits once those calls have finished.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -11,9 +11,10 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -34,18 +35,25 @@ const AGAIN: Timespec = Timespec {
     tv_nsec: 200_000_000,
 };
 
+/// How long a create call may outlive its agent. It has no id yet, so its progress cannot be polled.
+pub(super) const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Prefix of the placeholder id of a create call.
+const UNNAMED: char = '*';
+
 /// The agent's side: it dials, and tells the holder in lines where the runtime is, and then `+ID`
-/// and `-ID` as the start of a container begins and ends.
+/// and `-ID` as a call begins and ends.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
     socket: PathBuf,
     heirs: Heirs,
     held: Arc<Mutex<Held>>,
+    unnamed: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
 struct Held {
-    starts: BTreeSet<String>,
+    calls: BTreeSet<String>,
     holder: Option<Holder>,
 }
 
@@ -69,15 +77,18 @@ impl Line {
             socket,
             heirs,
             held: Arc::default(),
+            unnamed: Arc::default(),
         }
     }
 
-    /// Has the connection held while `call` goes on. One that is dropped, as when the agent goes
-    /// down, stays under way.
-    pub(super) async fn during<T>(&self, id: &str, call: impl Future<Output = T>) -> T {
-        self.note(id, true);
+    /// Has the holder keep the connection open during `call`, which starts container `id` or, with
+    /// no id, creates something. A call that is dropped, as at shutdown, still counts as running.
+    pub(super) async fn during<T>(&self, id: Option<&str>, call: impl Future<Output = T>) -> T {
+        let unnamed = || format!("{UNNAMED}{}", self.unnamed.fetch_add(1, Ordering::Relaxed));
+        let id = id.map_or_else(unnamed, str::to_owned);
+        self.note(&id, true);
         let answer = call.await;
-        self.note(id, false);
+        self.note(&id, false);
         answer
     }
 
@@ -94,13 +105,13 @@ impl Line {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, id: &str, is_starting: bool) {
+    fn note(&self, id: &str, is_under_way: bool) {
         let mut held = self.held();
-        if is_starting {
-            held.starts.insert(id.to_owned());
+        if is_under_way {
+            held.calls.insert(id.to_owned());
             held.say(&format!("+{id}"));
         } else {
-            held.starts.remove(id);
+            held.calls.remove(id);
             held.say(&format!("-{id}"));
         }
     }
@@ -114,9 +125,7 @@ impl Line {
         let mut held = self.held();
         held.holder = Some(Holder { handle, connection });
         held.say(&self.socket.to_string_lossy());
-        held.starts
-            .iter()
-            .for_each(|id| held.say(&format!("+{id}")));
+        held.calls.iter().for_each(|id| held.say(&format!("+{id}")));
         Ok(())
     }
 }
@@ -145,21 +154,21 @@ impl Service<Uri> for Line {
     }
 }
 
-/// The holder: returns when the agent is gone and no start of it can be under way any more.
+/// The holder: returns when the agent is gone and no call of it can be under way any more.
 ///
 /// # Errors
 /// It cannot wait.
 pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()> {
     let mut lines = BufReader::new(agent).lines().map_while(Result::ok);
     let socket = PathBuf::from(lines.next().unwrap_or_default());
-    let mut starts = BTreeSet::new();
+    let mut calls = BTreeSet::new();
     for line in lines {
         match line.strip_prefix('+') {
-            Some(id) => starts.insert(id.to_owned()),
-            None => starts.remove(line.trim_start_matches('-')),
+            Some(id) => calls.insert(id.to_owned()),
+            None => calls.remove(line.trim_start_matches('-')),
         };
     }
-    let until = Instant::now() + SLOW;
+    let alone = Instant::now();
     let threads = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -170,8 +179,12 @@ pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()>
         Ok(status) => status.state() == ContainerState::ContainerCreated,
         Err(failed) => !matches!(failed, Failed::Unknown(_)),
     };
-    for id in starts {
-        while Instant::now() < until && is_starting(&id) {
+    let is_under_way = |id: &str| match id.starts_with(UNNAMED) {
+        true => alone.elapsed() < CREATE_TIMEOUT,
+        false => alone.elapsed() < SLOW && is_starting(id),
+    };
+    for id in calls {
+        while is_under_way(&id) {
             if poll(&mut [PollFd::new(&runtime, PollFlags::RDHUP)], Some(&AGAIN))? > 0 {
                 return Ok(());
             }

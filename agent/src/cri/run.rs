@@ -213,6 +213,7 @@ impl Run {
     }
 
     async fn live(mut self) -> Ended {
+        self.await_earlier_sandbox().await;
         let halt = self.go().await.err().flatten();
         self.finish(halt).await
     }

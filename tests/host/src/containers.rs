@@ -170,10 +170,27 @@ impl Containerd {
         }
     }
 
+    /// All that it has said, in all its lives.
+    #[must_use]
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.directory.join("containerd.log")).unwrap_or_default()
+    }
+
+    /// Prints what its log has of the containers that are there: the log goes with it.
+    fn tell_of_containers(&self) {
+        let listed = self.command(&["containers", "list", "--quiet"]).output();
+        let listed = listed.map(|listed| listed.stdout).unwrap_or_default();
+        let log = self.log();
+        for id in String::from_utf8_lossy(&listed).lines().take(3) {
+            eprintln!("{:?} containerd has {id}", self.release);
+            let lines: Vec<&str> = log.lines().filter(|line| line.contains(id)).collect();
+            eprintln!("{}", lines[lines.len().saturating_sub(10)..].join("\n"));
+        }
+    }
+
     /// The end of its log.
     fn last_words(&self) -> String {
-        let log = std::fs::read_to_string(self.directory.join("containerd.log"));
-        let log = log.unwrap_or_default();
+        let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
@@ -192,14 +209,34 @@ impl Containerd {
     /// # Panics
     /// Its directory cannot be written.
     pub fn delay_starts(&self, file: &Path) {
+        let file = file.display();
+        self.after_starts(&format!(
+            "is_sandbox || while [ -e {file} ]; do sleep 0.05; done"
+        ));
+    }
+
+    /// From now on the first sandbox that finds the file `next` renames it to `held`, and its start
+    /// is not answered while that is there.
+    ///
+    /// # Panics
+    /// Its directory cannot be written.
+    pub fn delay_sandboxes(&self, next: &Path, held: &Path) {
+        let (next, held) = (next.display(), held.display());
+        self.after_starts(&format!(
+            "is_sandbox && mv {next} {held} 2>/dev/null && while [ -e {held} ]; do sleep 0.05; done"
+        ));
+    }
+
+    fn after_starts(&self, commands: &str) {
         let script = format!(
             r#"#!/bin/sh
 /usr/sbin/runc "$@" || exit
 case " $* " in *" start "*) ;; *) exit 0 ;; esac
 for id; do :; done
-[ "$id" = "${{PWD##*/}}" ] || while [ -e {} ]; do sleep 0.05; done
-"#,
-            file.display()
+is_sandbox() {{ [ "$id" = "${{PWD##*/}}" ]; }}
+{commands}
+exit 0
+"#
         );
         let runc = self.directory.join("bin/runc");
         std::fs::create_dir_all(self.directory.join("bin")).expect("writable");
@@ -356,6 +393,9 @@ impl Drop for Containerd {
     /// Whatever a test has left goes with it: processes, mounts, files.
     fn drop(&mut self) {
         self.freeze(false);
+        if std::thread::panicking() {
+            self.tell_of_containers();
+        }
         self.kill();
         let own = self.directory.to_string_lossy().into_owned();
         let tasks = self
