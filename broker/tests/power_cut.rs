@@ -16,12 +16,14 @@ mod recorder;
 mod workload;
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use image::{Dice, Durable};
 use mete_broker::store::{Entry, EntryKind, HardState, LogStore as _, Settings, SledStore};
 use recorder::Event;
+use rustix::process::{Resource, Rlimit, setrlimit};
 use workload::{Known, Pace, check_image, settings};
 
 /// One recording at a time: the recorder sees the whole process.
@@ -80,7 +82,9 @@ impl Recording {
     }
 }
 
-/// A damaged engine may wait for itself for ever; that too is an answer.
+const HANGS: &str = "the store hangs while opening";
+
+/// A damaged engine may wait for itself for ever.
 fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
     let (done, result) = mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().name("image".to_owned());
@@ -89,7 +93,7 @@ fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> 
         .map_err(|error| error.to_string())?;
     match result.recv_timeout(Duration::from_secs(60)) {
         Ok(answer) => answer,
-        Err(mpsc::RecvTimeoutError::Timeout) => Err("the store hangs while opening".to_owned()),
+        Err(mpsc::RecvTimeoutError::Timeout) => Err(HANGS.to_owned()),
         Err(mpsc::RecvTimeoutError::Disconnected) => Err("the check panicked".to_owned()),
     }
 }
@@ -128,11 +132,62 @@ fn every_image_after_a_power_cut_holds_all_that_was_promised() {
     );
 }
 
+/// Images of the negative control.
+const UNSYNCED: u64 = 30;
+
+/// Processes that open them, each from where the last one died.
+const MAX_CHILDREN: u32 = 4;
+
+/// Tells this program that it is the negative control's own process, and its first image.
+const FIRST_IMAGE: &str = "METE_FIRST_IMAGE";
+
 /// The negative control: without the own symbol a flush syncs nothing, and the same check on the
 /// same images must see it. If it did not, the test above would prove nothing.
+///
+/// On such an image the engine may go round for ever inside one call, take memory all the while,
+/// and hold a lock that all engines of a process share. No thread can be stopped, so the images are
+/// opened in another process. One that it does not outlive has no verdict.
 #[test]
 fn without_the_own_sync_the_same_check_fails() {
+    if let Ok(first) = std::env::var(FIRST_IMAGE) {
+        return judge_unsynced(first.parse().expect("a number"));
+    }
     let _alone = alone();
+    let (mut next, mut wrong, mut said) = (0, 0, String::new());
+    for _ in 0..MAX_CHILDREN {
+        let leftovers = tempfile::tempdir().expect("a temporary directory");
+        let judge = Command::new(std::env::current_exe().expect("this program"))
+            .args(["--exact", "without_the_own_sync_the_same_check_fails"])
+            .arg("--nocapture")
+            .env(FIRST_IMAGE, next.to_string())
+            .env("TMPDIR", leftovers.path())
+            .output()
+            .expect("this program starts");
+        let told = String::from_utf8_lossy(&judge.stderr);
+        let count = |verdict| told.lines().filter(|it| it.starts_with(verdict)).count() as u64;
+        wrong += count("verdict: Err");
+        next += count("verdict: ") + 1;
+        said.push_str(&told);
+        if judge.status.success() {
+            break;
+        }
+    }
+
+    assert!(
+        wrong >= UNSYNCED / 2,
+        "only {wrong} of {UNSYNCED} fail: {said}"
+    );
+}
+
+/// Tells a verdict for each image from `first` on, with bounded memory.
+fn judge_unsynced(first: u64) {
+    for (what, most) in [(Resource::Data, 1 << 30), (Resource::Core, 0)] {
+        let limit = Rlimit {
+            current: Some(most),
+            maximum: Some(most),
+        };
+        setrlimit(what, limit).expect("a limit can be lowered");
+    }
     std::panic::set_hook(Box::new(|info| {
         // The engine panics on most of these images; that is their point, not news.
         let thread = std::thread::current();
@@ -142,21 +197,14 @@ fn without_the_own_sync_the_same_check_fails() {
     }));
     let seed = base_seed() * 1_000 + 77;
     let recorded = record(seed, Pace::Steady);
-    let images = 30_u64;
-    let wrong: Vec<String> = (0..images)
-        .filter_map(|number| {
-            recorded
-                .cut(seed * 10_000 + number, Durable::OnlyFsync)
-                .err()
-        })
-        .collect();
-    drop(std::panic::take_hook());
-
-    assert!(
-        wrong.len() as u64 >= images / 2,
-        "only {} of {images} fail: {wrong:#?}",
-        wrong.len()
-    );
+    let sound = recorded.cut(seed * 10_000 + first, Durable::AsIs);
+    assert_eq!(sound, Ok(()), "the limits alone make an image wrong");
+    for number in first..UNSYNCED {
+        let verdict = recorded.cut(seed * 10_000 + number, Durable::OnlyFsync);
+        // Those that follow would wait for it.
+        assert!(!verdict.as_ref().is_err_and(|what| what.ends_with(HANGS)));
+        eprintln!("verdict: {verdict:?}");
+    }
 }
 
 /// Counts what reaches the disk, per kind of turn.
