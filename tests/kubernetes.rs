@@ -24,6 +24,8 @@ mod sharing;
 mod sizes;
 #[path = "pods/stage.rs"]
 mod stage;
+#[path = "pods/upgrade.rs"]
+mod upgrade;
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;

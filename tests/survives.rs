@@ -506,22 +506,7 @@ fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
 fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost() {
     let mut site = Site::new();
     site.start_master();
-    let program = site.arg("program");
-    let install = |from: &str| {
-        // By a process of its own: a file that any thread here has open cannot be run.
-        let installed = std::process::Command::new("install")
-            .args([from, &program])
-            .status();
-        assert!(installed.expect("install").success());
-    };
-    let new = env!("CARGO_BIN_EXE_mete");
-    install(&std::env::var("METE_EARLIER").unwrap_or_else(|_| new.to_owned()));
-    site.place(
-        "n1",
-        ["sh", "-c", "shift; exec \"$0\" \"$@\"", &program]
-            .map(str::to_owned)
-            .to_vec(),
-    );
+    site.install_earlier(&["n1"]);
     site.start_agent("n1", &[]);
     site.start_batch();
     let script = "echo $$ > pid.0; until [ -e end ]; do sleep 0.1; done; echo last; exit 7";
@@ -534,7 +519,7 @@ fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost(
             .done()
     };
 
-    install(new);
+    site.install(support::METE);
     assert_eq!(
         says(&site, "ulimit -n"),
         "1024",

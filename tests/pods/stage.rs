@@ -64,7 +64,11 @@ impl Stage {
 
     /// The same on another part of the machine.
     pub(crate) fn on(part: &[&str]) -> Option<Self> {
-        let mut site = Site::new();
+        Self::at(Site::new(), part)
+    }
+
+    /// The same on a site where nothing runs yet.
+    pub(crate) fn at(mut site: Site, part: &[&str]) -> Option<Self> {
         let mut plane = ControlPlane::start(&site.path("plane"))?;
         let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
         site.start_master();

@@ -200,6 +200,31 @@ impl Site {
         self.machines.insert(name.to_owned(), way);
     }
 
+    /// From now on these daemons are started from a file of the site: the program that
+    /// `METE_EARLIER` names, else a copy of this one.
+    pub(crate) fn install_earlier(&mut self, names: &[&str]) {
+        self.install(&std::env::var("METE_EARLIER").unwrap_or_else(|_| METE.to_owned()));
+        let way = [
+            "sh",
+            "-c",
+            "shift; exec \"$0\" \"$@\"",
+            &self.arg("program"),
+        ]
+        .map(str::to_owned);
+        for name in names {
+            self.place(name, way.to_vec());
+        }
+    }
+
+    /// Replaces that file, under whoever runs it.
+    pub(crate) fn install(&self, from: &str) {
+        // By a process of its own: a file that any thread here has open cannot be run.
+        let installed = Command::new("install")
+            .args([from, &self.arg("program")])
+            .status();
+        assert!(installed.expect("install").success());
+    }
+
     /// The state of an agent lies here too when the site is cleared up.
     pub(crate) fn clears_up(&mut self, state: &Path) {
         self.elsewhere.push(state.to_owned());
