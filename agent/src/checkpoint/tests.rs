@@ -366,7 +366,7 @@ fn a_checkpoint_of_the_first_format_still_loads() {
 #[test]
 fn a_full_disk_stops_no_append_until_the_allocated_space_is_used_and_nothing_is_lost() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(disk) = mete_test_host::SmallDisk::mount(directory.path(), 4 << 10) else {
+    let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
         return;
     };
     let path = disk.path();

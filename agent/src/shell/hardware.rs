@@ -209,7 +209,7 @@ mod tests {
 
     use mete_model::{Bytes, NodeMemory};
     use mete_proto::dial::TcpDial;
-    use mete_test_host::tree;
+    use mete_test_support::tree;
 
     use super::*;
 

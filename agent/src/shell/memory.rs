@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn on_a_full_disk_what_is_live_is_written_anew_and_the_agent_goes_on() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let Some(disk) = mete_test_host::SmallDisk::mount(directory.path(), 4 << 10) else {
+        let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
             return;
         };
         let mut memory = open(directory.path());

@@ -1,6 +1,6 @@
 //! The log on a disk without room.
 
-use mete_test_host::SmallDisk;
+use mete_test_support::SmallDisk;
 
 use super::log::LogWriter;
 use crate::runtime::logs::{Begin, LogLine, LogReader, Stream};

@@ -1,6 +1,6 @@
 //! Upkeep on a full disk: it comes to nothing, is said, and is done when there is room again.
 
-use mete_test_host::SmallDisk;
+use mete_test_support::SmallDisk;
 
 use crate::replica::tests::net::{CLUSTER, Journal};
 use crate::replica::{Config, Encoding, Input, Proposal, Replica, Role};

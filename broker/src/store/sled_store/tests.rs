@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mete_test_host::SmallDisk;
+use mete_test_support::SmallDisk;
 use proptest::prelude::*;
 
 use super::*;

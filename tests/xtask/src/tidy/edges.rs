@@ -48,7 +48,7 @@ const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto"];
 const FRAMEWORK: &[&str] = &["mete-sdk", "mete-proto"];
 const BROKER: &[&str] = &["mete-model", "mete-proto", "mete-state", "mete-allocator"];
 const TESTING: &[&str] = &["mete-testing"];
-const TEST_HOST: &[&str] = &["mete-test-host"];
+const TEST_HOST: &[&str] = &["mete-test-support"];
 const TEST_BROKER: &[&str] = &[
     "mete-model",
     "mete-proto",
@@ -102,7 +102,7 @@ const FLOORS: &[Floor] = &[
     floor("mete-simulator", SIMULATED, &[], &["rand"]),
     floor("mete", BINARY, TEST_HOST, CORE_ONLY),
     Floor {
-        package: "mete-test-host",
+        package: "mete-test-support",
         ours: &[],
         for_tests: &[],
         foreign: Foreign::Only {

@@ -1,0 +1,113 @@
+//! A whole agent with a container runtime: what its node tells, and tasks from a leader's word to
+//! their last status.
+
+use std::path::Path;
+use std::process::{Child, Command};
+
+use mete_agent::shell::remove_groups;
+use mete_model::{Exit, TaskPhase};
+use mete_proto::node::v1::node_service_client::NodeServiceClient;
+use mete_proto::node::v1::{LedgerRequest, LogsRequest, log_chunk};
+use mete_proto::types::v1::RunRef;
+use mete_test_support::containers::{Containerd, IMAGE};
+
+use crate::containers::node::{AGENT, PATIENCE, both};
+use crate::leader::{Leader, Wanted, until};
+
+/// An agent's process; killed when it is dropped.
+pub(crate) struct Agent(Child);
+
+impl Agent {
+    pub(crate) fn start(home: &Path, leader: &str, containerd: &Containerd) -> Self {
+        let mut command = Command::new(AGENT);
+        command.args(["node", &home.to_string_lossy(), leader]);
+        command.arg(containerd.socket());
+        Self(command.spawn().expect("the agent starts"))
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        let _gone = self.0.kill();
+        self.0.wait().expect("our child");
+    }
+}
+
+/// The label that names the container runtime, once there is one.
+async fn label(address: &str) -> String {
+    let mut node = NodeServiceClient::connect(format!("http://{address}"))
+        .await
+        .expect("it listens");
+    let until = std::time::Instant::now() + PATIENCE;
+    loop {
+        assert!(
+            std::time::Instant::now() < until,
+            "the node gets its label in time"
+        );
+        let ledger = node.ledger(LedgerRequest {}).await.expect("an answer");
+        let inventory = ledger.into_inner().inventory.expect("always there");
+        if let Some(label) = inventory.labels.get("container-runtime") {
+            return label.clone();
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
+async fn log(address: &str, run: RunRef, container: &str) -> String {
+    let request = LogsRequest {
+        run: Some(run),
+        container: container.to_owned(),
+        ..LogsRequest::default()
+    };
+    let mut node = NodeServiceClient::connect(format!("http://{address}"))
+        .await
+        .expect("it listens");
+    let mut chunks = node.logs(request).await.expect("a log").into_inner();
+    let mut text = Vec::new();
+    while let Some(chunk) = chunks.message().await.expect("all of it") {
+        if let Some(log_chunk::Chunk::Lines(lines)) = chunk.chunk {
+            lines.lines.iter().for_each(|line| text.extend(&line.text));
+        }
+    }
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[test]
+fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
+    both(async |containerd, directory| {
+        let home = directory.join("agent");
+        let leader = Leader::default();
+        let address = leader.listen().await;
+        let agent = Agent::start(&home, &address, containerd);
+        until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+        let node = leader.truth().node_address.clone();
+        assert_eq!(label(&node).await, "containerd");
+
+        for (task, script) in [("short", "echo said; exit 7"), ("long", "sleep 4; exit 8")] {
+            let wanted = Wanted {
+                script: script.to_owned(),
+                image: Some(IMAGE),
+                ..Wanted::default()
+            };
+            leader.start(task, wanted);
+        }
+        let is_at = |task: &'static str, phase| {
+            move |truth: &crate::leader::Truth| truth.runs[task].phase >= phase
+        };
+        until(&leader, "one ends", is_at("short", TaskPhase::Finished)).await;
+        let run = crate::leader::reference("short");
+        assert_eq!(log(&node, run.clone(), "").await, "said");
+        assert_eq!(log(&node, run, "main").await, "said");
+        until(&leader, "the other runs", is_at("long", TaskPhase::Running)).await;
+        drop(agent);
+        let agent = Agent::start(&home, &address, containerd);
+        until(&leader, "it ends", is_at("long", TaskPhase::Finished)).await;
+
+        drop(agent);
+        remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
+        let truth = leader.truth();
+        assert!(truth.wrong.is_empty(), "{:?}", truth.wrong);
+        let exits = ["short", "long"].map(|task| truth.runs[task].exit);
+        assert_eq!(exits, [7, 8].map(|code| Some(Exit::Code(code))));
+    });
+}

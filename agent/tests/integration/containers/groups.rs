@@ -1,0 +1,311 @@
+//! Groups of containers: steps before the start, those beside the task, gates, stops.
+
+use std::time::Duration;
+
+use mete_agent::isolate::Controller;
+use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent, Stop};
+use mete_model::ContainerGroup;
+use mete_model::container::{Mount, PullImage, Restart};
+
+use crate::containers::node::{Node, both, container, wait_for};
+
+#[test]
+fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_run() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let shared = directory.join("shared");
+        std::fs::create_dir_all(&shared).expect("writable");
+        let with_mount = |name: &str, script: &str| {
+            let mut container = container(name, script);
+            container.mounts = vec![Mount {
+                source: shared.to_string_lossy().into_owned(),
+                target: "/shared".to_owned(),
+                read_only: false,
+                ..Mount::default()
+            }];
+            container
+        };
+        let group = ContainerGroup {
+            init: vec![
+                with_mount("first", "sleep 0.2; echo 1 >> /shared/order"),
+                with_mount("second", "echo 2 >> /shared/order; echo said"),
+            ],
+            containers: vec![with_mount("main", "echo 3 >> /shared/order")],
+            ..ContainerGroup::default()
+        };
+        let mut failing = group.clone();
+        assert_eq!(node.run("order", group).await.ending, Ending::Code(0));
+        let order = std::fs::read_to_string(shared.join("order")).expect("written");
+        assert_eq!(order, "1\n2\n3\n");
+        assert_eq!(node.output("order", "second"), "said\n");
+
+        failing.init[1].command = ["sh", "-c", "exit 5"].map(str::to_owned).to_vec();
+        let ended = node.run("failing", failing).await;
+        let Ending::ExecFailed { stage, text, .. } = &ended.ending else {
+            panic!("{ended:?}")
+        };
+        assert_eq!(
+            (stage.as_str(), text.as_str()),
+            ("step second", "exit code 5")
+        );
+        let order = std::fs::read_to_string(shared.join("order")).expect("written");
+        assert_eq!(order, "1\n2\n3\n1\n", "the container never began");
+    });
+}
+
+#[test]
+fn containers_that_see_the_process_of_their_sandbox_find_it_behind_a_filter() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let script = "awk '/Seccomp_filters/ { print $2 }' /proc/1/status /proc/self/status";
+        let mut group = ContainerGroup {
+            containers: vec![container("main", script)],
+            ..ContainerGroup::default()
+        };
+        group.shared.group_processes = true;
+
+        assert_eq!(node.run("sees", group).await.ending, Ending::Code(0));
+
+        // The machine may have filters of its own, which both inherit.
+        let said = node.output("sees", "main");
+        let filters: Vec<u32> = said.lines().flat_map(str::parse).collect();
+        assert!(
+            matches!(filters[..], [its, own] if its == own + 1),
+            "{said}"
+        );
+    });
+}
+
+#[test]
+fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let beside = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
+        let mut once = container("once", "echo ran; exit 3");
+        once.restart = Restart::Never;
+        let group = ContainerGroup {
+            // Both see each other's ports: the network is the group's.
+            containers: vec![
+                container("main", "sleep 1; exit 4"),
+                container("beside", beside),
+                once,
+            ],
+            ..ContainerGroup::default()
+        };
+
+        let ended = node.run("group", group).await;
+
+        assert_eq!(ended.ending, Ending::Code(4), "{ended:?}");
+        assert!(!ended.stop_asked && !ended.forced, "{ended:?}");
+        assert_eq!(node.output("group", "beside"), "up\ntold\n");
+        assert_eq!(
+            node.output("group", "once"),
+            "ran\n",
+            "it did not begin anew"
+        );
+    });
+}
+
+#[test]
+fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let held = |node: &Node, task: &str| {
+            let group = ContainerGroup::single(container("main", "echo $GIVEN"));
+            let mut launch = node.launch(task, group);
+            launch.gate = Gate::Wait;
+            launch
+        };
+        let (open, stopped) = (held(&node, "open"), held(&node, "stopped"));
+        let (one, other) = (open.run.clone(), stopped.run.clone());
+        node.runtime.prepare(open);
+        node.runtime.prepare(stopped);
+        for _ in 0..2 {
+            let event = node.event().await;
+            assert!(matches!(event, RuntimeEvent::Prepared { .. }), "{event:?}");
+        }
+
+        let given = [("GIVEN".to_owned(), "with the start".to_owned())].into();
+        node.runtime.start(&one, given);
+        node.runtime.stop(
+            &other,
+            Stop {
+                grace_ms: 10_000,
+                signal: 0,
+            },
+        );
+
+        let ended = node.end_of(&other).await;
+        assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");
+        assert_eq!((ended.started_ms, ended.stop_asked), (0, true), "{ended:?}");
+        assert_eq!(node.end_of(&one).await.ending, Ending::Code(0));
+        assert_eq!(node.output("open", "main"), "with the start\n");
+    });
+}
+
+#[test]
+fn a_stop_is_a_request_first_and_force_in_time() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let polite = "trap 'exit 6' TERM; while true; do sleep 0.05; done";
+        let deaf = "trap '' TERM; while true; do sleep 0.05; done";
+        for (task, script, grace_ms, ending, forced) in [
+            ("polite", polite, 20_000, Ending::Code(6), false),
+            ("deaf", deaf, 500, Ending::Code(137), true),
+        ] {
+            let group = ContainerGroup::single(container("main", script));
+            let launch = node.launch(task, group);
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            node.started(&run).await;
+            // So that the trap is set.
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            node.runtime.stop(
+                &run,
+                Stop {
+                    grace_ms,
+                    signal: 0,
+                },
+            );
+            let ended = node.end_of(&run).await;
+            assert_eq!(ended.ending, ending, "{task}: {ended:?}");
+            assert_eq!(
+                (ended.stop_asked, ended.forced),
+                (true, forced),
+                "{task}: {ended:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let with = |change: fn(&mut mete_model::Container)| {
+            let mut container = container("main", "true");
+            change(&mut container);
+            ContainerGroup::single(container)
+        };
+        for (task, group, word) in [
+            (
+                "program",
+                with(|it| it.command = vec!["/no/such".to_owned()]),
+                "/no/such",
+            ),
+            (
+                "user",
+                with(|it| "nobody-here".clone_into(&mut it.user)),
+                "nobody-here",
+            ),
+            ("cores", with(|it| it.cores = 2), "granted 0"),
+        ] {
+            let ended = node.run(task, group).await;
+            let Ending::ExecFailed { text, .. } = &ended.ending else {
+                panic!("{task}: {ended:?}")
+            };
+            assert!(text.contains(word), "{task}: {text}");
+            assert_eq!(ended.started_ms, 0);
+        }
+        let absent = with(|it| "mete.test/absent:1".clone_into(&mut it.image));
+        let ended = node.run("image", absent).await;
+        let Ending::PrepareFailed { stage, text } = &ended.ending else {
+            panic!("{ended:?}")
+        };
+        assert!(stage.contains("mete.test/absent:1") && text.contains("never to be pulled"));
+    });
+}
+
+#[test]
+fn an_image_that_never_comes_is_waited_for_no_longer_than_the_task_permits() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        // Connections are taken by the kernel; nobody ever answers.
+        let registry = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = registry.local_addr().expect("it listens").port();
+        let mut absent = container("main", "true");
+        absent.image = format!("127.0.0.1:{port}/never:1");
+        absent.pull = PullImage::Missing;
+        let mut late = node.launch("late", ContainerGroup::single(absent.clone()));
+        late.prepare_timeout_ms = 2_000;
+        let stopped = node.launch("stopped", ContainerGroup::single(absent));
+        let (one, other) = (late.run.clone(), stopped.run.clone());
+        node.runtime.prepare(late);
+        node.runtime.prepare(stopped);
+
+        let ended = node.end_of(&one).await;
+        let Ending::PrepareTimeout { stage } = &ended.ending else {
+            panic!("{ended:?}")
+        };
+        assert!(stage.contains("pull the image 127.0.0.1"), "{stage}");
+        assert!(!node.ended.contains_key(&other));
+        let (grace_ms, signal) = (10_000, 0);
+        node.runtime.stop(&other, Stop { grace_ms, signal });
+        let ended = node.end_of(&other).await;
+        assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");
+    });
+}
+
+#[test]
+fn a_container_that_failed_begins_anew_after_a_pause_and_one_that_cannot_ends_nothing() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let mut flaky = container("flaky", "grep Cpus_allowed_list /proc/self/status; exit 1");
+        flaky.restart = Restart::OnFailure;
+        let folder = directory.join("folder");
+        std::fs::create_dir_all(folder.join("inside")).expect("writable");
+        let mut broken = container("broken", "echo once; exit 1");
+        broken.restart = Restart::Always;
+        broken.mounts = vec![Mount {
+            source: folder.join("inside").to_string_lossy().into_owned(),
+            target: "/inside".to_owned(),
+            read_only: false,
+            ..Mount::default()
+        }];
+        let group = ContainerGroup {
+            containers: vec![container("main", "sleep 1000"), broken, flaky],
+            ..ContainerGroup::default()
+        };
+        let mut launch = node.launch("anew", group);
+        // Each time it has the cores of its group.
+        let has_own = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() > 1)
+            && node.isolation.serves(Controller::Cpuset).is_some();
+        if has_own {
+            launch.cores = vec![1];
+            launch.limits.cores = vec![1];
+        }
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        wait_for("it has run", || {
+            node.output("anew", "broken").starts_with("once\n")
+        })
+        .await;
+        // What it is to see is no folder any more.
+        std::fs::remove_dir_all(&folder).expect("writable");
+        std::fs::write(&folder, "").expect("writable");
+        wait_for("it begins a second time", || {
+            node.output("anew", "flaky").lines().count() == 2
+        })
+        .await;
+        let output = node.output("anew", "flaky");
+        let is_its_own = |line: &str| line == "Cpus_allowed_list:\t1";
+        assert!(!has_own || output.lines().all(is_its_own), "{output}");
+        let log = directory.join("containerd/containerd.log");
+        wait_for("the other one cannot", || {
+            let log = std::fs::read_to_string(&log).expect("readable");
+            log.contains("not a directory")
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        node.runtime.stop(
+            &run,
+            Stop {
+                grace_ms: 0,
+                signal: 0,
+            },
+        );
+        let ended = node.end_of(&run).await;
+        assert!(ended.stop_asked, "it went on until then: {ended:?}");
+    });
+}

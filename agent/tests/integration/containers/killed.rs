@@ -1,0 +1,332 @@
+//! Agents and container runtimes that are killed, hang and come back while tasks begin and end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use mete_agent::runtime::contact::{self, ContactFile};
+use mete_agent::runtime::session::{Exec, Sessions};
+use mete_agent::runtime::{Ending, FoundState, Gate, RunName, Runtime, RuntimeEvent, Stop};
+use mete_model::ContainerGroup;
+use mete_test_support::containers::{Containerd, IMAGE};
+use mete_test_support::has_kernel;
+
+use crate::containers::node::{
+    AGENT, BOOT, Node, agent_name, both, container, is_running, wait_for,
+};
+
+/// Containers that each agent begins.
+const EACH: usize = 3;
+
+/// An agent's process; killed when it is dropped.
+struct Agent(Child);
+
+impl Agent {
+    fn start(directory: &Path, containerd: &Containerd, first: usize, count: usize) -> Self {
+        let (home, socket) = (directory.to_string_lossy(), containerd.socket());
+        let agent = Command::new(AGENT)
+            .args(["containers", &home, &socket.to_string_lossy()])
+            .args([agent_name(directory), first.to_string(), count.to_string()])
+            .spawn();
+        Self(agent.expect("the agent starts"))
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        let _gone = self.0.kill();
+        self.0.wait().expect("our child");
+    }
+}
+
+/// Numbers without an order, the same for the same seed.
+fn next(dice: &mut u64, most: u64) -> u64 {
+    *dice ^= *dice << 13;
+    *dice ^= *dice >> 7;
+    *dice ^= *dice << 17;
+    *dice % most
+}
+
+#[test]
+fn whoever_is_killed_at_any_moment_no_container_is_lost_doubled_or_left() {
+    let kills = if std::env::var_os("METE_LONG").is_some() {
+        100
+    } else {
+        8
+    };
+    let seed = std::env::var("METE_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok());
+    let seed = seed.unwrap_or(u64::from(std::process::id()) << 20 | 1);
+    eprintln!("METE_SEED={seed}");
+    both(async |containerd, directory| {
+        let (mut dice, mut begun) = (seed, 0);
+        std::fs::create_dir(directory.join("work")).expect("writable");
+        for turn in 0..kills {
+            let agent = Agent::start(directory, containerd, begun, EACH);
+            begun += EACH;
+            tokio::time::sleep(Duration::from_millis(next(&mut dice, 900))).await;
+            if turn % 2 == 0 {
+                containerd.kill();
+                tokio::time::sleep(Duration::from_millis(next(&mut dice, 100))).await;
+                containerd.begin();
+            }
+            drop(agent);
+        }
+        // One that begins nothing and sees to all that is left.
+        let _agent = Agent::start(directory, containerd, begun, 0);
+        let left = || {
+            let runs = std::fs::read_dir(directory.join("runs")).expect("readable");
+            let runs = runs.flatten().filter(|entry| entry.path().is_dir());
+            runs.count()
+        };
+        // However many there are: as long as it goes on.
+        let mut before = left();
+        while before > 0 {
+            wait_for("one more run is over and forgotten", || left() < before).await;
+            before = left();
+        }
+        wait_for("nothing is left", || containerd.containers().is_empty()).await;
+        check(directory, begun);
+    });
+}
+
+/// Each run ran once at the most, and each that ran ended as it did.
+fn check(directory: &Path, begun: usize) {
+    let text = std::fs::read_to_string(directory.join("ends")).expect("some ended");
+    let mut ends: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for line in text.lines() {
+        let (run, how) = line.split_once(' ').expect("a run and how");
+        ends.entry(run).or_default().push(how);
+    }
+    let (mut ran, mut seen) = (0, 0);
+    for number in 0..begun {
+        let name = format!("task-{number}");
+        let run = RunName::for_run(&directory.to_string_lossy(), &name, 1);
+        let traces = std::fs::read_to_string(directory.join("work").join(number.to_string()));
+        let traces = traces.unwrap_or_default().lines().count();
+        let told = ends.get(run.as_str()).cloned().unwrap_or_default();
+        assert!(traces <= 1, "{name} ran {traces} times: {told:?}");
+        if traces == 1 {
+            ran += 1;
+            assert!(!told.is_empty(), "{name} ran and nobody says how it ended");
+            let wanted = format!("Code({})", number % 100);
+            seen += usize::from(told.contains(&wanted.as_str()));
+            // Nobody sees an end while the container runtime is away.
+            let is_right = |how: &&str| **how == *wanted || **how == *"Unknown";
+            assert!(told.iter().all(is_right), "{name}: {told:?}");
+        }
+    }
+    eprintln!("of {begun} containers {ran} ran, and the end of {seen} was seen");
+    assert!(seen > 0, "of {begun} {ran} ran");
+}
+
+#[test]
+fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_without_it() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let script = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
+        let mut runs = Vec::new();
+        for task in ["hangs", "away", "back"] {
+            let launch = node.launch(task, ContainerGroup::single(container("main", script)));
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            node.started(&run).await;
+            wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
+            runs.push(run);
+        }
+        let [hangs, away, back] = runs.as_slice() else {
+            panic!("three")
+        };
+        containerd.kill();
+        node.runtime.stop(
+            away,
+            Stop {
+                grace_ms: 10_000,
+                signal: 0,
+            },
+        );
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(
+            node.ended.is_empty(),
+            "its end is told when nothing of it is left"
+        );
+        containerd.begin();
+        let ended = node.end_of(away).await;
+        // Its end was nobody's to see but the kernel's.
+        let may_miss = !has_kernel(6, 15) && ended.ending == Ending::Unknown;
+        assert!(ended.ending == Ending::Code(0) || may_miss, "{ended:?}");
+        assert!(ended.stop_asked && !ended.forced, "{ended:?}");
+
+        containerd.freeze(true);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        node.runtime.stop(
+            hangs,
+            Stop {
+                grace_ms: 1_000,
+                signal: 0,
+            },
+        );
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        containerd.freeze(false);
+        assert!(node.end_of(hangs).await.stop_asked);
+        assert!(!node.ended.contains_key(back), "nobody asked for its end");
+        node.runtime.stop(
+            back,
+            Stop {
+                grace_ms: 10_000,
+                signal: 0,
+            },
+        );
+        assert_eq!(node.end_of(back).await.ending, Ending::Code(0));
+    });
+}
+
+/// What runs when an agent is back.
+fn find(node: &Node, run: &RunName) {
+    let found = node.runtime.list().expect("readable");
+    let states: Vec<_> = found
+        .iter()
+        .map(|found| (&found.run, &found.state))
+        .collect();
+    assert_eq!(states, [(run, &FoundState::Alive)]);
+    node.runtime.adopt(run);
+}
+
+#[test]
+fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_one_before() {
+    both(async |containerd, directory| {
+        let (mut node, life) = Node::mortal(directory, containerd);
+        let script = "trap 'exit 5' TERM; echo up; while true; do sleep 0.05; done";
+        let launch = node.launch("back", ContainerGroup::single(container("main", script)));
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        wait_for("its trap is set", || node.output("back", "main") == "up\n").await;
+        let beside = format!("sleep {}", 2_000_000 + std::process::id());
+        let exec = Exec {
+            command: ["sh", "-c", &format!("{beside}; true")]
+                .map(str::to_owned)
+                .to_vec(),
+            ..Exec::default()
+        };
+        let _wanted = node.runtime.exec(&run, exec).await.expect("it runs");
+        wait_for("the command is there", || is_running(&beside)).await;
+        containerd.ctr(&["images", "remove", "--sync", IMAGE]);
+        drop(life);
+
+        // Its settings name another runtime by now.
+        let mut node = Node::at(directory, directory.join("another.sock"));
+        find(&node, &run);
+        node.started(&run).await;
+        wait_for("the command has ended", || !is_running(&beside)).await;
+        node.runtime.stop(
+            &run,
+            Stop {
+                grace_ms: 10_000,
+                signal: 0,
+            },
+        );
+        let ended = node.end_of(&run).await;
+        assert_eq!(ended.ending, Ending::Code(5), "{ended:?}");
+        assert!(ended.stop_asked && !ended.forced, "{ended:?}");
+    });
+}
+
+#[test]
+fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
+    both(async |containerd, directory| {
+        let (mut node, life) = Node::mortal(directory, containerd);
+        let contact = ContactFile::below(directory, BOOT.to_owned());
+        contact.write(contact::now()).expect("room");
+        let own = directory.to_string_lossy();
+        let mut runs = Vec::new();
+        for (task, [limit, silent], trap) in [
+            ("long", [6_000, 0], "exit 4"),
+            ("silent", [0, 6_000], "exit 5"),
+            // It has to be ended by force.
+            ("deaf", [6_000, 0], ""),
+            ("endless", [0, 0], "exit 6"),
+            // As does this one, of which that was asked before.
+            ("stopped", [0, 0], ""),
+        ] {
+            let script =
+                format!("trap '{trap}' TERM; : {own}/{task}; while true; do sleep 0.05; done");
+            let group = ContainerGroup::single(container("main", &script));
+            let mut launch = node.launch(task, group);
+            (launch.time_limit_ms, launch.stop_if_silent_ms) = (limit, silent);
+            launch.kill_grace_ms = 500;
+            runs.push(launch.run.clone());
+            node.runtime.prepare(launch);
+        }
+        let mut waited_for: BTreeSet<_> = runs.iter().cloned().collect();
+        while !waited_for.is_empty() {
+            if let RuntimeEvent::Started { run, .. } = node.event().await {
+                waited_for.remove(&run);
+            }
+        }
+        assert!(node.ended.is_empty(), "{:?}", node.ended);
+        let (grace_ms, signal) = (3_000, 0);
+        let stopped = runs.last().expect("one");
+        node.runtime.stop(stopped, Stop { grace_ms, signal });
+        let is_told = |event: &RuntimeEvent| matches!(event, RuntimeEvent::Stopping { .. });
+        node.until(is_told).await;
+        drop((node, life));
+        for task in ["long", "silent", "deaf", "stopped"] {
+            wait_for("it has ended", || !is_running(&format!("{own}/{task}"))).await;
+        }
+        assert!(
+            is_running(&format!("{own}/endless")),
+            "nobody ends this one"
+        );
+
+        let mut node = Node::open(directory, containerd);
+        node.runtime.list().expect("readable");
+        runs.iter().for_each(|run| node.runtime.adopt(run));
+        let [long, silent, deaf, endless, stopped] = runs.as_slice() else {
+            panic!("five")
+        };
+        let ended = node.end_of(long).await;
+        assert_eq!(ended.ending, Ending::Code(4), "{ended:?}");
+        assert!(ended.time_limit && !ended.out_of_contact, "{ended:?}");
+        let ended = node.end_of(silent).await;
+        assert_eq!(ended.ending, Ending::Code(5), "{ended:?}");
+        assert!(ended.out_of_contact && !ended.time_limit, "{ended:?}");
+        let ended = node.end_of(deaf).await;
+        assert!(ended.time_limit && ended.stop_asked, "{ended:?}");
+        let ended = node.end_of(stopped).await;
+        assert!(ended.stop_asked && !ended.time_limit, "{ended:?}");
+        assert!(!node.ended.contains_key(endless));
+        let (grace_ms, signal) = (10_000, 0);
+        node.runtime.stop(endless, Stop { grace_ms, signal });
+        assert_eq!(node.end_of(endless).await.ending, Ending::Code(6));
+    });
+}
+
+#[test]
+fn an_agent_that_is_killed_while_it_clears_a_run_away_leaves_its_exact_end_to_the_next() {
+    both(async |containerd, directory| {
+        let (mut node, life) = Node::mortal(directory, containerd);
+        let group = ContainerGroup::single(container("main", "exit 7"));
+        let mut launch = node.launch("cleared", group);
+        launch.gate = Gate::Wait;
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
+            .await;
+        // In the way of the last record, which is then never written.
+        let last = directory.join("runs").join(run.as_str()).join("end");
+        std::fs::create_dir(&last).expect("writable");
+        node.runtime.start(&run, [].into());
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(7));
+        drop(life);
+        std::fs::remove_dir(&last).expect("nothing is in it");
+
+        let mut node = Node::open(directory, containerd);
+        find(&node, &run);
+        let ended = node.end_of(&run).await;
+        assert_eq!(ended.ending, Ending::Code(7), "{ended:?}");
+        assert!(ended.started_ms > 0 && !ended.stop_asked, "{ended:?}");
+    });
+}

@@ -1,0 +1,199 @@
+//! What a group is granted holds before the first instruction of its containers, and nobody else's
+//! is ever theirs.
+
+use std::path::{Path, PathBuf};
+
+use mete_agent::device::NodeEdit;
+use mete_agent::isolate::Controller;
+use mete_agent::runtime::{Ending, Runtime, RuntimeEvent, Stop};
+use mete_model::{Bytes, ContainerGroup};
+use mete_test_support::lacks;
+
+use crate::containers::node::{Node, both, container, wait_for};
+use crate::told::settings_in;
+
+/// The CPUs that a process may use, as it sees them itself.
+const CPUS: &str = "grep Cpus_allowed_list /proc/self/status | head -n 1; ";
+
+fn cpus_of(output: &str) -> Vec<&str> {
+    let lines = output.lines();
+    lines
+        .filter_map(|line| line.strip_prefix("Cpus_allowed_list:\t"))
+        .collect()
+}
+
+#[test]
+fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
+    if std::thread::available_parallelism().map_or(1, usize::from) < 2 {
+        lacks("cores of containers: there is one CPU");
+        return;
+    }
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        if node.isolation.serves(Controller::Cpuset).is_none() {
+            lacks("cores of containers: no cpusets here");
+            return;
+        }
+        let forever = format!("{CPUS} while true; do sleep 0.2; {CPUS} done");
+        let sharing = ContainerGroup::single(container("main", &forever));
+        let sharing = node.launch("sharing", sharing);
+        let shared = sharing.run.clone();
+        node.runtime.prepare(sharing);
+        node.started(&shared).await;
+        wait_for("it says its CPUs", || {
+            !node.output("sharing", "main").is_empty()
+        })
+        .await;
+
+        let mut own = node.launch("own", ContainerGroup::single(container("main", CPUS)));
+        own.cores = vec![1];
+        own.limits.cores = vec![1];
+        let mut greedy = own.clone();
+        greedy.run = node.launch("greedy", ContainerGroup::default()).run;
+        let (run, other) = (own.run.clone(), greedy.run.clone());
+        let before = cpus_of(&node.output("sharing", "main")).len();
+        // While the first of them has the core, and held at its gate so that both ask at once.
+        own.gate = mete_agent::runtime::Gate::Wait;
+        node.runtime.prepare(own);
+        node.until(|event| matches!(event, RuntimeEvent::Prepared { run: it, .. } if *it == run))
+            .await;
+        node.runtime.prepare(greedy);
+        let refused = node.end_of(&other).await;
+        let Ending::PrepareFailed { text, .. } = &refused.ending else {
+            panic!("{refused:?}")
+        };
+        assert!(text.contains("cores 1 are another"), "{text}");
+        wait_for("the other group is told", || {
+            cpus_of(&node.output("sharing", "main")).len() > before + 1
+        })
+        .await;
+        let output = node.output("sharing", "main");
+        let last = cpus_of(&output).last().copied().expect("told").to_owned();
+        assert!(!last.split(&[',', '-'][..]).any(|cpu| cpu == "1"), "{last}");
+        node.runtime.start(&run, [].into());
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(cpus_of(&node.output("own", "main")), ["1"]);
+
+        node.runtime.stop(
+            &shared,
+            Stop {
+                grace_ms: 0,
+                signal: 0,
+            },
+        );
+        node.end_of(&shared).await;
+    });
+}
+
+#[test]
+fn a_granted_device_opens_and_another_does_not() {
+    let device = Path::new("/dev/fuse");
+    if !device.exists() {
+        lacks("devices of containers: there is no /dev/fuse");
+        return;
+    }
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        // Made by the container itself, which a group of its own does not open.
+        let open = "head -c 0 /dev/fuse 2> /dev/null && echo opened || echo refused";
+        let mut with = node.launch("with", ContainerGroup::single(container("main", open)));
+        with.edits.nodes.push(NodeEdit {
+            host: device.to_owned(),
+            task: device.to_owned(),
+            access: "rw".to_owned(),
+        });
+        let run = with.run.clone();
+        node.runtime.prepare(with);
+        node.end_of(&run).await;
+        let made = format!("mknod /dev/fuse c 10 229; {open}");
+        node.script("without", &made).await;
+        let (with, without) = (node.output("with", "main"), node.output("without", "main"));
+        assert!(
+            with.ends_with("opened\n") && without.ends_with("refused\n"),
+            "{with} {without}"
+        );
+    });
+}
+
+/// All control groups of a run, in every hierarchy.
+fn groups_of(run: &str) -> Vec<PathBuf> {
+    let mut waiting = vec![PathBuf::from("/sys/fs/cgroup")];
+    let mut found = Vec::new();
+    while let Some(directory) = waiting.pop() {
+        let inside = std::fs::read_dir(&directory).into_iter().flatten();
+        let inside = inside.flatten().filter(|entry| {
+            let kind = entry.file_type();
+            kind.is_ok_and(|kind| kind.is_dir())
+        });
+        waiting.extend(inside.map(|entry| entry.path()));
+        if directory.to_string_lossy().contains(run) {
+            found.push(directory);
+        }
+    }
+    found
+}
+
+#[test]
+fn an_agent_that_comes_back_changes_no_limit_of_containers() {
+    both(async |containerd, directory| {
+        let mut first = Node::open(directory, containerd);
+        let mut runs = Vec::new();
+        for (task, mib) in [("one", 64), ("two", 65)] {
+            let forever = ContainerGroup::single(container("main", "sleep 4714"));
+            let mut launch = first.launch(task, forever);
+            launch.limits.memory_bytes = Some(mib << 20);
+            launch.limits.pids = Some(20);
+            runs.push(launch.run.clone());
+            first.runtime.prepare(launch);
+            first.started(runs.last().expect("one")).await;
+        }
+        let groups: Vec<PathBuf> = runs
+            .iter()
+            .flat_map(|run| groups_of(run.as_str()))
+            .collect();
+        let settings = || settings_in(groups.iter().map(PathBuf::as_path));
+        let before = settings();
+        let is_there = before.values().any(|text| text.trim() == "68157440");
+        assert!(is_there, "the limits are compared: {before:#?}");
+        drop(first);
+
+        let mut second = Node::open(directory, containerd);
+        assert_eq!(second.runtime.list().expect("readable").len(), 2);
+        runs.iter().for_each(|run| second.runtime.adopt(run));
+        // A third one beside them: whatever is written for it is its own.
+        assert_eq!(second.script("new", "exit 3").await.ending, Ending::Code(3));
+        assert_eq!(settings(), before);
+        let (grace_ms, signal) = (0, 0);
+        for run in &runs {
+            second.runtime.stop(run, Stop { grace_ms, signal });
+            second.end_of(run).await;
+        }
+    });
+}
+
+#[test]
+fn who_passes_the_memory_of_the_group_or_its_own_is_told_so() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        // The shell holds what it reads.
+        let greedy = "x=$(head -c 100000000 /dev/zero | tr '\\0' x); echo ${#x}";
+        let mut own = container("main", greedy);
+        own.memory = Bytes(32 << 20);
+        let mut group = node.launch("group", ContainerGroup::single(container("main", greedy)));
+        group.limits.memory_bytes = Some(48 << 20);
+        let own = node.launch("own", ContainerGroup::single(own));
+        for launch in [group, own] {
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            let ended = node.end_of(&run).await;
+            assert_eq!(ended.ending, Ending::Signal(9), "{run}: {ended:?}");
+            let whose = ended.facts.out_of_memory();
+            let whose = whose.expect("told as such");
+            assert_ne!(
+                whose,
+                mete_agent::runtime::OutOfMemory::Node,
+                "{run}: {ended:?}"
+            );
+        }
+    });
+}

@@ -1,0 +1,60 @@
+//! Tasks that are containers, with a real containerd of two releases: exact ends, groups, limits,
+//! sessions, and whatever is killed at any moment.
+//!
+//! What the host lacks is said loudly and does not count as tested.
+
+mod agent;
+mod everything;
+mod groups;
+mod killed;
+mod limits;
+mod node;
+mod parts;
+mod pods;
+mod sessions;
+
+use mete_agent::runtime::{Ending, Runtime};
+use mete_model::ContainerGroup;
+use mete_test_support::containers::Release;
+
+use crate::containers::node::{Node, both, container};
+
+#[test]
+fn a_container_runs_and_its_end_and_output_are_exact() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+
+        let ended = node
+            .script("seven", "echo out; echo error >&2; echo $FROM; exit 7")
+            .await;
+
+        assert_eq!(ended.ending, Ending::Code(7), "{ended:?}");
+        assert!(
+            ended.started_ms > 0 && ended.ended_ms >= ended.started_ms,
+            "{ended:?}"
+        );
+        assert!(!ended.stop_asked && !ended.forced, "{ended:?}");
+        // Two ways to one file: which line is first is not said.
+        let output = node.output("seven", "main");
+        let mut lines: Vec<&str> = output.lines().collect();
+        lines.sort_unstable();
+        assert_eq!(lines, ["error", "out", "the spec"]);
+        // To the last byte, also over files that were put aside.
+        let mut long = node.launch(
+            "long",
+            ContainerGroup::single(container("main", "seq 1 400000")),
+        );
+        long.log_file_bytes = 4 << 20;
+        long.log_files = 20;
+        let run = long.run.clone();
+        node.runtime.prepare(long);
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        let output = node.output("long", "main");
+        let (lines, is_whole) = (output.lines().count(), output.ends_with("\n400000\n"));
+        match containerd.release() {
+            Release::Built => assert_eq!((lines, is_whole), (400_000, true)),
+            // When it is behind, it gives up what the kernel still holds of a container that ends.
+            Release::Packaged => assert!(lines > 300_000, "{lines}"),
+        }
+    });
+}

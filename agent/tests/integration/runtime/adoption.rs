@@ -1,0 +1,289 @@
+//! What runs outlive: their agent, their shim, the boot of the machine.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use mete_agent::isolate::{Controller, Isolation, Leaf};
+use mete_agent::runtime::records::{RunDirectory, leaf_from_wire};
+use mete_agent::runtime::{Ending, FoundState, RunName, Runtime, Stop};
+
+use crate::runtime::node::{
+    BOOT, Groups, Node, PATIENCE, SHIM, agent_name, both, isolation, kill, named, processes_with,
+    read_log, wait_for,
+};
+use crate::told::settings_in;
+
+#[test]
+fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_twice() {
+    both(async |groups, directory| {
+        let scripts = [
+            "echo $$ >> runs-0; while [ ! -e finish ]; do sleep 0.02; done; exit 5",
+            "echo $$ >> runs-1; exit 6",
+            "echo $$ >> runs-2; kill -11 $$",
+        ];
+        let name = if groups == Groups::With {
+            agent_name(&directory)
+        } else {
+            String::new()
+        };
+        let mut agent = std::process::Command::new(SHIM)
+            .arg("agent")
+            .arg(&directory)
+            .args([name.as_str(), BOOT])
+            .args(scripts)
+            .spawn()
+            .expect("the test agent starts");
+        let work = directory.join("work");
+        let run = |number: u32| named(&directory, &format!("task-{number}"));
+        // Ended for whoever looks: the record is there and the shim has left.
+        let over = |number| {
+            let records = RunDirectory::of(&directory.join("runs"), &run(number));
+            let recorded = matches!(records.exit_record(), Ok(Some(_)));
+            recorded && matches!(records.shim_lives(), Ok(false))
+        };
+        // One that the agent has not begun before it is killed never ends.
+        let has_begun = |number: u32| work.join(format!("runs-{number}")).exists();
+        wait_for("all have begun", || (0..3).all(has_begun)).await;
+        kill(agent.id());
+        agent.wait().expect("our child");
+        wait_for("the others have ended", || over(1) && over(2)).await;
+
+        let mut node = Node::open(&directory, groups);
+        let found = node.runtime.list().expect("readable");
+
+        assert_eq!(found.len(), 3, "{found:?}");
+        for found in &found {
+            let alive = found.run == run(0);
+            let state = &found.state;
+            assert_eq!(
+                matches!(state, FoundState::Alive),
+                alive,
+                "{}: {state:?}",
+                found.run
+            );
+        }
+        // The same launch again, as a confused caller would do it: refused, nothing run.
+        let mut twice = node.launch("task-1", scripts[1]);
+        twice.run = run(1);
+        node.runtime.prepare(twice);
+        let refused = node.end_of(&run(1)).await;
+        assert!(
+            matches!(refused.ending, Ending::PrepareFailed { .. }),
+            "{refused:?}"
+        );
+        node.ended.clear();
+        for found in &found {
+            node.runtime.adopt(&found.run);
+        }
+        assert_eq!(node.end_of(&run(1)).await.ending, Ending::Code(6));
+        assert_eq!(node.end_of(&run(2)).await.ending, Ending::Signal(11));
+        assert!(!node.ended.contains_key(&run(0)), "still running");
+        std::fs::write(work.join("finish"), "").expect("writable");
+        assert_eq!(node.end_of(&run(0)).await.ending, Ending::Code(5));
+        for number in 0..3 {
+            let text = std::fs::read_to_string(work.join(format!("runs-{number}")));
+            assert_eq!(
+                text.expect("written").lines().count(),
+                1,
+                "task {number} ran once"
+            );
+        }
+        for number in 0..3 {
+            node.runtime.forget(&run(number));
+        }
+        let runs = directory.join("runs");
+        wait_for("records are removed", || {
+            std::fs::read_dir(&runs).expect("there").next().is_none()
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_stop_reaches_a_run_of_an_earlier_agent() {
+    both(async |groups, directory| {
+        let mut first = Node::open(&directory, groups);
+        let launch = first.launch("old", "exec sleep 4711");
+        let run = launch.run.clone();
+        first.runtime.prepare(launch);
+        first.started(&run).await;
+        let mut second = Node::open(&directory, groups);
+        second.runtime.adopt(&run);
+
+        second.runtime.stop(
+            &run,
+            Stop {
+                grace_ms: 10_000,
+                signal: 0,
+            },
+        );
+
+        assert_eq!(second.end_of(&run).await.ending, Ending::Signal(15));
+    });
+}
+
+#[test]
+fn a_shim_that_dies_alone_takes_everything_of_its_run_with_it() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let script = "(setsid sh -c 'while :; do sleep 0.1; done' &); echo ready; \
+                      while :; do sleep 0.1; done";
+        let launch = node.launch("orphan", script);
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        wait_for("all of it runs", || {
+            node.output("orphan").contains("ready") && processes_with(run.as_str()).len() >= 3
+        })
+        .await;
+        let shim = shim_of(&directory, &run);
+
+        kill(shim);
+
+        let ended = node.end_of(&run).await;
+        assert_eq!(ended.ending, Ending::SupervisorLost);
+        assert_eq!(
+            processes_with(run.as_str()),
+            Vec::<u32>::new(),
+            "{groups:?}"
+        );
+    });
+}
+
+fn shim_of(directory: &Path, run: &RunName) -> u32 {
+    let records = RunDirectory::of(&directory.join("runs"), run);
+    records
+        .run_record()
+        .expect("readable")
+        .expect("written")
+        .shim_pid
+}
+
+#[test]
+fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
+    both(async |groups, directory| {
+        let name = if groups == Groups::With {
+            agent_name(&directory)
+        } else {
+            String::new()
+        };
+        // What it leaves in another session has no parent that would end it.
+        let script = "(setsid sleep 4712 &); echo ready; exec sleep 4711";
+        let mut agent = std::process::Command::new(SHIM)
+            .arg("agent")
+            .arg(&directory)
+            .args([name.as_str(), BOOT, script])
+            .spawn()
+            .expect("the test agent starts");
+        let run = named(&directory, "task-0");
+        wait_for("it runs", || {
+            directory.join("logs/0/log").exists() && read_log(&directory, "0").contains("ready")
+        })
+        .await;
+        kill(agent.id());
+        agent.wait().expect("our child");
+        kill(shim_of(&directory, &run));
+        wait_for("only the one without a parent is left", || {
+            processes_with(run.as_str()).len() == 1
+        })
+        .await;
+
+        // Without control groups, as after a boot: nothing of ours is in any.
+        let other = "99999999-2222-3333-4444-555555555555";
+        let mut node = Node::open_in_boot(&directory, Groups::Without, other);
+        let found = node.runtime.list().expect("readable");
+        assert_eq!(found[0].state, FoundState::Lost(Ending::Rebooted));
+        node.runtime.adopt(&run);
+
+        assert_eq!(node.end_of(&run).await.ending, Ending::Rebooted);
+        let left = processes_with(run.as_str());
+        assert_eq!(
+            left.len(),
+            1,
+            "a process id of another boot is a stranger's"
+        );
+        left.into_iter().for_each(kill);
+        let groups = isolation(groups, &agent_name(&directory));
+        let until = Instant::now() + PATIENCE;
+        while !remove_leaf(&directory, &groups, &run) && Instant::now() < until {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    });
+}
+
+fn remove_leaf(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
+    groups.remove(&leaf_of(directory, run)).is_ok()
+}
+
+/// The control groups of a run, as its record has them.
+fn leaf_of(directory: &Path, run: &RunName) -> Leaf {
+    let spec = RunDirectory::of(&directory.join("runs"), run).spec();
+    leaf_from_wire(&spec.expect("written").cgroups.unwrap_or_default())
+}
+
+#[test]
+fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
+    both(async |groups, directory| {
+        if groups == Groups::Without {
+            return;
+        }
+        let mut first = Node::open(&directory, groups);
+        let mut runs = Vec::new();
+        for (number, task) in ["pinned", "plain"].into_iter().enumerate() {
+            let mut launch = first.launch(task, "exec sleep 4713");
+            launch.limits.cpu_milli = 300 + 400 * number as u64;
+            launch.limits.memory_bytes = Some((64 + number as u64) << 20);
+            launch.limits.pids = Some(20 + number as u64);
+            if task == "pinned" {
+                launch.cores = vec![0];
+                launch.limits.cores = vec![0];
+            }
+            runs.push(launch.run.clone());
+            first.runtime.prepare(launch);
+            first.started(&runs[number]).await;
+        }
+        let leaves: Vec<Leaf> = runs.iter().map(|run| leaf_of(&directory, run)).collect();
+        let before = control_files(&leaves);
+        let holds = |value: &str| before.values().any(|text| text.trim() == value);
+        let limited = first.isolation.serves(Controller::Memory).is_none()
+            || (holds("67108864") && holds("68157440"));
+        assert!(
+            limited,
+            "the limits are among what is compared: {before:#?}"
+        );
+        drop(first);
+
+        let mut second = Node::open(&directory, groups);
+        assert_eq!(second.runtime.list().expect("readable").len(), 2);
+        for run in &runs {
+            second.runtime.adopt(run);
+        }
+        // A third one beside them: whatever is written for it is its own.
+        assert_eq!(second.run("new", "exit 3").await.ending, Ending::Code(3));
+        let after = control_files(&leaves);
+
+        for (path, text) in &before {
+            assert_eq!(after.get(path), Some(text), "{}", path.display());
+        }
+        assert_eq!(before.len(), after.len());
+        for run in &runs {
+            let at_once = Stop {
+                grace_ms: 0,
+                signal: 0,
+            };
+            second.runtime.stop(run, at_once);
+            second.end_of(run).await;
+        }
+    });
+}
+
+/// Everything that can be set in the groups of these runs and in those above them, as it is.
+fn control_files(leaves: &[Leaf]) -> BTreeMap<PathBuf, String> {
+    let own = leaves.iter().flat_map(|leaf| {
+        let v1 = leaf.v1.values().filter(|leaf| leaf.owned);
+        leaf.v2.iter().chain(v1.map(|leaf| &leaf.directory))
+    });
+    // The run's own directory, and the agent's.
+    settings_in(own.flat_map(|leaf| leaf.ancestors().take(2)))
+}

@@ -1,0 +1,163 @@
+//! Devices and huge pages on the real kernel: what was granted can be used, and nothing else.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mete_agent::device::NodeEdit;
+use mete_agent::isolate::{
+    Controller, EnforcementLevel, Hierarchies, Isolation, KernelFiles, PartLimits,
+};
+use mete_agent::runtime::records::{RunDirectory, held_from_wire, leaf_from_wire};
+use mete_agent::runtime::{Ending, Runtime, Stop};
+use mete_test_support::lacks;
+use mete_test_support::pages::Pages;
+
+use crate::runtime::node::{BOOT, Groups, Node, SHIM, agent_name, both, wait_for};
+
+/// A device that not every task may open, and that opening does nothing to.
+fn device() -> Option<PathBuf> {
+    let candidates = [
+        "/dev/fuse",
+        "/dev/net/tun",
+        "/dev/loop-control",
+        "/dev/kmsg",
+    ];
+    let is_usable = |path: &&str| std::fs::File::open(path).is_ok();
+    let found = candidates.into_iter().find(is_usable).map(PathBuf::from);
+    if found.is_none() {
+        lacks(format_args!("any of the devices {candidates:?}"));
+    }
+    found
+}
+
+/// The host's control groups as if it had no v1 controller for devices: then it is a program.
+fn by_program(directory: &Path) -> Isolation {
+    let mut found = Hierarchies::read("/proc".as_ref(), None).expect("procfs");
+    found.v1.remove(&Controller::Devices);
+    let (files, agent) = (Arc::new(KernelFiles), agent_name(directory));
+    Isolation::open(files, found, &agent, PartLimits::default())
+}
+
+fn are_held(isolation: &Isolation, kind: &str) -> bool {
+    let rows = isolation.enforcement();
+    let row = rows
+        .into_iter()
+        .find(|row| row.kind == kind)
+        .expect("a row");
+    if row.level != EnforcementLevel::Enforced {
+        lacks(format_args!("{kind}: {}", row.fact));
+    }
+    row.level == EnforcementLevel::Enforced
+}
+
+#[test]
+fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() {
+    both(async |groups, directory| {
+        let Some(device) = device() else { return };
+        // Without groups nothing keeps tasks off devices; then the other way is tried.
+        let mut node = match groups {
+            Groups::Without => Node::open_on(&directory, by_program(&directory), BOOT, false),
+            Groups::With | Groups::OnlyV1 => Node::open(&directory, groups),
+        };
+        if !are_held(&node.isolation, "devices") {
+            return;
+        }
+        let script = format!("( : < {} ) && echo open; : < /dev/zero", device.display());
+        assert_eq!(node.run("plain", &script).await.ending, Ending::Code(0));
+        let said = node.output("plain");
+        assert!(!said.contains("open\n"), "{groups:?}: {said}");
+
+        let path = device.display();
+        let script =
+            format!("while [ ! -e stop ]; do : < {path} || exit 9; echo . >> opened; done; exit 4");
+        let mut launch = node.launch("granted", &script);
+        launch.edits.nodes.push(NodeEdit {
+            host: device.clone(),
+            task: device.clone(),
+            access: "rw".to_owned(),
+        });
+        let run = launch.run.clone();
+        let work = launch.working_directory.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        let spec = RunDirectory::of(&directory.join("runs"), &run).spec();
+        let spec = spec.expect("written");
+        let leaf = leaf_from_wire(&spec.cgroups.unwrap_or_default());
+        let mut held = held_from_wire(&spec.held.expect("written"));
+        let opened = || std::fs::metadata(work.join("opened")).map_or(0, |found| found.len());
+        for turn in 0..100 {
+            held.cores = if turn % 2 == 0 { vec![0] } else { Vec::new() };
+            held.pids = Some(1000 + turn);
+            let before = opened();
+            node.isolation.change(&leaf, &held).expect("changed");
+            if turn % 20 == 0 {
+                wait_for("it goes on opening", || opened() > before + 2).await;
+            }
+        }
+        std::fs::write(work.join("stop"), "").expect("writable");
+        assert_eq!(
+            node.end_of(&run).await.ending,
+            Ending::Code(4),
+            "{groups:?}"
+        );
+        if groups == Groups::Without {
+            wait_for("its groups go", || node.isolation.remove_top()).await;
+        }
+    });
+}
+
+#[test]
+fn a_task_has_the_huge_pages_of_its_grant_and_ends_at_the_next_one() {
+    let Some(_pages) = Pages::more(8) else {
+        return lacks("huge pages of 2 MiB that can be set aside");
+    };
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        if groups == Groups::Without || !are_held(&node.isolation, "pages") {
+            return;
+        }
+        for (task, granted, touched, ending) in [
+            ("within", 2, 2, Ending::Code(0)),
+            ("beyond", 2, 3, Ending::Signal(7)),
+            ("without", 0, 1, Ending::Signal(7)),
+        ] {
+            let mut launch = node.launch(task, "");
+            launch.command = vec![
+                SHIM.to_owned(),
+                "touch-pages".to_owned(),
+                touched.to_string(),
+            ];
+            if granted > 0 {
+                launch.limits.pages.insert(2 << 20, granted);
+            }
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            let ended = node.end_of(&run).await;
+            assert_eq!(ended.ending, ending, "{task}: {ended:?}");
+            let is_refused = ended.facts.pages_limit_hits > 0;
+            assert_eq!(is_refused, ending != Ending::Code(0), "{task}: {ended:?}");
+        }
+    });
+}
+
+#[test]
+fn a_device_that_is_not_there_fails_the_launch_by_its_path() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let mut launch = node.launch("absent", "exit 0");
+        launch.edits.nodes.push(NodeEdit {
+            host: "/dev/no-such-device".into(),
+            task: "/dev/no-such-device".into(),
+            access: "rw".to_owned(),
+        });
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        let Ending::PrepareFailed { text, .. } = node.end_of(&run).await.ending else {
+            panic!("it began without its device")
+        };
+        assert!(text.contains("/dev/no-such-device"), "{text}");
+        // A stop of a run that is over does nothing.
+        let (grace_ms, signal) = (0, 0);
+        node.runtime.stop(&run, Stop { grace_ms, signal });
+    });
+}

@@ -1,0 +1,97 @@
+//! What a task's directory may take of its disk, on a file system made for it.
+
+use std::os::unix::fs::MetadataExt;
+
+use mete_agent::isolate::{DiskLimit, EnforcementLevel, disk_enforcement};
+use mete_agent::runtime::{Ending, Launch, Runtime, TaskUser};
+use mete_test_support::QuotaDisk;
+
+use crate::runtime::node::{Groups, Node, both};
+
+const MIB: u64 = 1 << 20;
+
+/// A task that writes 8 MiB into its directory, with so much room.
+fn writer(node: &Node, task: &str, mib: u64) -> Launch {
+    let mut launch = node.launch(task, "dd if=/dev/zero of=big bs=64k count=128 2>&1");
+    let own = node.directory.join("tasks").join(task);
+    launch.working_directory = own.join("work");
+    launch.tmp = Some(own.join("tmp"));
+    launch.limits.disk = Some(DiskLimit {
+        directory: own,
+        bytes: mib * MIB,
+    });
+    launch
+}
+
+#[test]
+fn a_task_takes_no_more_of_the_disk_than_it_was_granted_whoever_it_runs_as() {
+    both(async |groups, directory| {
+        let at = directory.join("disk");
+        // The same whatever the groups are.
+        if groups != Groups::With {
+            return;
+        }
+        let Some(_disk) = QuotaDisk::mount(&at, 64) else {
+            return;
+        };
+        let row = disk_enforcement(&at);
+        assert_eq!(row.level, EnforcementLevel::Enforced, "{row:?}");
+        let mut node = Node::open(&at, groups);
+        let nobody = TaskUser {
+            uid: 65_534,
+            gid: 65_534,
+            groups: Vec::new(),
+            home: "/".into(),
+        };
+        for (task, mib, user, fits) in [
+            ("roomy", 16, None, true),
+            ("root", 2, None, false),
+            ("nobody", 2, Some(nobody), false),
+        ] {
+            let mut launch = writer(&node, task, mib);
+            launch.user = user;
+            let (run, big) = (launch.run.clone(), launch.working_directory.join("big"));
+            node.runtime.prepare(launch);
+            let ended = node.end_of(&run).await;
+            let said = node.output(task);
+            assert_eq!(ended.ending == Ending::Code(0), fits, "{task}: {said}");
+            let taken = std::fs::metadata(big).expect("it was begun").blocks() * 512;
+            assert!(
+                taken <= mib * MIB && (taken == 8 * MIB) == fits,
+                "{task}: {taken}"
+            );
+            assert!(fits || said.contains("quota"), "{task}: {said}");
+        }
+    });
+}
+
+#[test]
+fn what_is_deleted_and_still_open_counts() {
+    both(async |groups, directory| {
+        let at = directory.join("disk");
+        if groups != Groups::With {
+            return;
+        }
+        let Some(_disk) = QuotaDisk::mount(&at, 64) else {
+            return;
+        };
+        let mut node = Node::open(&at, groups);
+        let mut launch = writer(&node, "hidden", 4);
+        let script = "exec 3>gone; rm gone; dd if=/dev/zero bs=64k count=48 >&3 2>/dev/null && \
+                      ! dd if=/dev/zero of=more bs=64k count=48 2>/dev/null";
+        launch.command = ["sh", "-c", script].map(str::to_owned).into();
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+    });
+}
+
+#[test]
+fn a_disk_without_quotas_is_said_to_be_accounted_with_the_way_out() {
+    let memory = std::path::Path::new("/dev/shm");
+    if memory.is_dir() {
+        let row = disk_enforcement(memory);
+        assert_eq!(row.level, EnforcementLevel::AccountedOnly, "{row:?}");
+        assert!(row.fix.contains("prjquota"), "{row:?}");
+    }
+}

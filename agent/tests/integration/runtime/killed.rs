@@ -1,0 +1,261 @@
+//! A whole agent, killed again and again while tasks start and end.
+
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use mete_agent::checkpoint::Checkpoint;
+use mete_agent::shell::remove_groups;
+use mete_model::{CpuSet, Exit, TaskPhase};
+use mete_proto::convert::{At, Faults, read_resources};
+use mete_proto::node::v1::LedgerRequest;
+use mete_proto::node::v1::node_service_client::NodeServiceClient;
+use mete_test_support::lacks;
+use rustix::process::Signal;
+
+use crate::leader::{Leader, Truth, Wanted, until};
+use crate::runtime::node::{SHIM, kill, processes_with, signal, wait_for};
+
+/// Runs at one time.
+const AT_ONCE: usize = 8;
+
+/// An agent's process; killed when it is dropped.
+struct Agent(Child);
+
+impl Agent {
+    fn start(home: &Path, leader: &str) -> Self {
+        let mut command = Command::new(SHIM);
+        command.args(["node", &home.to_string_lossy(), leader]);
+        Self(command.spawn().expect("the agent starts"))
+    }
+
+    /// While no shim is being made: a new one looks the same for a moment.
+    fn fork_server(&self) -> u32 {
+        let parent = format!("PPid:\t{}", self.0.id());
+        let mut all = processes_with("--fork-server").into_iter();
+        let found = all.find(|pid| has_status(*pid, &parent));
+        found.expect("it has started a run")
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        kill(self.0.id());
+        self.0.wait().expect("our child");
+    }
+}
+
+fn has_status(pid: u32, line: &str) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| status.lines().any(|it| it == line))
+}
+
+/// Numbers without an order, the same for the same seed.
+struct Dice(u64);
+
+impl Dice {
+    fn below(&mut self, most: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % most
+    }
+}
+
+/// Starts runs until there are enough: one on each named core that is nobody's, the rest shared.
+fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, dice: &mut Dice) {
+    loop {
+        let live: Vec<Option<u32>> = {
+            let truth = leader.truth();
+            let live = truth.runs.values().filter(|run| !run.phase.is_terminal());
+            live.map(|run| run.wanted.core).collect()
+        };
+        if live.len() >= AT_ONCE {
+            return;
+        }
+        let core = cores
+            .iter()
+            .copied()
+            .find(|core| !live.contains(&Some(*core)));
+        *number += 1;
+        let (task, code) = (format!("t{number}"), *number % 200);
+        let work = home.join("work").display().to_string();
+        let alone = core.map_or_else(String::new, |core| {
+            format!(
+                "mkdir {work}/core-{core} || exit 250; \
+                 grep -q 'Cpus_allowed_list:.{core}$' /proc/self/status || exit 251; "
+            )
+        });
+        let leave = core.map_or_else(String::new, |core| format!("rmdir {work}/core-{core}; "));
+        let pause = dice.below(60);
+        let script =
+            format!("echo ran >> {work}/{task}; {alone}sleep 0.{pause:03}; {leave}exit {code}");
+        let wanted = Wanted {
+            script,
+            core,
+            ..Wanted::default()
+        };
+        leader.start(&task, wanted);
+    }
+}
+
+#[test]
+fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() {
+    let kills = if std::env::var_os("METE_LONG").is_some() {
+        500
+    } else {
+        30
+    };
+    let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
+    // One is left for those that share.
+    let cores: &[u32] = if online.trim() == "0" {
+        lacks("cores to give out: this machine has one CPU");
+        &[]
+    } else {
+        &[1]
+    };
+    let seed = std::env::var("METE_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok());
+    let seed = seed.unwrap_or(u64::from(std::process::id()) << 20 | 1);
+    eprintln!("METE_SEED={seed}");
+    let home = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(home.path().join("work")).expect("writable");
+    let tokio = tokio::runtime::Runtime::new().expect("threads");
+    tokio.block_on(story(home.path(), cores, kills, Dice(seed)));
+}
+
+async fn story(home: &Path, cores: &[u32], kills: u32, mut dice: Dice) {
+    let (leader, mut number) = (Leader::default(), 0);
+    let address = leader.listen().await;
+    for turn in 0..kills {
+        let agent = Agent::start(home, &address);
+        // Some die before they are ready, most in the middle of things.
+        if turn % 5 != 0 {
+            until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+        }
+        for _ in 0..dice.below(8) {
+            top_up(&leader, home, cores, &mut number, &mut dice);
+            tokio::time::sleep(Duration::from_millis(dice.below(40))).await;
+        }
+        drop(agent);
+        leader.truth().welcomed = 0;
+    }
+    let agent = Agent::start(home, &address);
+    // What is known of the one before says nothing of this one.
+    until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+    let is_over = |phase: TaskPhase| phase.is_terminal();
+    until(&leader, "every run ends", |truth| {
+        truth.runs.values().all(|run| is_over(run.phase))
+    })
+    .await;
+    check(&leader, home);
+    until(&leader, "it can be asked", |truth| {
+        !truth.node_address.is_empty()
+    })
+    .await;
+    everything_is_free(&leader).await;
+    drop(agent);
+    let left = processes_with(&home.to_string_lossy());
+    assert!(left.is_empty(), "{left:?}");
+    assert!(Checkpoint::identity(&home.join("state")).is_some());
+    remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
+}
+
+/// A queued fork request holds the lock of its run, so the next agent adopts the run as alive.
+/// The resulting shim then finds its own agent gone and exits.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_next() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let home = directory.path();
+    let work = home.join("work");
+    std::fs::create_dir(&work).expect("writable");
+    let leader = Leader::default();
+    let address = leader.listen().await;
+    let start = |number: u8| {
+        let script = format!("echo ran >> {}/t{number}; exit {number}", work.display());
+        let wanted = Wanted {
+            script,
+            ..Wanted::default()
+        };
+        leader.start(&format!("t{number}"), wanted);
+    };
+    let all_ended = |truth: &Truth| truth.runs.values().all(|run| run.phase.is_terminal());
+
+    let agent = Agent::start(home, &address);
+    start(1);
+    until(&leader, "the first run ends", all_ended).await;
+    let held_up = HeldUp::new(agent.fork_server()).await;
+    start(2);
+    wait_for("a shim is ordered", || held_up.has_order()).await;
+    drop(agent);
+    leader.truth().welcomed = 0;
+
+    let agent = Agent::start(home, &address);
+    until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+    drop(held_up);
+    until(&leader, "the second run ends", all_ended).await;
+    check(&leader, home);
+    drop(agent);
+    remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
+}
+
+/// A fork server that does not get to run until this is dropped.
+struct HeldUp(u32);
+
+impl HeldUp {
+    async fn new(pid: u32) -> Self {
+        signal(pid, Signal::STOP);
+        let held_up = Self(pid);
+        wait_for("it stops", || has_status(pid, "State:\tT (stopped)")).await;
+        held_up
+    }
+
+    /// The kernel counts the descriptors that wait in its connection.
+    fn has_order(&self) -> bool {
+        let facts = std::fs::read_to_string(format!("/proc/{}/fdinfo/3", self.0));
+        let facts = facts.expect("it lives");
+        let waiting = facts.lines().find_map(|line| line.strip_prefix("scm_fds:"));
+        waiting.expect("a kernel since 5.6").trim() != "0"
+    }
+}
+
+impl Drop for HeldUp {
+    fn drop(&mut self) {
+        signal(self.0, Signal::CONT);
+    }
+}
+
+/// Each run ran once and ended as it did, whoever was there to see it.
+fn check(leader: &Leader, home: &Path) {
+    let truth = leader.truth();
+    assert!(truth.wrong.is_empty(), "{:#?}", truth.wrong);
+    assert!(!truth.runs.is_empty());
+    for (task, run) in &truth.runs {
+        let traces = std::fs::read_to_string(home.join("work").join(task));
+        let traces = traces.unwrap_or_default().lines().count();
+        let number: u32 = task.trim_start_matches('t').parse().expect("a number");
+        let code = u8::try_from(number % 200).expect("small");
+        let ended = (traces, run.exit);
+        assert_eq!(ended, (1, Some(Exit::Code(code))), "{task}: {run:?}");
+    }
+}
+
+/// The agent's own account, once nothing runs.
+async fn everything_is_free(leader: &Leader) {
+    let address = format!("http://{}", leader.truth().node_address);
+    let mut node = NodeServiceClient::connect(address)
+        .await
+        .expect("it listens");
+    let ledger = node
+        .ledger(LedgerRequest {})
+        .await
+        .expect("an answer")
+        .into_inner();
+    let total = ledger.inventory.and_then(|inventory| inventory.total);
+    let cores = |resources| -> CpuSet {
+        let read = read_resources(resources, At::root("resources"), &mut Faults::default());
+        read.expect("readable").cores
+    };
+    assert_eq!(cores(ledger.free), cores(total), "no core is leaked");
+}

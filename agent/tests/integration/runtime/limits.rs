@@ -1,0 +1,217 @@
+//! What a run costs and may use: time to start, user, cores, memory, processes.
+
+use std::time::{Duration, Instant};
+
+use mete_agent::isolate::{Controller, LeafName, Limits};
+use mete_agent::runtime::{Ending, OutOfMemory, Runtime, Stop, TaskUser};
+use mete_test_support::{lacks, skip};
+
+use crate::runtime::node::{Groups, Node, both};
+
+#[test]
+fn a_start_costs_little_over_a_bare_one() {
+    both(async |groups, directory| {
+        let mut node = Node::open_as_usual(&directory, groups);
+        let (mut bare, mut ours) = (Vec::new(), Vec::new());
+        for number in 0..60 {
+            let begun = Instant::now();
+            let status = std::process::Command::new("true").status();
+            assert!(status.expect("true is there").success());
+            bare.push(begun.elapsed());
+
+            let mut launch = node.launch(&format!("s{number}"), "");
+            launch.command = vec!["true".to_owned()];
+            // As much weight as whatever else runs here, which the bare start has as well.
+            launch.limits.cpu_milli = 10_000;
+            let run = launch.run.clone();
+            let begun = Instant::now();
+            node.runtime.prepare(launch);
+            node.started(&run).await;
+            ours.push(begun.elapsed());
+            node.end_of(&run).await;
+        }
+        bare.sort_unstable();
+        ours.sort_unstable();
+        let at = |of: &[Duration], percent: usize| of[of.len() * percent / 100];
+        eprintln!(
+            "{groups:?}: bare p50 {:?}, start p50 {:?} p90 {:?}",
+            at(&bare, 50),
+            at(&ours, 50),
+            at(&ours, 90),
+        );
+        // What the machine can do, not what else runs on it. On a loaded one each hand-over between
+        // agent, shim and child waits for its turn, so the bar itself is held in the long mode
+        // only.
+        let over = ours[0].saturating_sub(bare[0]);
+        eprintln!("{groups:?}: at best {over:?} over a bare start");
+        let most = if std::env::var_os("METE_LONG").is_some() {
+            5
+        } else {
+            50
+        };
+        assert!(
+            over < Duration::from_millis(most),
+            "{over:?} over a bare start, {groups:?}"
+        );
+    });
+}
+
+#[test]
+fn a_user_of_its_own_and_limits_of_its_own() {
+    if !rustix::process::geteuid().is_root() {
+        return skip("changing the user needs root");
+    }
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        // Others must be able to come here at all.
+        let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+        std::fs::set_permissions(&directory, open).expect("ours");
+        let mut launch = node.launch(
+            "user",
+            "id -u; id -G; ulimit -n; ulimit -c; grep NoNewPrivs /proc/$$/status; touch own",
+        );
+        launch.user = Some(TaskUser {
+            uid: 65_534,
+            gid: 65_534,
+            groups: vec![1234],
+            home: "/nonexistent".into(),
+        });
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+
+        let ended = node.end_of(&run).await;
+
+        let output = node.output("user");
+        assert_eq!(ended.ending, Ending::Code(0), "{output}");
+        assert_eq!(output, "65534\n65534 1234\n1024\n0\nNoNewPrivs:\t1\n");
+    });
+}
+
+#[test]
+fn named_cores_bind_the_task_with_and_without_a_cpuset() {
+    let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
+    if online.trim() == "0" {
+        return lacks("named cores: this machine has one CPU");
+    }
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let mut launch = node.launch("cores", "grep Cpus_allowed_list /proc/self/status");
+        launch.cores = vec![1];
+        launch.limits.cores = vec![1];
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(
+            node.output("cores"),
+            "Cpus_allowed_list:\t1\n",
+            "{groups:?}"
+        );
+    });
+}
+
+#[test]
+fn memory_and_process_limits_bite_and_are_named_at_the_end() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let serves = |controller| node.isolation.serves(controller).is_some();
+        let (memory, pids) = (serves(Controller::Memory), serves(Controller::Pids));
+        if groups == Groups::With && !(memory && pids) {
+            lacks(format_args!(
+                "limits: memory controller {memory}, pids controller {pids}"
+            ));
+        }
+        if memory {
+            let mut launch = node.launch("memory", "tail /dev/zero; exit 9");
+            launch.command = ["tail", "/dev/zero"].map(str::to_owned).to_vec();
+            launch.limits.memory_bytes = Some(32 << 20);
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            let ended = node.end_of(&run).await;
+            assert_eq!(ended.ending, Ending::Signal(9), "{ended:?}");
+            assert_eq!(
+                ended.facts.out_of_memory(),
+                Some(OutOfMemory::OwnLimit),
+                "{ended:?}"
+            );
+            assert!(ended.facts.memory_peak_bytes >= 30 << 20, "{ended:?}");
+        }
+        if pids {
+            let script = "for i in 1 2 3 4 5 6 7 8; do sleep 1 & done; wait";
+            let mut launch = node.launch("pids", script);
+            launch.limits.pids = Some(4);
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            let ended = node.end_of(&run).await;
+            assert!(ended.facts.pids_limit_hits > 0, "{ended:?}");
+        }
+        let ended = node
+            .run("burn", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")
+            .await;
+        assert!(ended.facts.cpu_ns > 1_000_000, "{ended:?}");
+    });
+}
+
+#[test]
+fn the_kernel_takes_every_amount_of_cpu() {
+    let step = if std::env::var_os("METE_LONG").is_some() {
+        1
+    } else {
+        997
+    };
+    both(async |groups, directory| {
+        let node = Node::open(&directory, groups);
+        if node.isolation.serves(Controller::Cpu).is_none() {
+            return;
+        }
+        let limits = |milli| Limits {
+            cpu_milli: milli,
+            cpu_limit_milli: Some(milli),
+            ..Limits::default()
+        };
+        let name = LeafName {
+            group: "amounts",
+            run: "main",
+        };
+        let leaf = node.isolation.create(name, &limits(1)).expect("room");
+        for milli in (1..=20)
+            .chain((21..=256_000).step_by(step))
+            .chain([256_000])
+        {
+            // Written, and read back.
+            let changed = node.isolation.change(&leaf, &limits(milli));
+            changed.unwrap_or_else(|error| panic!("{milli} mCPU, {groups:?}: {error}"));
+        }
+        node.isolation.remove(&leaf).expect("empty");
+    });
+}
+
+#[test]
+fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
+    let times = if std::env::var_os("METE_LONG").is_some() {
+        500
+    } else {
+        12
+    };
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        if node.isolation.serves(Controller::Memory).is_none() {
+            return;
+        }
+        for time in 0..times {
+            let script = "for _ in 1 2 3 4; do tail /dev/zero & done; wait; exec tail /dev/zero";
+            let mut launch = node.launch(&format!("hog-{time}"), script);
+            launch.limits.memory_bytes = Some(16 << 20);
+            let run = launch.run.clone();
+            node.runtime.prepare(launch);
+            node.started(&run).await;
+            // At another moment each time.
+            tokio::time::sleep(Duration::from_millis(time * 3 % 40)).await;
+            let (grace_ms, signal) = (0, 0);
+            node.runtime.stop(&run, Stop { grace_ms, signal });
+            // Told when no process is left; a group with a frozen one could not be removed.
+            let ended = node.end_of(&run).await;
+            assert_eq!(ended.cgroup_left, None, "{groups:?}: {ended:?}");
+        }
+    });
+}

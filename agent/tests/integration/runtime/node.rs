@@ -1,0 +1,246 @@
+//! One agent's runtime on a temporary directory, and what the stories ask of it.
+
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mete_agent::isolate::{
+    EnforcementLevel, Hierarchies, Isolation, KernelFiles, Limits, PartLimits,
+};
+use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
+use mete_agent::runtime::records::RunDirectory;
+use mete_agent::runtime::view::{self, View};
+use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
+use mete_test_support::lacks;
+
+use crate::told::{Told, wait_within, written};
+
+pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_mete-agent-test-shim");
+pub(crate) const BOOT: &str = "11111111-2222-3333-4444-555555555555";
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Groups {
+    /// Whatever the host has.
+    With,
+    /// As if the host had no v2 tree: freezer and `tasks` instead.
+    OnlyV1,
+    Without,
+}
+
+/// One agent's runtime on a directory that outlives it.
+pub(crate) struct Node {
+    pub(crate) directory: PathBuf,
+    pub(crate) isolation: Arc<Isolation>,
+    pub(crate) runtime: ProcessRuntime,
+    told: Told,
+}
+
+/// Whatever can be asked of its events.
+impl Deref for Node {
+    type Target = Told;
+
+    fn deref(&self) -> &Told {
+        &self.told
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Told {
+        &mut self.told
+    }
+}
+
+pub(crate) fn isolation(groups: Groups, agent: &str) -> Isolation {
+    let part = PartLimits::default();
+    match groups {
+        Groups::With => Isolation::probe("/proc".as_ref(), None, agent, part),
+        Groups::OnlyV1 => {
+            let found = Hierarchies::read("/proc".as_ref(), None).expect("procfs");
+            let found = Hierarchies { v2: None, ..found };
+            Isolation::open(Arc::new(KernelFiles), found, agent, part)
+        }
+        Groups::Without => Isolation::none(part, "off in this test".to_owned()),
+    }
+}
+
+/// Whether runs can have a view of their own here.
+pub(crate) fn own_view() -> bool {
+    view::enforcement(View::Own).level == EnforcementLevel::Enforced
+}
+
+/// Unlike any other test's, so that processes of the run can be told by its name.
+pub(crate) fn named(directory: &Path, task: &str) -> RunName {
+    RunName::for_run(&directory.to_string_lossy(), task, 1)
+}
+
+pub(crate) fn agent_name(directory: &Path) -> String {
+    let name = directory.file_name().expect("a name").to_string_lossy();
+    format!("test-{}", name.trim_start_matches('.'))
+}
+
+impl Node {
+    pub(crate) fn open(directory: &Path, groups: Groups) -> Self {
+        Self::open_in_boot(directory, groups, BOOT)
+    }
+
+    pub(crate) fn open_in_boot(directory: &Path, groups: Groups, boot: &str) -> Self {
+        // One kind of host where tasks see what their agent sees.
+        let has_view = groups != Groups::OnlyV1 && own_view();
+        let isolation = isolation(groups, &agent_name(directory));
+        Self::open_on(directory, isolation, boot, has_view)
+    }
+
+    /// As an agent has it, for what is measured.
+    pub(crate) fn open_as_usual(directory: &Path, groups: Groups) -> Self {
+        let has_view = groups != Groups::OnlyV1 && own_view();
+        let mut config = ProcessConfig::new(directory.join("runs"), BOOT.to_owned());
+        config.own_view = has_view;
+        Self::open_with(directory, isolation(groups, &agent_name(directory)), config)
+    }
+
+    pub(crate) fn open_on(
+        directory: &Path,
+        isolation: Isolation,
+        boot: &str,
+        own_view: bool,
+    ) -> Self {
+        let mut config = ProcessConfig::new(directory.join("runs"), boot.to_owned());
+        // Often, so that whatever it would do wrong it does in every story.
+        config.reconcile = Duration::from_millis(100);
+        config.own_view = own_view;
+        Self::open_with(directory, isolation, config)
+    }
+
+    fn open_with(directory: &Path, isolation: Isolation, mut config: ProcessConfig) -> Self {
+        let isolation = Arc::new(isolation);
+        config.shim_program = SHIM.into();
+        let handle = tokio::runtime::Handle::current();
+        let (runtime, events) =
+            ProcessRuntime::new(config, Arc::clone(&isolation), handle).expect("a directory");
+        let directory = directory.to_owned();
+        Self {
+            directory,
+            isolation,
+            runtime,
+            told: Told::new(events, PATIENCE),
+        }
+    }
+
+    pub(crate) fn launch(&self, task: &str, script: &str) -> Launch {
+        let command = ["sh", "-c", script].map(str::to_owned).to_vec();
+        Launch {
+            reference: task.as_bytes().to_vec(),
+            log_directory: self.directory.join("logs").join(task),
+            limits: Limits {
+                cpu_milli: 100,
+                ..Limits::default()
+            },
+            tmp: Some(self.directory.join("tmp").join(task)),
+            ..Launch::usual(named(&self.directory, task), command, &self.directory)
+        }
+    }
+
+    pub(crate) async fn run(&mut self, task: &str, script: &str) -> Ended {
+        let launch = self.launch(task, script);
+        let run = launch.run.clone();
+        self.runtime.prepare(launch);
+        self.end_of(&run).await
+    }
+
+    pub(crate) fn output(&self, task: &str) -> String {
+        read_log(&self.directory, task)
+    }
+}
+
+pub(crate) fn read_log(directory: &Path, task: &str) -> String {
+    written(&directory.join("logs").join(task))
+}
+
+/// Waits for a condition; never longer than the test's patience.
+pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
+    wait_within(PATIENCE, what, condition).await;
+}
+
+/// Processes whose environment or command line holds `text`.
+pub(crate) fn processes_with(text: &str) -> Vec<u32> {
+    let has = |pid: u32, file: &str| {
+        let content = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        content
+            .windows(text.len())
+            .any(|window| window == text.as_bytes())
+    };
+    std::fs::read_dir("/proc")
+        .expect("procfs")
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .filter(|pid| has(*pid, "environ") || has(*pid, "cmdline"))
+        .collect()
+}
+
+/// What an ended run has left running: a line for each process.
+///
+/// Its shim is not of the run and may still be leaving: it tells the end first, and is waited for
+/// by the runtime afterwards.
+pub(crate) fn left_of(directory: &Path, run: &RunName) -> Vec<String> {
+    let records = RunDirectory::of(&directory.join("runs"), run);
+    let record = records.run_record().expect("readable").expect("written");
+    let command = |pid: u32| {
+        let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).replace('\0', " ")
+    };
+    processes_with(run.as_str())
+        .into_iter()
+        .filter(|pid| *pid != record.shim_pid)
+        .map(|pid| format!("{pid}: {}", command(pid)))
+        .collect()
+}
+
+pub(crate) fn kill(pid: u32) {
+    signal(pid, rustix::process::Signal::KILL);
+}
+
+pub(crate) fn signal(pid: u32, signal: rustix::process::Signal) {
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(rustix::process::Pid::from_raw);
+    let _gone = rustix::process::kill_process(pid.expect("a pid"), signal);
+}
+
+/// Runs a story with and without control groups.
+pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
+    for groups in [Groups::With, Groups::OnlyV1, Groups::Without] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let trial = isolation(groups, &agent_name(directory.path()));
+        if groups != Groups::Without && !trial.is_some() {
+            lacks(format_args!(
+                "{groups:?}: no such control groups can be written"
+            ));
+            continue;
+        }
+        let _removed = Leaving(trial, directory.path().to_owned());
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .expect("threads")
+            .block_on(story(groups, directory.path().to_owned()));
+    }
+}
+
+/// Removes the control groups of a story, however it ended, once the last shims have left.
+struct Leaving(Isolation, PathBuf);
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            // Nobody else ends what a story has begun that did not come to its end.
+            let left = processes_with(&self.1.to_string_lossy());
+            left.into_iter().for_each(kill);
+        }
+        let until = Instant::now() + Duration::from_secs(5);
+        while !self.0.remove_top() && Instant::now() < until {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}

@@ -1,0 +1,477 @@
+//! People and programs at a running task: a command beside it, a real terminal, its own input and
+//! output, its ports.
+
+use std::time::{Duration, Instant};
+
+use mete_agent::runtime::session::{
+    Exec, NoSession, Session, SessionInput, SessionOutput, WindowSize,
+};
+use mete_agent::runtime::{Ending, RunName, Runtime, Sessions};
+use mete_model::{Code, Exit};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+use crate::runtime::node::{Groups, Node, PATIENCE, SHIM, both, left_of, processes_with, wait_for};
+
+/// A task that does nothing until it is told to end.
+const IDLE: &str = "echo ready; exec sleep 4711";
+
+async fn idle(node: &mut Node, task: &str) -> RunName {
+    let launch = node.launch(task, IDLE);
+    let run = launch.run.clone();
+    node.runtime.prepare(launch);
+    node.started(&run).await;
+    run
+}
+
+fn shell(script: &str) -> Exec {
+    Exec {
+        command: ["sh", "-c", script].map(str::to_owned).to_vec(),
+        ..Exec::default()
+    }
+}
+
+async fn begin(node: &Node, run: &RunName, exec: Exec) -> Session {
+    node.runtime.exec(run, exec).await.expect("a session")
+}
+
+/// What came until the end, and how that was.
+#[derive(Debug, Default)]
+struct Heard {
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
+    exit: Option<Exit>,
+}
+
+async fn next(output: &mut mpsc::Receiver<SessionOutput>) -> SessionOutput {
+    let next = tokio::time::timeout(PATIENCE, output.recv()).await;
+    next.expect("in time").expect("an end before the silence")
+}
+
+async fn hear(mut output: mpsc::Receiver<SessionOutput>) -> Heard {
+    let mut heard = Heard::default();
+    loop {
+        match next(&mut output).await {
+            SessionOutput::Stdout(bytes) => heard.stdout.extend(bytes),
+            SessionOutput::Stderr(bytes) => heard.stderr.extend(bytes),
+            SessionOutput::Ended(exit) => {
+                heard.exit = exit;
+                assert_eq!(output.recv().await, None, "nothing after the end");
+                return heard;
+            }
+        }
+    }
+}
+
+/// Reads a terminal until it shows a text.
+async fn shown(output: &mut mpsc::Receiver<SessionOutput>, text: &str) -> String {
+    let mut seen = String::new();
+    while !seen.contains(text) {
+        match next(output).await {
+            SessionOutput::Stdout(bytes) => seen += &String::from_utf8_lossy(&bytes),
+            other @ (SessionOutput::Stderr(_) | SessionOutput::Ended(_)) => {
+                panic!("{other:?} instead of {text:?} after {seen:?}")
+            }
+        }
+    }
+    seen
+}
+
+async fn ask(node: &Node, run: &RunName, script: &str) -> String {
+    let session = begin(node, run, shell(script)).await;
+    let heard = hear(session.output).await;
+    assert_eq!(heard.exit, Some(Exit::Code(0)), "{script}: {heard:?}");
+    String::from_utf8(heard.stdout).expect("text")
+}
+
+async fn end(node: &mut Node, run: &RunName) {
+    let stop = mete_agent::runtime::Stop {
+        grace_ms: 5_000,
+        signal: 0,
+    };
+    node.runtime.stop(run, stop);
+    node.end_of(run).await;
+}
+
+#[test]
+fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let run = idle(&mut node, "ends").await;
+        for (script, exit) in [
+            ("exit 0", Exit::Code(0)),
+            ("exit 7", Exit::Code(7)),
+            ("exit 255", Exit::Code(255)),
+            ("kill -9 $$", Exit::Signal(9)),
+            ("kill -15 $$", Exit::Signal(15)),
+        ] {
+            let script = format!("echo out; echo err >&2; printf last; {script}");
+            let heard = hear(begin(&node, &run, shell(&script)).await.output).await;
+            assert_eq!(heard.exit, Some(exit), "{script}");
+            assert_eq!(heard.stdout, b"out\nlast", "{script}");
+            assert_eq!(heard.stderr, b"err\n", "{script}");
+        }
+        for (command, word) in [("no-such-program", "No such file"), ("/etc", "ermission")] {
+            let exec = Exec {
+                command: vec![command.to_owned()],
+                ..Exec::default()
+            };
+            let refused = node.runtime.exec(&run, exec).await.expect_err("refused");
+            assert_eq!(refused.code, Code::ExecFailed, "{refused}");
+            assert!(refused.detail.contains(command), "{refused}");
+            assert!(refused.detail.contains(word), "{refused}");
+        }
+        let nobody = RunName::for_run("nobody", "nothing", 1);
+        let refused = node.runtime.exec(&nobody, shell("true")).await;
+        assert_eq!(refused.expect_err("refused").code, Code::NotFound);
+        end(&mut node, &run).await;
+    });
+}
+
+#[test]
+fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let look = "cat /proc/self/cgroup; grep Cpus_allowed_list /proc/self/status; \
+                    readlink /proc/self/ns/mnt /proc/self/ns/pid /proc/self/ns/ipc; pwd; \
+                    ulimit -n; umask; cat /tmp/own 2>/dev/null; echo $OWN $METE_RUN; \
+                    grep NoNewPrivs /proc/self/status; id -u";
+        let script = format!("echo mine > /tmp/own; {look}; echo ready; exec sleep 4711");
+        let mut launch = node.launch("place", &script);
+        launch.cores = vec![0];
+        if groups != Groups::Without {
+            launch.limits.cores = vec![0];
+        }
+        let variable = ("OWN".to_owned(), "task's".to_owned());
+        launch.environment.extend([variable]);
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        wait_for("it has looked", || {
+            node.output("place").ends_with("ready\n")
+        })
+        .await;
+
+        let beside = ask(&node, &run, look).await;
+
+        let own = node.output("place");
+        assert_eq!(beside, own.trim_end_matches("ready\n"), "{groups:?}");
+        // What is said with the command goes before the task's own, but not the run's mark.
+        let mut exec = shell("echo $OWN $METE_RUN");
+        let variables = [("OWN", "new"), ("METE_RUN", "another")];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        exec.environment.extend(variables);
+        let heard = hear(begin(&node, &run, exec).await.output).await;
+        assert_eq!(heard.stdout, format!("new {run}\n").into_bytes());
+        end(&mut node, &run).await;
+    });
+}
+
+/// Bytes without an order, the same each time.
+fn noise(size: usize) -> Vec<u8> {
+    let mut state = 0x9E37_79B9_7F4A_7C15_u64;
+    let mut bytes = Vec::with_capacity(size);
+    while bytes.len() < size {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        bytes.extend(state.to_le_bytes());
+    }
+    bytes.truncate(size);
+    bytes
+}
+
+#[test]
+fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_input() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let run = idle(&mut node, "cat").await;
+        let exec = Exec {
+            stdin: true,
+            ..shell("cat; sleep 0.05; echo after; cat")
+        };
+        let session = begin(&node, &run, exec).await;
+        let bytes = noise(1 << 20);
+        let (input, sent) = (session.input, bytes.clone());
+        let feeding = tokio::spawn(async move {
+            for piece in sent.chunks(50_000) {
+                let piece = SessionInput::Stdin(piece.to_vec().into());
+                input.send(piece).await.expect("it reads");
+            }
+            input
+                .send(SessionInput::EndOfStdin)
+                .await
+                .expect("it lives");
+            input
+        });
+
+        let mut heard = hear(session.output).await;
+
+        feeding.await.expect("all was sent");
+        assert_eq!(heard.exit, Some(Exit::Code(0)));
+        let tail = heard.stdout.split_off(bytes.len().min(heard.stdout.len()));
+        assert!(heard.stdout == bytes, "{} bytes came", heard.stdout.len());
+        assert_eq!(tail, b"after\n");
+        // One that was promised no input has an empty one.
+        assert_eq!(ask(&node, &run, "cat; echo empty").await, "empty\n");
+        end(&mut node, &run).await;
+    });
+}
+
+#[test]
+fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let run = idle(&mut node, "many").await;
+        let open = || std::fs::read_dir("/proc/self/fd").expect("procfs").count();
+        let shim = || {
+            let found = processes_with(&directory.join("runs").to_string_lossy());
+            let counts = found.iter().map(|pid| {
+                let listed = std::fs::read_dir(format!("/proc/{pid}/fd"));
+                listed.map_or(0, Iterator::count)
+            });
+            counts.max().unwrap_or(0)
+        };
+        ask(&node, &run, "true").await;
+        let (before, shims) = (open(), shim());
+        let mut held = Vec::new();
+        for number in 0..50_u8 {
+            let exec = Exec {
+                stdin: true,
+                ..shell(&format!("read word; echo $word; exit {number}"))
+            };
+            held.push(tokio::spawn(node.runtime.exec(&run, exec)));
+        }
+        let mut sessions = Vec::new();
+        for session in held {
+            sessions.push(session.await.expect("no panic").expect("a session"));
+        }
+        for (number, session) in sessions.into_iter().enumerate() {
+            let word = format!("word-{number}\n");
+            let piece = SessionInput::Stdin(word.clone().into());
+            session.input.send(piece).await.expect("it reads");
+            let heard = hear(session.output).await;
+            let code = u8::try_from(number).expect("small");
+            assert_eq!(heard.exit, Some(Exit::Code(code)));
+            assert_eq!(heard.stdout, word.into_bytes());
+        }
+        let all = if groups == Groups::With { 1_000 } else { 100 };
+        for _ in 0..all / 20 {
+            let many = (0..20).map(|_| tokio::spawn(node.runtime.exec(&run, shell("exit 3"))));
+            for session in many.collect::<Vec<_>>() {
+                let session = session.await.expect("no panic").expect("a session");
+                assert_eq!(hear(session.output).await.exit, Some(Exit::Code(3)));
+            }
+        }
+        wait_for("descriptors are as before", || open() <= before + 1).await;
+        wait_for("those of the shim too", || shim() <= shims).await;
+        end(&mut node, &run).await;
+    });
+}
+
+#[test]
+fn a_run_does_not_wait_for_its_sessions_and_ends_them() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let mut launch = node.launch("leaves", "read word; exit 4");
+        launch.stdin = true;
+        // Whatever is left behind would have this long.
+        launch.rest_grace_ms = 600_000;
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        let deaf = "trap '' TERM HUP INT; echo deaf; while :; do sleep 0.05; done";
+        let mut session = begin(&node, &run, shell(deaf)).await;
+        let SessionOutput::Stdout(said) = next(&mut session.output).await else {
+            panic!("it says that it is deaf");
+        };
+        assert_eq!(&said[..], b"deaf\n");
+        let begun = Instant::now();
+        let attached = node.runtime.attach(&run, "").await.expect("attached");
+        let word = SessionInput::Stdin("word\n".into());
+        attached.input.send(word).await.expect("it reads");
+
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(4));
+
+        assert!(begun.elapsed() < Duration::from_secs(10), "it waited");
+        assert_eq!(hear(session.output).await.exit, None);
+        assert_eq!(hear(attached.output).await.exit, Some(Exit::Code(4)));
+        let left = left_of(&directory, &run);
+        assert!(left.is_empty(), "{groups:?}: {left:?}");
+        let refused = node.runtime.exec(&run, shell("true")).await;
+        let refused = refused.expect_err("it is over");
+        assert!(
+            matches!(refused.code, Code::NotFound | Code::AlreadyTerminal),
+            "{refused}"
+        );
+    });
+}
+
+#[test]
+fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_purpose() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let launch = node.launch("stays", "exec sleep 8484");
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        let sleeps = |time: &str| processes_with(&format!("sleep\0{time}")).len();
+        let script = "sleep 8181 & sleep 8181";
+        let session = begin(&node, &run, shell(script)).await;
+        wait_for("both sleep", || sleeps("8181") == 2).await;
+
+        drop(session);
+
+        wait_for("its processes are gone", || sleeps("8181") == 0).await;
+        // A command that ends by itself may leave something to the task; nobody waits for that.
+        let begun = Instant::now();
+        let heard = ask(&node, &run, "sleep 8282 & echo left").await;
+        assert_eq!(heard, "left\n");
+        assert!(begun.elapsed() < Duration::from_secs(10), "it waited");
+        assert_eq!(sleeps("8282"), 1);
+        assert_eq!(sleeps("8484"), 1, "the task sleeps on");
+        end(&mut node, &run).await;
+        assert_eq!(sleeps("8282"), 0, "it ended with the run");
+    });
+}
+
+fn at_terminal(script: &str) -> Exec {
+    Exec {
+        stdin: true,
+        terminal: Some(WindowSize {
+            columns: 91,
+            rows: 17,
+        }),
+        ..shell(script)
+    }
+}
+
+#[test]
+fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let run = idle(&mut node, "terminal").await;
+        let script = "trap 'echo interrupted; stty size' INT; tty; stty size; echo $TERM; \
+                      while :; do read word && echo \"<$word>\" || exit 6; done";
+        let mut session = begin(&node, &run, at_terminal(script)).await;
+        let first = shown(&mut session.output, "xterm").await;
+        assert!(first.contains("/dev/pts/"), "{first}");
+        assert!(first.contains("17 91\r\n"), "{first}");
+
+        let typed = |text: &'static str| SessionInput::Stdin(text.into());
+        session
+            .input
+            .send(typed("hello\n"))
+            .await
+            .expect("it reads");
+        shown(&mut session.output, "<hello>").await;
+        let size = WindowSize {
+            columns: 50,
+            rows: 9,
+        };
+        session
+            .input
+            .send(SessionInput::Resize(size))
+            .await
+            .expect("open");
+        session.input.send(typed("\u{3}")).await.expect("it reads");
+        shown(&mut session.output, "9 50").await;
+        // In some shells a signal ends the reading as well, and then the session is over already.
+        let _over = session.input.send(SessionInput::EndOfStdin).await;
+
+        assert_eq!(hear(session.output).await.exit, Some(Exit::Code(6)));
+        let mut gone = begin(&node, &run, at_terminal("sleep 8383")).await;
+        wait_for("it sleeps", || !processes_with("sleep\08383").is_empty()).await;
+        gone.output.close();
+        wait_for("it is gone", || processes_with("sleep\08383").is_empty()).await;
+        end(&mut node, &run).await;
+    });
+}
+
+#[test]
+fn a_task_with_a_terminal_is_looked_at_typed_to_and_logged() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let mut launch = node.launch(
+            "screen",
+            "printf 'name? '; read name; echo hi $name; exit 5",
+        );
+        (launch.stdin, launch.terminal) = (true, true);
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        let mut first = node.runtime.attach(&run, "").await.expect("attached");
+        // Also what was shown before somebody came.
+        shown(&mut first.output, "name? ").await;
+        drop(first);
+        let mut second = node.runtime.attach(&run, "").await.expect("again");
+        shown(&mut second.output, "name? ").await;
+
+        let typed = SessionInput::Stdin("you\n".into());
+        second.input.send(typed).await.expect("it reads");
+
+        let heard = hear(second.output).await;
+        let text = String::from_utf8_lossy(&heard.stdout).into_owned();
+        assert!(text.contains("hi you\r\n"), "{text}");
+        assert_eq!(heard.exit, Some(Exit::Code(5)));
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(5));
+        assert_eq!(node.output("screen"), "name? you\r\nhi you\r\n");
+    });
+}
+
+#[test]
+fn nobody_who_is_attached_and_does_not_read_holds_up_the_task() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let script = "read word; head -c 8000000 /dev/zero | tr '\\0' 'a'; echo; echo end";
+        let mut launch = node.launch("flood", script);
+        launch.stdin = true;
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        let lazy = node.runtime.attach(&run, "").await.expect("attached");
+        lazy.input
+            .send(SessionInput::EndOfStdin)
+            .await
+            .expect("open");
+
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+
+        let heard = hear(lazy.output).await;
+        assert!(heard.stdout.len() < 8_000_000, "{}", heard.stdout.len());
+        assert!(
+            node.output("flood").ends_with("a\nend\n"),
+            "the log has it all"
+        );
+    });
+}
+
+#[test]
+fn a_port_of_a_task_is_reached_both_ways_and_nothing_else_of_its_node() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let launch = node.launch("port", &format!("{SHIM} answer & wait"));
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.started(&run).await;
+        wait_for("it listens", || node.output("port").ends_with('\n')).await;
+        let port = node.output("port").trim().parse().expect("a port");
+        let mut here = node.runtime.connect(&run, port).await.expect("connected");
+        here.write_all(b"ping").await.expect("open");
+        here.shutdown().await.expect("open");
+        let mut text = String::new();
+        here.read_to_string(&mut text).await.expect("text");
+        assert_eq!(text, "ping yourself");
+
+        let strangers = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        let strangers = strangers.expect("a free port").local_addr();
+        for port in [port, strangers.expect("it listens").port()] {
+            let refused: NoSession = match node.runtime.connect(&run, port).await {
+                Ok(_) => panic!("the task does not listen there"),
+                Err(refused) => refused,
+            };
+            assert_eq!(refused.code, Code::Unreachable, "{refused}");
+            assert!(refused.detail.contains(&port.to_string()), "{refused}");
+        }
+        end(&mut node, &run).await;
+    });
+}

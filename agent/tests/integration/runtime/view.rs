@@ -1,0 +1,183 @@
+//! What a run sees: the host's files as they are, and processes, devices and `/tmp` of its own.
+
+use std::path::Path;
+
+use mete_agent::device::MountEdit;
+use mete_agent::runtime::{Ending, GrantFile, Runtime, RuntimeEvent, TaskUser};
+use mete_test_support::skip;
+
+use crate::runtime::node::{BOOT, Groups, Node, agent_name, both, isolation, own_view, wait_for};
+
+/// Stories of hosts where runs have a view of their own.
+fn in_own_view(story: impl AsyncFn(Groups, std::path::PathBuf)) {
+    if !own_view() {
+        return skip("a view of its own for each task needs root");
+    }
+    both(async |groups, directory| {
+        if groups != Groups::OnlyV1 {
+            story(groups, directory).await;
+        }
+    });
+}
+
+#[test]
+fn a_run_sees_its_own_processes_devices_and_tmp_and_the_hosts_files() {
+    in_own_view(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let strange = directory
+            .parent()
+            .expect("/tmp")
+            .join("seen-by-the-host-only");
+        std::fs::write(&strange, "").expect("writable");
+        let script = "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
+                      $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A /tmp; \
+                      echo mine > /tmp/mine && cat /tmp/mine; hostname";
+
+        let ended = node.run("look", script).await;
+
+        std::fs::remove_file(&strange).expect("still there");
+        assert_eq!(ended.ending, Ending::Code(0));
+        let output = node.output("look");
+        let lines: Vec<&str> = output.lines().collect();
+        let [processes, dev, tmp, mine, host] = lines.as_slice() else {
+            panic!("{output}")
+        };
+        let counted = processes
+            .split(' ')
+            .nth(2)
+            .and_then(|text| text.parse::<u32>().ok());
+        assert!(processes.starts_with("processes 1 "), "{processes}");
+        assert!(counted.is_some_and(|count| count < 8), "{processes}");
+        let names: Vec<&str> = dev
+            .split_whitespace()
+            .filter(|name| *name != "log")
+            .collect();
+        let expected = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero";
+        assert_eq!(names.join(" "), expected);
+        let own = directory.file_name().expect("a name").to_string_lossy();
+        assert_eq!(*tmp, own, "where it works stays, and nothing else");
+        assert_eq!(*mine, "mine");
+        let name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("procfs");
+        assert_eq!(*host, name.trim());
+        assert!(!Path::new("/tmp/mine").exists());
+        let tmp = directory.join("tmp/look");
+        assert!(
+            tmp.join("mine").exists(),
+            "it is on the disk until the run is forgotten"
+        );
+        node.runtime
+            .forget(&crate::runtime::node::named(&directory, "look"));
+        wait_for("its /tmp is removed", || !tmp.exists()).await;
+    });
+}
+
+#[test]
+fn ordinary_commands_work_also_for_another_user() {
+    in_own_view(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+        std::fs::set_permissions(&directory, open).expect("ours");
+        let script = "set -e; test \"$(id -u)\" = 65534; file=$(mktemp); echo b > $file; \
+                      echo a | sort - $file | tr '\\n' ' '; echo e > /dev/stderr; \
+                      echo s > /dev/shm/s; cat /dev/fd/3 3< /dev/shm/s; \
+                      head -c 3 /dev/zero | wc -c; \
+                      ps -A > /dev/null 2>&1 || test ! -e /bin/ps; \
+                      (sleep 0.01 & wait); df / > /dev/null; echo done";
+        let mut launch = node.launch("commands", script);
+        launch.user = Some(TaskUser {
+            uid: 65_534,
+            gid: 65_534,
+            groups: Vec::new(),
+            home: "/nonexistent".into(),
+        });
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+
+        let ended = node.end_of(&run).await;
+
+        let output = node.output("commands");
+        assert_eq!(ended.ending, Ending::Code(0), "{output}");
+        let mut lines: Vec<&str> = output.lines().collect();
+        // The two streams are read one after the other.
+        lines.sort_unstable();
+        assert_eq!(lines, ["3", "a b s", "done", "e"], "{output}");
+    });
+}
+
+#[test]
+fn what_comes_with_devices_is_where_the_task_expects_it() {
+    in_own_view(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let library = directory.join("library");
+        std::fs::create_dir(&library).expect("writable");
+        std::fs::write(library.join("file"), "content").expect("writable");
+        let mut launch = node.launch(
+            "edits",
+            "cat /tmp/driver/file; touch /tmp/driver/new 2>/dev/null || echo ' closed'; \
+             echo $DRIVER $OWN; cat $METE_GRANT_FILE",
+        );
+        launch.edits.mounts.push(MountEdit {
+            host: library.clone(),
+            task: "/tmp/driver".into(),
+            read_only: true,
+        });
+        let variables = [("DRIVER", "7"), ("OWN", "device's")];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        launch.edits.environment.extend(variables);
+        launch
+            .environment
+            .insert("OWN".to_owned(), "task's".to_owned());
+        launch.grant = Some(GrantFile {
+            path: directory.join("grant/edits.json"),
+            text: "{}\n".to_owned(),
+        });
+        let again = launch.clone();
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
+        assert_eq!(node.output("edits"), "content closed\n7 task's\n{}\n");
+        assert!(!library.join("new").exists());
+
+        // Where a task sees what its agent sees, that is said and not left out.
+        let groups = isolation(groups, &agent_name(&directory));
+        let mut plain = Node::open_on(&directory, groups, BOOT, false);
+        let mut launch = again;
+        launch.run = crate::runtime::node::named(&directory, "plain");
+        let run = launch.run.clone();
+        plain.runtime.prepare(launch);
+        let Ending::PrepareFailed { text, .. } = plain.end_of(&run).await.ending else {
+            panic!("it ran without its files")
+        };
+        assert!(text.contains("/tmp/driver"), "{text}");
+    });
+}
+
+#[test]
+fn a_view_ends_with_its_run_whoever_is_left_in_it() {
+    in_own_view(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let launch = node.launch(
+            "keeper",
+            "(setsid sleep 4711 &); echo ready; exec sleep 4712",
+        );
+        let run = launch.run.clone();
+        node.runtime.prepare(launch);
+        node.until(|event| matches!(event, RuntimeEvent::Started { .. }))
+            .await;
+        wait_for("it runs", || node.output("keeper").contains("ready")).await;
+        let records = mete_agent::runtime::records::RunDirectory::of(&directory.join("runs"), &run);
+        let record = records.run_record().expect("readable").expect("written");
+        let children = format!("/proc/{0}/task/{0}/children", record.shim_pid);
+        let children = std::fs::read_to_string(children).expect("procfs");
+        let keeper = children
+            .split_whitespace()
+            .filter_map(|pid| pid.parse::<u32>().ok())
+            .find(|pid| *pid != record.pid);
+
+        crate::runtime::node::kill(keeper.expect("the first process of the view"));
+
+        assert_eq!(node.end_of(&run).await.ending, Ending::Signal(9));
+        let left = crate::runtime::node::left_of(&directory, &run);
+        assert!(left.is_empty(), "{left:?}");
+    });
+}

@@ -1,0 +1,9 @@
+//! Integration tests of the allocator: worked cases, golden scripts and properties.
+
+mod layout;
+mod places;
+mod properties;
+mod reclaim;
+mod rounds;
+mod scripts;
+mod targets;

@@ -1,0 +1,350 @@
+//! Closed systems: jobs of fixed size on fixed agents. Nothing ends by itself and nobody changes
+//! what he wants, so that all must come to rest.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use mete_allocator::reclaim::{Agent, Claimant, Cluster, NoPlan, Plan, Unit};
+use mete_model::fraction::Fraction;
+use mete_model::quota::{Band, Cause, Charge, Kind};
+
+use crate::reclaim::world::{claim, cluster, cpu, gang, start, with_targets};
+
+/// Reclaims after which a system should have come to rest long ago.
+const MOST_RECLAIMS: usize = 200;
+
+/// Running units up to which all sets of victims are tried.
+const MOST_TRIED: usize = 10;
+
+/// A planner, or a broken one.
+pub(crate) type Plans<'a> = &'a dyn Fn(&Cluster<'_>, &Claimant) -> Result<Plan, NoPlan>;
+
+/// Equal tasks of a role: none runs, or at least `min`.
+#[derive(Clone, Debug)]
+pub(crate) struct Job {
+    pub(crate) role: usize,
+    pub(crate) size: u64,
+    pub(crate) min: u32,
+    pub(crate) most: u32,
+    pub(crate) band: Band,
+    /// Agents, one for each task that runs.
+    pub(crate) on: Vec<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Closed {
+    pub(crate) guarantees: Vec<u64>,
+    pub(crate) agents: Vec<u64>,
+    pub(crate) jobs: Vec<Job>,
+}
+
+impl Job {
+    fn running(&self) -> u32 {
+        u32::try_from(self.on.len()).expect("small")
+    }
+
+    fn claim(&self) -> Option<Claimant> {
+        let waits = self.most - self.running();
+        let claim = match (self.min, self.running()) {
+            _ if waits == 0 => return None,
+            (2.., 0) => gang(self.role, self.size, self.min),
+            _ => claim(self.role, self.size, waits),
+        };
+        let is_elastic = self.min > 1 && self.running() > 0;
+        let band = if is_elastic { Band::Spill } else { self.band };
+        Some(Claimant { band, ..claim })
+    }
+}
+
+impl Closed {
+    /// Lets all come to rest, and checks each plan on the way.
+    ///
+    /// # Errors
+    /// The first invariant that does not hold, by its number in the quota design.
+    pub(crate) fn settle(&mut self, plans: Plans<'_>) -> Result<usize, String> {
+        let mut seen = BTreeSet::new();
+        for reclaims in 0..MOST_RECLAIMS {
+            self.fill();
+            let state: Vec<Vec<usize>> = self.jobs.iter().map(|job| sorted(&job.on)).collect();
+            if !seen.insert(state) {
+                return Err(format!("I15 a state came back after {reclaims} reclaims"));
+            }
+            if !self.take_back(plans)? {
+                self.check_promises(plans)?;
+                return Ok(reclaims);
+            }
+        }
+        Err("I13 it does not come to rest".to_owned())
+    }
+
+    /// Jobs that wait: owners first, then the role that has the least of its target.
+    fn waiting(&self) -> Vec<(usize, Claimant)> {
+        let (cluster, _) = self.cluster();
+        let order = |(_, claim): &(usize, Claimant)| {
+            let role = &cluster.roles[claim.role];
+            let used = role.used.get(&Kind::Cpu);
+            let share = Fraction::new(used, role.target.get(&Kind::Cpu));
+            (!is_owner(&cluster, claim), share)
+        };
+        let jobs = self.jobs.iter().enumerate();
+        let mut waiting: Vec<_> = jobs
+            .filter_map(|(place, job)| Some((place, job.claim()?)))
+            .collect();
+        waiting.sort_by_key(order);
+        waiting
+    }
+
+    /// Starts what fits what is idle, whoever wants it.
+    fn fill(&mut self) {
+        while let Some((job, agents)) = self.next_start() {
+            self.jobs[job].on.extend(agents);
+        }
+    }
+
+    fn next_start(&self) -> Option<(usize, Vec<usize>)> {
+        let (cluster, _) = self.cluster();
+        self.waiting().into_iter().find_map(|(job, claim)| {
+            let size = claim.shape.cpu.0;
+            let free = cluster.agents.iter().map(|agent| agent.free.cpu.0);
+            let rooms = free.enumerate().flat_map(|(place, free)| {
+                let count = usize::try_from(free / size).expect("small");
+                std::iter::repeat_n(place, count)
+            });
+            let least = usize::try_from(claim.min).expect("small");
+            let agents: Vec<usize> = rooms.take(least).collect();
+            (agents.len() == least).then_some((job, agents))
+        })
+    }
+
+    fn take_back(&mut self, plans: Plans<'_>) -> Result<bool, String> {
+        let (cluster, owners) = self.cluster();
+        for (job, claim) in self.waiting() {
+            let Ok(plan) = plans(&cluster, &claim) else {
+                continue;
+            };
+            if plan.victims.is_empty() {
+                continue;
+            }
+            check(&cluster, &claim, &plan)
+                .map_err(|fault| format!("{fault}\n{claim:?}\n{plan:?}"))?;
+            for victim in &plan.victims {
+                let (job, agent) = owners[*victim];
+                let on = &mut self.jobs[job].on;
+                let at = on.iter().position(|other| *other == agent);
+                on.remove(at.expect("it runs there"));
+            }
+            for place in &plan.places {
+                let count = usize::try_from(place.tasks).expect("small");
+                let tasks = std::iter::repeat_n(place.agent, count);
+                self.jobs[job].on.extend(tasks);
+            }
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// I6: who owns a place and has none knows why, and the reason is true.
+    fn check_promises(&self, plans: Plans<'_>) -> Result<(), String> {
+        let (cluster, _) = self.cluster();
+        for (_, claim) in self.waiting() {
+            if !is_owner(&cluster, &claim) {
+                continue;
+            }
+            let answer = plans(&cluster, &claim);
+            if !matches!(answer, Err(NoPlan::Lump(_) | NoPlan::NoShape { .. })) {
+                return Err(format!("I6 an owner waits with {answer:?}\n{claim:?}"));
+            }
+            if let Some(victims) = legal_set(&cluster, &claim) {
+                return Err(format!("I6 {victims:?} would do\n{claim:?}\n{answer:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// As the planner sees it, with job and agent of each unit.
+    fn cluster(&self) -> (Cluster<'static>, Vec<(usize, usize)>) {
+        let [owned, targets] = self.targets();
+        let mut cluster = with_targets(cluster(&owned, &self.agents), &targets);
+        let mut owners = Vec::new();
+        for (number, job) in self.jobs.iter().enumerate() {
+            if job.min > 1 {
+                cluster.gangs.push(job.min);
+            }
+            for &agent in &job.on {
+                let place = start(&mut cluster, job.role, agent, cpu(job.size));
+                let unit = &mut cluster.units[place];
+                unit.band = job.band;
+                unit.gang = (job.min > 1).then(|| cluster.gangs.len() - 1);
+                unit.age = u64::try_from(100 - number).expect("small");
+                owners.push((number, agent));
+            }
+        }
+        (cluster, owners)
+    }
+
+    /// Effective guarantees and targets of equal roles, one by one.
+    fn targets(&self) -> [Vec<u64>; 2] {
+        let mut demand = vec![0; self.guarantees.len()];
+        for job in &self.jobs {
+            demand[job.role] += job.size * u64::from(job.most);
+        }
+        let owned: Vec<u64> = demand
+            .iter()
+            .zip(&self.guarantees)
+            .map(|(demand, guarantee)| *demand.min(guarantee))
+            .collect();
+        let mut targets = owned.clone();
+        let mut rest = self.agents.iter().sum::<u64>() - owned.iter().sum::<u64>();
+        while let Some(role) = (0..targets.len())
+            .filter(|role| rest > 0 && targets[*role] < demand[*role])
+            .min_by_key(|role| targets[*role] - owned[*role])
+        {
+            targets[role] += 1;
+            rest -= 1;
+        }
+        [owned, targets]
+    }
+}
+
+fn sorted(places: &[usize]) -> Vec<usize> {
+    let mut places = places.to_vec();
+    places.sort_unstable();
+    places
+}
+
+fn used(cluster: &Cluster<'_>, role: usize) -> u64 {
+    cluster.roles[role].used.get(&Kind::Cpu)
+}
+
+fn owned(cluster: &Cluster<'_>, role: usize) -> u64 {
+    cluster.roles[role].guarantee.get(&Kind::Cpu)
+}
+
+fn size(cluster: &Cluster<'_>, unit: usize) -> u64 {
+    cluster.units[unit].resources.cpu.0
+}
+
+fn is_owner(cluster: &Cluster<'_>, claim: &Claimant) -> bool {
+    let want = claim.shape.cpu.0 * u64::from(claim.min);
+    used(cluster, claim.role) + want <= owned(cluster, claim.role)
+}
+
+/// What holds of every plan with victims.
+fn check(cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) -> Result<(), String> {
+    let on = |agent: usize| {
+        let victims = plan.victims.iter().copied();
+        victims.filter(move |unit| cluster.units[*unit].agent == agent)
+    };
+    let ends = |gang: usize| {
+        let mut members = (0..cluster.units.len()).filter(|u| cluster.units[*u].gang == Some(gang));
+        members.all(|unit| plan.victims.contains(&unit))
+    };
+    for place in &plan.places {
+        let need = claim.shape.cpu.0 * u64::from(place.tasks);
+        let free = cluster.agents[place.agent].free.cpu.0;
+        let freed: u64 = on(place.agent).map(|unit| size(cluster, unit)).sum();
+        if free + freed < need || place.resources.cpu.0 != need {
+            return Err(format!("I8 agent {} has no room", place.agent));
+        }
+        // Members of a gang that ends leave wherever they are.
+        let singles = on(place.agent).filter(|unit| !cluster.units[*unit].gang.is_some_and(ends));
+        let smallest = singles.map(|unit| size(cluster, unit)).min();
+        if smallest.is_some_and(|smallest| free + freed - smallest >= need) {
+            return Err(format!("I9 agent {} gives too much", place.agent));
+        }
+    }
+    for (gang, min) in cluster.gangs.iter().enumerate() {
+        let members = (0..cluster.units.len()).filter(|u| cluster.units[*u].gang == Some(gang));
+        let left = members.filter(|unit| !plan.victims.contains(unit)).count();
+        if left > 0 && left < usize::try_from(*min).expect("small") {
+            return Err(format!("I14 gang {gang} runs with {left} of {min}"));
+        }
+    }
+    if matches!(plan.rule, Some(Cause::R0 | Cause::R1L)) {
+        return Ok(());
+    }
+    for &unit in &plan.victims {
+        if is_owned(cluster, unit) {
+            return Err(format!("I7 unit {unit} is within its guarantee"));
+        }
+    }
+    Ok(())
+}
+
+/// Of a role's units the highest bands, and of those the oldest, are within the guarantee.
+fn is_owned(cluster: &Cluster<'_>, unit: usize) -> bool {
+    let key = |unit: usize| {
+        let found = &cluster.units[unit];
+        (std::cmp::Reverse((found.band, found.age)), unit)
+    };
+    let role = cluster.units[unit].role;
+    let before = (0..cluster.units.len())
+        .filter(|other| cluster.units[*other].role == role && key(*other) <= key(unit));
+    let sum: u64 = before.map(|other| size(cluster, other)).sum();
+    sum <= owned(cluster, role)
+}
+
+/// Any set of victims that would be legal for an owner, found by trying them all.
+fn legal_set(cluster: &Cluster<'_>, claim: &Claimant) -> Option<Vec<usize>> {
+    let count = cluster.units.len();
+    if count > MOST_TRIED || !cluster.gangs.is_empty() {
+        return None;
+    }
+    let (want, least) = (claim.shape.cpu.0, u64::from(claim.min));
+    let mut sets = (1_u32..1 << count)
+        .map(|set| -> Vec<usize> { (0..count).filter(|unit| set & (1 << unit) != 0).collect() });
+    sets.find(|set| {
+        let mut loss = 0;
+        for role in 0..cluster.roles.len() {
+            let of_role = set.iter().filter(|unit| cluster.units[**unit].role == role);
+            let mut sizes: Vec<u64> = of_role.map(|unit| size(cluster, *unit)).collect();
+            sizes.sort_unstable();
+            let mut left = used(cluster, role);
+            for size in sizes {
+                if role == claim.role || left <= owned(cluster, role) {
+                    return false;
+                }
+                left -= size;
+            }
+            if left < owned(cluster, role) && set.iter().any(|u| cluster.units[*u].role == role) {
+                loss += owned(cluster, role) - left;
+            }
+        }
+        let room = |(place, agent): (usize, &Agent)| {
+            let victims = set
+                .iter()
+                .filter(|unit| cluster.units[**unit].agent == place);
+            let freed: u64 = victims.map(|unit| size(cluster, *unit)).sum();
+            (agent.free.cpu.0 + freed) / want
+        };
+        let rooms: u64 = cluster.agents.iter().enumerate().map(room).sum();
+        rooms >= least && loss <= want * least
+    })
+}
+
+/// A cluster in which nobody is guaranteed anything but the one who asks.
+pub(crate) fn without_guarantees(cluster: &Cluster<'_>, asks: usize) -> Cluster<'static> {
+    let mut other = Cluster {
+        roles: cluster.roles.clone(),
+        managed: cluster.managed.clone(),
+        agents: cluster.agents.clone(),
+        gangs: cluster.gangs.clone(),
+        ..Cluster::default()
+    };
+    for unit in &cluster.units {
+        other.units.push(Unit {
+            role: unit.role,
+            agent: unit.agent,
+            resources: Cow::Owned(unit.resources.clone().into_owned()),
+            band: unit.band,
+            gang: unit.gang,
+            age: unit.age,
+            ..Unit::default()
+        });
+    }
+    for (place, role) in other.roles.iter_mut().enumerate() {
+        let amount = if place == asks { 1_000 } else { 0 };
+        role.guarantee = Charge::of(&cpu(amount));
+    }
+    other
+}

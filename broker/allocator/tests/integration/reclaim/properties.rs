@@ -1,0 +1,352 @@
+//! The invariants of the quota design that a plan can break, by their numbers. `METE_LONG=1` tries
+//! many more systems.
+
+use std::cell::RefCell;
+
+use mete_allocator::reclaim::{Claimant, Cluster, NoPlan, Pace, Plan, Rules};
+use mete_model::quota::{Band, Cause, Charge};
+use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
+
+use crate::reclaim::closed::{Closed, Job, Plans, without_guarantees};
+use crate::reclaim::world::{ask, ask_fairly, cpu};
+
+fn config(cases: u32) -> ProptestConfig {
+    let is_long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
+    ProptestConfig {
+        cases: if is_long { 20_000 } else { cases },
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
+}
+
+/// Two to four roles on up to three agents; tasks as large as an agent or small, gangs or none.
+fn closed(most_members: u32) -> impl Strategy<Value = Closed> {
+    let job = (
+        0_usize..4,
+        1_u64..=10,
+        1..=most_members,
+        1..=most_members,
+        0_u8..4,
+    );
+    let jobs = proptest::collection::vec(job, 2..10);
+    let agents = proptest::collection::vec(4_u64..=12, 1..4);
+    let guarantees = proptest::collection::vec(0_u64..=10, 2..5);
+    (agents, guarantees, jobs).prop_map(|(agents, mut guarantees, jobs)| {
+        let mut rest: u64 = agents.iter().sum();
+        for guarantee in &mut guarantees {
+            *guarantee = (*guarantee).min(rest);
+            rest -= *guarantee;
+        }
+        let roles = guarantees.len();
+        let jobs = jobs
+            .into_iter()
+            .filter_map(|(role, size, min, most, band)| {
+                let rooms: u64 = agents.iter().map(|agent| agent / size).sum();
+                let most = u32::try_from(rooms).expect("small").min(min.max(most));
+                (most > 0).then(|| Job {
+                    role: role % roles,
+                    size,
+                    min: min.min(most),
+                    most,
+                    band: if band == 0 {
+                        Band::Production
+                    } else {
+                        Band::Batch
+                    },
+                    on: Vec::new(),
+                })
+            });
+        Closed {
+            jobs: jobs.collect(),
+            guarantees,
+            agents,
+        }
+    })
+}
+
+/// Who comes first takes what there is.
+fn first_come(closed: &Closed) -> Closed {
+    let mut closed = closed.clone();
+    let mut free = closed.agents.clone();
+    for job in &mut closed.jobs {
+        let mut on = Vec::new();
+        for (agent, free) in free.iter().enumerate() {
+            let count = usize::try_from(free / job.size).expect("small");
+            on.extend(std::iter::repeat_n(agent, count));
+        }
+        on.truncate(usize::try_from(job.most).expect("small"));
+        if on.len() >= usize::try_from(job.min).expect("small") {
+            on.iter().for_each(|agent| free[*agent] -= job.size);
+            job.on = on;
+        }
+    }
+    closed
+}
+
+fn settles(closed: &Closed, plans: Plans<'_>) -> Result<(), TestCaseError> {
+    let result = first_come(closed).settle(plans);
+    result.map(|_| ()).map_err(TestCaseError::fail)
+}
+
+proptest! {
+    #![proptest_config(config(1_000))]
+
+    #[test]
+    fn i6_to_i15_hold_where_tasks_start_alone(closed in closed(1)) {
+        settles(&closed, &ask)?;
+    }
+
+    #[test]
+    fn i6_to_i15_hold_with_gangs(closed in closed(3)) {
+        settles(&closed, &ask)?;
+    }
+
+    #[test]
+    fn i13_and_i15_hold_with_fairness(closed in closed(3)) {
+        settles(&closed, &|cluster, claim| ask_fairly(cluster, claim, Rules::Starved))?;
+    }
+
+    #[test]
+    fn i26_fairness_takes_only_so_much_in_a_minute(closed in closed(3), most in 0_u64..8) {
+        let minutes = RefCell::new(Minutes::new(most));
+        settles(&closed, &|cluster, claim| minutes.borrow_mut().ask(cluster, claim, true))?;
+        prop_assert_eq!(&minutes.borrow().fault, &None);
+    }
+}
+
+#[test]
+fn what_once_went_in_circles_comes_to_rest() {
+    let job = |role, size, (min, most), band| Job {
+        role,
+        size,
+        min,
+        most,
+        band,
+        on: Vec::new(),
+    };
+    let (batch, urgent) = (Band::Batch, Band::Production);
+    // An owner took his own back from an urgent gang, which took it again by its band.
+    let by_band = Closed {
+        guarantees: vec![1, 5],
+        agents: vec![9, 8],
+        jobs: vec![
+            job(0, 6, (2, 2), urgent),
+            job(1, 3, (2, 2), batch),
+            job(1, 4, (1, 1), batch),
+            job(0, 4, (1, 2), batch),
+        ],
+    };
+    // Fairness made two urgent tasks into a smaller one, and a band filled the gap.
+    let by_fairness = Closed {
+        guarantees: vec![0, 1, 6],
+        agents: vec![12, 10],
+        jobs: vec![
+            job(2, 4, (3, 3), batch),
+            job(0, 3, (1, 2), urgent),
+            job(2, 5, (1, 3), urgent),
+            job(0, 2, (3, 3), batch),
+        ],
+    };
+    let fairly =
+        |cluster: &Cluster<'_>, claim: &Claimant| ask_fairly(cluster, claim, Rules::Starved);
+    for closed in [by_band, by_fairness] {
+        let settled = first_come(&closed).settle(&fairly);
+        assert!(settled.is_ok(), "{settled:?}");
+    }
+}
+
+/// What fairness takes, minute after minute. The next one begins when somebody is told to wait.
+struct Minutes {
+    most: u64,
+    taken: u64,
+    plans: u32,
+    fault: Option<String>,
+}
+
+impl Minutes {
+    fn new(most: u64) -> Self {
+        Self {
+            most,
+            taken: 0,
+            plans: 0,
+            fault: None,
+        }
+    }
+
+    /// Plans a claim; a planner that is not told the pace takes what it likes.
+    fn ask(
+        &mut self,
+        cluster: &Cluster<'_>,
+        claim: &Claimant,
+        is_told: bool,
+    ) -> Result<Plan, NoPlan> {
+        let mut cluster = cluster.clone();
+        let mut answer = Err(NoPlan::Later);
+        for _ in 0..2 {
+            cluster.pace = is_told.then(|| Pace {
+                left: Charge::of(&cpu(self.most - self.taken.min(self.most))),
+                is_rested: self.plans == 0,
+            });
+            answer = ask_fairly(&cluster, claim, Rules::Starved);
+            if answer != Err(NoPlan::Later) {
+                break;
+            }
+            (self.taken, self.plans) = (0, 0);
+        }
+        if let Ok(plan) = &answer {
+            self.note(&cluster, claim, plan);
+        }
+        answer
+    }
+
+    fn note(&mut self, cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) {
+        if !plan.rule.is_some_and(Cause::is_fair) {
+            return;
+        }
+        let units = plan.victims.iter().map(|unit| &cluster.units[*unit]);
+        self.taken += units.map(|unit| unit.resources.cpu.0).sum::<u64>();
+        self.plans += 1;
+        let is_least = self.plans == 1 && plan.tasks <= claim.min;
+        if self.taken > self.most && !is_least && self.fault.is_none() {
+            self.fault = Some(format!("I26 {} of {}: {plan:?}", self.taken, self.most));
+        }
+    }
+}
+
+/// A planner with one fault makes the check fail that is there for it.
+fn is_caught(invariant: &str, plans: Plans<'_>) {
+    let config = ProptestConfig {
+        cases: 5_000,
+        max_shrink_iters: 0,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    let mut runner =
+        TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let found = runner.run(&closed(3), |closed| {
+        match first_come(&closed).settle(plans) {
+            Err(fault) if fault.starts_with(invariant) => Err(TestCaseError::fail(fault)),
+            _ => Ok(()),
+        }
+    });
+    assert!(
+        matches!(found, Err(TestError::Fail(..))),
+        "{invariant}: {found:?}"
+    );
+}
+
+/// Changes each plan that has victims.
+fn spoilt(
+    change: impl Fn(&Cluster<'_>, &mut Plan),
+) -> impl Fn(&Cluster<'_>, &Claimant) -> Result<Plan, NoPlan> {
+    move |cluster, claim| {
+        let mut plan = ask(cluster, claim)?;
+        if !plan.victims.is_empty() {
+            change(cluster, &mut plan);
+        }
+        Ok(plan)
+    }
+}
+
+#[test]
+fn i6_catches_a_planner_that_gives_up() {
+    is_caught("I6", &|_, _| {
+        Err(NoPlan::NoShape {
+            closest: None,
+            placed: 0,
+            tasks: 1,
+        })
+    });
+}
+
+#[test]
+fn i7_catches_a_planner_that_takes_the_oldest() {
+    is_caught(
+        "I7",
+        &spoilt(|cluster, plan| {
+            for victim in &mut plan.victims {
+                let same = |unit: &usize| {
+                    let (one, other) = (&cluster.units[*unit], &cluster.units[*victim]);
+                    (one.role, one.agent, &one.resources)
+                        == (other.role, other.agent, &other.resources)
+                };
+                *victim = (0..cluster.units.len()).find(same).unwrap_or(*victim);
+            }
+            plan.victims.dedup();
+        }),
+    );
+}
+
+#[test]
+fn i8_catches_a_planner_that_forgets_a_victim() {
+    is_caught(
+        "I8",
+        &spoilt(|_, plan| plan.victims.truncate(plan.victims.len() - 1)),
+    );
+}
+
+#[test]
+fn i9_catches_a_planner_that_clears_the_agent() {
+    is_caught(
+        "I9",
+        &spoilt(|cluster, plan| {
+            let agents: Vec<usize> = plan.places.iter().map(|place| place.agent).collect();
+            let units = 0..cluster.units.len();
+            plan.victims = units
+                .filter(|u| agents.contains(&cluster.units[*u].agent))
+                .collect();
+        }),
+    );
+}
+
+#[test]
+fn i13_and_i15_catch_a_planner_that_knows_no_guarantee() {
+    is_caught("I15", &|cluster, claim| {
+        ask(&without_guarantees(cluster, claim.role), claim)
+    });
+}
+
+#[test]
+fn i15_catches_a_planner_that_is_fair_to_who_asks_only() {
+    is_caught("I15", &|cluster, claim| {
+        let mut cluster = cluster.clone();
+        cluster.roles[claim.role].target = Charge::of(&cpu(1_000));
+        ask_fairly(&cluster, claim, Rules::Fair)
+    });
+}
+
+#[test]
+fn i26_catches_a_planner_that_takes_all_at_once() {
+    let job = |role| Job {
+        role,
+        size: 1,
+        min: 1,
+        most: 12,
+        band: Band::Batch,
+        on: Vec::new(),
+    };
+    let closed = Closed {
+        guarantees: vec![0, 0],
+        agents: vec![12],
+        jobs: vec![job(0), job(1)],
+    };
+    for is_told in [true, false] {
+        let minutes = RefCell::new(Minutes::new(2));
+        let plans: Plans<'_> = &|cluster, claim| minutes.borrow_mut().ask(cluster, claim, is_told);
+        let settled = first_come(&closed).settle(plans);
+        assert!(settled.is_ok_and(|reclaims| reclaims > 0));
+        let fault = minutes.into_inner().fault;
+        assert_eq!(fault.is_none(), is_told, "{fault:?}");
+    }
+}
+
+#[test]
+fn i14_catches_a_planner_that_knows_no_gangs() {
+    is_caught("I14", &|cluster, claim| {
+        let mut loose = without_guarantees(cluster, claim.role);
+        loose.roles = cluster.roles.clone();
+        loose.units.iter_mut().for_each(|unit| unit.gang = None);
+        ask(&loose, claim)
+    });
+}

@@ -1,0 +1,147 @@
+//! What holds at every moment of any history of small clusters; the names carry the numbers of the
+//! quota design.
+//!
+//! Each is tried twice: as it is, and with a fault that it must notice.
+
+use std::collections::BTreeMap;
+
+use mete_allocator::reference::agent_id;
+use mete_allocator::{Change, RoleView};
+use mete_model::quota::{Kind, RoleQuota};
+use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestCaseResult, TestError, TestRng, TestRunner};
+
+use crate::rounds::world::{World, claim, lasting, path, patient};
+
+const ROLES: [&str; 3] = ["a", "b/x", "b/y"];
+
+/// What is done wrong on purpose.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    None,
+    /// What has ended is counted as free twice.
+    FreeTwice,
+    /// Rounds do not know the limits.
+    NoLimits,
+    /// Rounds come only every other second.
+    Late,
+}
+
+/// Sizes of agents, limits of roles and of the one above, and what happens in each second: whose
+/// claim, of what size, how many tasks, how long.
+type History = (Vec<u64>, [u64; 4], Vec<[u8; 4]>);
+
+fn quota(limit: u64) -> RoleQuota {
+    RoleQuota {
+        limit: BTreeMap::from([(Kind::Cpu, limit)]),
+        ..RoleQuota::default()
+    }
+}
+
+fn histories() -> impl Strategy<Value = History> {
+    let agents = proptest::collection::vec(2_u64..12, 1..4);
+    let events = proptest::collection::vec(any::<[u8; 4]>(), 4..20);
+    (agents, [3_u64..20, 3..20, 3..20, 3..20], events)
+}
+
+fn is_limited(world: &World, role: &str, more: u64, limits: &[(&str, u64)]) -> bool {
+    let within = |above: &str| role == above || role.starts_with(&format!("{above}/"));
+    let mut limits = limits.iter().filter(|(above, _)| within(above));
+    limits.any(|(above, limit)| world.used(above) + more > *limit)
+}
+
+fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
+    let [a, x, y, b] = sizes;
+    let limits = [("a", a), ("b/x", x), ("b/y", y), ("b", b)];
+    let roles = ROLES.map(|role| {
+        (
+            role,
+            quota(limits.iter().find(|it| it.0 == role).unwrap().1),
+        )
+    });
+    let mut world = World::new(&agents, &roles);
+    if fault == Fault::NoLimits {
+        for role in ROLES {
+            let quota = RoleQuota::default();
+            let change = Change::Role(path(role), Some(RoleView { quota }));
+            world.view.patch(change);
+        }
+    } else {
+        let change = Change::Role(path("b"), Some(RoleView { quota: quota(b) }));
+        world.view.patch(change);
+    }
+    for (second, [whose, size, tasks, lasts]) in (0_u32..).zip(events) {
+        let at = u32::from(whose % 3);
+        let role = ROLES[usize::from(whose % 3)];
+        let mut wanted = claim(role, u64::from(size % 6) + 1, u32::from(tasks % 5));
+        wanted.submitted = world.now;
+        wanted = lasting(wanted, u64::from(lasts % 9) + 1);
+        if whose.is_multiple_of(4) {
+            wanted = patient(wanted, 2);
+        }
+        world.wants(at, &format!("claim-{second}"), wanted);
+        let ended = world.pass(1);
+        if fault == Fault::FreeTwice {
+            for (agent, resources) in ended {
+                let mut wrong = world.view.agent(agent).unwrap().clone();
+                wrong.free.add(&resources);
+                world.view.patch(Change::Agent(agent, Some(wrong)));
+            }
+        }
+        if fault != Fault::Late || second.is_multiple_of(2) {
+            world.settle();
+        }
+        for (at, size) in (0_u32..).zip(&agents) {
+            let used = world.used_on(agent_id(at));
+            prop_assert!(used <= *size, "I1: {used} of {size} on {at}");
+        }
+        for (role, limit) in limits {
+            let used = world.used(role);
+            prop_assert!(used <= limit, "I2: {role} has {used} of {limit}");
+        }
+        if world.view.shadows().count() > 0 {
+            continue;
+        }
+        for (_, id, claim) in world.view.claims().filter(|(_, _, it)| it.remaining > 0) {
+            let size = claim.shape.cpu.0;
+            let fits = world
+                .view
+                .agents()
+                .any(|(_, agent)| agent.free.cpu.0 >= size);
+            let is_limited = is_limited(&world, claim.role.as_str(), size, &limits);
+            prop_assert!(!fits || is_limited, "I4: {id} waits beside room for it");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn i1_i2_i4_agents_and_limits_hold_and_nothing_idles_while_somebody_waits_for_it() {
+    let config = ProptestConfig {
+        cases: 300,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    let found = TestRunner::new(config.clone()).run(&histories(), |it| check(it, Fault::None));
+    if let Err(fault) = found {
+        panic!("{fault}");
+    }
+    let config = ProptestConfig {
+        max_shrink_iters: 0,
+        ..config
+    };
+    let faults = [
+        (Fault::FreeTwice, "I1"),
+        (Fault::NoLimits, "I2"),
+        (Fault::Late, "I4"),
+    ];
+    for (fault, invariant) in faults {
+        let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
+        let mut runner = TestRunner::new_with_rng(config.clone(), rng);
+        let found = runner.run(&histories(), |it| check(it, fault));
+        let Err(TestError::Fail(why, _)) = found else {
+            panic!("{fault:?} passes: {found:?}");
+        };
+        assert!(why.message().starts_with(invariant), "{fault:?}: {why}");
+    }
+}

@@ -1,0 +1,54 @@
+//! What nobody can use who is due it is lent to whom gives it back in time.
+
+use std::collections::BTreeMap;
+
+use mete_allocator::ClaimView;
+use mete_model::quota::{Kind, RoleQuota};
+use mete_model::{ClaimTerms, Code, Span};
+
+use crate::rounds::world::{World, claim};
+
+/// An owner of half of the cluster whose task is too large for each of two gaps, and somebody with
+/// his own part in use who would fill them: how many tasks he gets, and what he waits for.
+fn lent(terms: ClaimTerms) -> (u32, Option<Code>) {
+    let owner = |grace| RoleQuota {
+        guarantee: BTreeMap::from([(Kind::Cpu, 10)]),
+        grace: Span::seconds(grace),
+        ..RoleQuota::default()
+    };
+    let mut world = World::new(&[10, 10], &[("a", owner(5)), ("b", owner(30))]);
+    for agent in 0..2 {
+        world.runs(agent, (0, "a"), 5, None);
+    }
+    world.wants(1, "large", claim("b", 10, 1));
+    let small = ClaimView {
+        terms: terms.into(),
+        ..claim("a", 1, 20)
+    };
+    world.wants(0, "small", small);
+    let started = world.settle().get("small").copied().unwrap_or(0);
+    let waiting = world.look().waiting;
+    let small = waiting.iter().find(|it| it.claim.as_str() == "small");
+    (started, small.map(|it| it.reason))
+}
+
+#[test]
+fn what_stops_within_the_grace_of_who_lends_may_start_on_it() {
+    let stopping = |seconds| ClaimTerms {
+        stop_time: Some(Span::seconds(seconds)),
+        ..ClaimTerms::default()
+    };
+    let held_back = Some(Code::QuotaBorrowExhausted);
+    assert_eq!(lent(ClaimTerms::default()), (10, held_back));
+    assert_eq!(lent(stopping(30)), (10, held_back), "b waits for 30 s");
+    assert_eq!(lent(stopping(31)), (0, held_back));
+}
+
+#[test]
+fn what_is_not_taken_back_never_starts_on_what_is_lent() {
+    let firm = ClaimTerms {
+        no_reclaim: true,
+        ..ClaimTerms::default()
+    };
+    assert_eq!(lent(firm), (0, Some(Code::QuotaBorrowExhausted)));
+}

@@ -1,0 +1,10 @@
+//! Integration tests of the replicated state machine.
+
+mod steps;
+mod support;
+
+mod golden;
+mod limits;
+mod properties;
+mod refound;
+mod size;

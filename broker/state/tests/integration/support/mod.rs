@@ -1,0 +1,461 @@
+//! What golden scripts and property tests share: small machines, small commands, and one step that
+//! checks everything that must hold whatever the command is.
+
+#![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use mete_model::quota::CountedName;
+use mete_model::{
+    AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare,
+    DeviceWant, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape,
+    Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
+};
+use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask};
+use mete_state::{
+    Change, Command, Outcome, Preview, Refounding, Rejection, Stamped, State, Ticket, Verdict,
+    invariants,
+};
+use uuid::Uuid;
+
+/// Ids in tests: a letter for the kind, a number.
+pub(crate) fn agent_id(number: u128) -> AgentId {
+    AgentId(Uuid::from_u128(0xa000_0000 + number))
+}
+
+pub(crate) fn framework_id(number: u128) -> FrameworkId {
+    FrameworkId(Uuid::from_u128(0xf000_0000 + number))
+}
+
+pub(crate) fn node_key(number: u128) -> NodeKey {
+    NodeKey(Uuid::from_u128(0xe000_0000 + number))
+}
+
+pub(crate) fn role(path: &str) -> RolePath {
+    RolePath::new(path).expect("a role path")
+}
+
+pub(crate) fn claim_id(id: &str) -> ClaimId {
+    ClaimId::new(id).expect("a claim id")
+}
+
+pub(crate) fn run_id(text: &str) -> RunId {
+    text.parse().expect("a run")
+}
+
+pub(crate) fn device(id: &str, milli: u32) -> DeviceShare {
+    DeviceShare {
+        id: DeviceId::new(id).expect("a device id"),
+        class: ClassPath::new("gpu/t4").expect("a class"),
+        milli,
+    }
+}
+
+/// A command may lower how many there are, and never takes more than that.
+fn no_licence_is_made_up(before: &State, after: &State) {
+    let (had, total) = (before.used_in_all().counted(), after.counted_total());
+    for (name, used) in after.used_in_all().counted().iter() {
+        let most = total.get(name).max(had.get(name));
+        assert!(used <= most, "{used} of {} are used", name.as_str());
+    }
+}
+
+/// What a task holds that has licences too.
+pub(crate) fn licensed(resources: Resources, count: u64) -> Resources {
+    Resources {
+        counted: licences(count),
+        ..resources
+    }
+}
+
+/// So many licences.
+pub(crate) fn licences(count: u64) -> Counts {
+    let name = CountedName::new("matlab").expect("a name");
+    [(name, count)].into_iter().collect()
+}
+
+pub(crate) fn resources(
+    cpu: u64,
+    memory: u64,
+    cores: &str,
+    devices: Vec<DeviceShare>,
+) -> Resources {
+    Resources {
+        cpu: MilliCpu(cpu),
+        memory: Bytes(memory),
+        disk: Bytes(0),
+        cores: cores.parse().expect("cores"),
+        devices,
+        ..Resources::default()
+    }
+}
+
+/// Four cores, 1000 bytes, two GPUs.
+pub(crate) fn machine(boot: &str) -> Inventory {
+    Inventory {
+        total: resources(
+            4000,
+            1000,
+            "0-3",
+            vec![device("g1", 1000), device("g2", 1000)],
+        ),
+        topology_epoch: 1,
+        boot_id: boot.to_owned(),
+        ..Inventory::default()
+    }
+}
+
+/// Of its two GPUs one is a part of the other: agent 1, and whoever may be known as it by his key.
+pub(crate) fn split(mut inventory: Inventory, has_parts: bool) -> Inventory {
+    if !has_parts {
+        return inventory;
+    }
+    let id = |text| DeviceId::new(text).expect("a device id");
+    let draws = [(id("g1"), licences(2)), (id("g2"), licences(1))];
+    inventory.total.counters = Counters::of_total(licences(2), draws.into_iter().collect());
+    inventory
+}
+
+pub(crate) fn admit(number: u128, inventory: Inventory) -> AdmitAgent {
+    AdmitAgent {
+        agent: agent_id(number),
+        node_key: node_key(number),
+        node_name: format!("n{number}"),
+        inventory,
+        held: Vec::new(),
+    }
+}
+
+pub(crate) fn settings(roles: &[&str]) -> FrameworkSettings {
+    FrameworkSettings {
+        roles: roles.iter().map(|path| role(path)).collect(),
+        ..FrameworkSettings::default()
+    }
+}
+
+pub(crate) fn claim(id: &str, role_path: &str, cpu: u64, count: u32) -> Claim {
+    Claim {
+        id: claim_id(id),
+        role: role(role_path),
+        shape: Shape {
+            cpu: MilliCpu(cpu),
+            ..Shape::default()
+        },
+        count,
+        priority: 0,
+        labels: BTreeMap::new(),
+        expected_runtime: None,
+        terms: mete_model::Terms::default(),
+    }
+}
+
+pub(crate) fn want(class: &str, count: u32, milli: u32) -> DeviceWant {
+    DeviceWant {
+        class: ClassPath::new(class).expect("a class"),
+        count,
+        milli,
+    }
+}
+
+pub(crate) fn task(run: RunId, claim: Option<ClaimId>, resources: Resources) -> LaunchTask {
+    LaunchTask {
+        run,
+        claim,
+        resources,
+        spec: Arc::new(TaskSpec {
+            command: vec!["true".to_owned()],
+            ..TaskSpec::default()
+        }),
+        environment: BTreeMap::new(),
+        labels: BTreeMap::new(),
+        replaces: None,
+    }
+}
+
+fn group() -> mete_model::ContainerGroup {
+    mete_model::ContainerGroup::single(mete_model::Container {
+        name: "main".to_owned(),
+        image: "image".to_owned(),
+        ..Default::default()
+    })
+}
+
+/// Makes a task one container.
+pub(crate) fn contain(task: &mut LaunchTask) {
+    let spec = Arc::make_mut(&mut task.spec);
+    (spec.command, spec.containers) = (Vec::new(), Some(Box::new(group())));
+}
+
+/// Another size for such a task.
+pub(crate) fn resize(caller: mete_state::Caller, run: RunId, resources: Resources) -> Command {
+    let size = Box::new(mete_model::Size {
+        resources,
+        group: mete_model::GroupSize::of(&group()),
+        ..Default::default()
+    });
+    Command::Resize { caller, run, size }
+}
+
+pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option<Code>) -> Status {
+    Status {
+        run,
+        sequence,
+        phase,
+        reason,
+        message: String::new(),
+        source: StatusSource::Agent,
+        at: Timestamp(0),
+        exit: None,
+        usage: None,
+        coalesced: false,
+        resized: 0,
+    }
+}
+
+/// A replica pair and the log index; every step checks what must hold after any command.
+#[derive(Default)]
+pub(crate) struct Cluster {
+    pub(crate) state: State,
+    replica: State,
+    pub(crate) revision: u64,
+    pub(crate) clock: Timestamp,
+    /// Copies taken some commands ago, each with the state's digest at that moment.
+    taken: VecDeque<(State, u64)>,
+}
+
+/// Commands that go by before records are looked at again.
+const GO_BY: usize = 20;
+
+impl Cluster {
+    /// Checks, applies, and compares: `check` told the truth, a refusal changed nothing, the
+    /// invariants hold, the replica is equal, and a snapshot gives the same state again.
+    pub(crate) fn step(&mut self, command: Command) -> Result<Outcome, Rejection> {
+        let stamped = Stamped {
+            at: self.clock,
+            command,
+        };
+        let digest = self.state.digest();
+        let revision = self.state.revision();
+        let before = self.state.clone();
+        let preview = self.state.check(&stamped);
+        if let Some(caller) = stamped.command.caller() {
+            answered_as_checked(&self.state, *caller);
+        }
+        self.revision += 1;
+        let result = self.state.apply(self.revision, &stamped);
+        let replicas = self.replica.apply(self.revision, &stamped);
+        assert_eq!(result, replicas, "replicas answer alike");
+
+        match (&preview, &result) {
+            (Err(said), Err(got)) => {
+                assert_eq!(said, got, "check and apply refuse alike");
+                assert_eq!(self.state.digest(), digest, "a refusal changes nothing");
+            }
+            (Ok(Preview::Repeat { revision, verdict }), Ok(got)) => {
+                assert_eq!((revision, verdict), (&got.revision, &got.verdict));
+                assert!(got.effects.is_empty() && got.changes.is_empty(), "{got:?}");
+                assert_eq!(self.state.digest(), digest, "a repeat changes nothing");
+            }
+            (Ok(Preview::NoChange(verdict)), Ok(got)) => {
+                assert_eq!(verdict, &got.verdict);
+                assert!(got.effects.is_empty() && got.changes.is_empty(), "{got:?}");
+            }
+            (Ok(Preview::Change), Ok(got)) => {
+                assert_eq!(got.revision, self.revision);
+                assert!(self.state.revision() > revision);
+            }
+            (Ok(_), Err(_)) | (Err(_), Ok(_)) => {
+                panic!("check said {preview:?}, apply {result:?}");
+            }
+        }
+        if let Ok(outcome) = &result {
+            no_change_is_untold(&before, &self.state, outcome);
+            no_licence_is_made_up(&before, &self.state);
+            if outcome.revision == self.revision {
+                gangs_start_whole(&self.state, &stamped.command, outcome);
+            }
+        }
+        self.verify();
+        self.take_copy();
+        result
+    }
+
+    /// Goes on as the cluster that is restored from a backup of now.
+    pub(crate) fn restore(&mut self) {
+        let refounding = Refounding {
+            cluster: [7; 16],
+            at: self.clock,
+            above: 3,
+        };
+        let parts = State::from_parts(self.state.to_parts()).expect("its own parts");
+        self.state = parts.refounded(&refounding);
+        self.replica = self.state.clone();
+        self.revision = self.state.revision();
+        self.taken.clear();
+        self.verify();
+    }
+
+    /// A copy stays as it was, whatever the state does meanwhile.
+    fn take_copy(&mut self) {
+        let digest = self.state.digest();
+        self.taken.push_back((self.state.clone(), digest));
+        if self.taken.len() > GO_BY
+            && let Some((copy, digest)) = self.taken.pop_front()
+        {
+            assert_eq!(copy.digest(), digest, "a copy that was taken");
+            assert_eq!(invariants::check(&copy), []);
+            let again = State::from_parts(copy.to_parts()).expect("parts of a state");
+            assert_eq!(again.digest(), digest, "the state they make");
+        }
+    }
+
+    fn verify(&self) {
+        let violations = invariants::check(&self.state);
+        assert!(violations.is_empty(), "{violations:#?}");
+        let digest = self.state.digest();
+        assert_eq!(digest, self.replica.digest(), "replicas are equal");
+        let again = State::from_parts(self.state.to_parts()).expect("its own parts");
+        assert_eq!(digest, again.digest(), "a snapshot gives the same state");
+        let violations = invariants::check(&again);
+        assert!(violations.is_empty(), "after a snapshot: {violations:#?}");
+        assert_eq!(owed(&self.state), owed(&again));
+        assert_eq!(self.state.next_due(), again.next_due());
+        for agent in self.state.agents() {
+            assert_eq!(self.state.free(agent.id), again.free(agent.id));
+        }
+    }
+}
+
+/// What is launched for a claim leaves it with its minimum at least.
+fn gangs_start_whole(state: &State, command: &Command, outcome: &Outcome) {
+    let launches: Vec<&Launch> = if let Command::Launch(launch) = command {
+        vec![launch]
+    } else if let Command::LaunchTogether(together) = command {
+        together.parts().collect()
+    } else {
+        return;
+    };
+    let Verdict::Launched(verdicts) = &outcome.verdict else {
+        panic!("a launch was answered with {:?}", outcome.verdict);
+    };
+    let tasks = launches.iter().flat_map(|launch| &launch.tasks);
+    for (task, verdict) in tasks.zip(verdicts) {
+        let Some(id) = task.claim.as_ref().filter(|_| verdict.code == Code::Ok) else {
+            continue;
+        };
+        let framework = launches[0].caller.framework;
+        let record = state.claim(framework, id).expect("it was launched for it");
+        let (min, live) = (record.claim.terms.min, state.members(framework, id));
+        assert!(min < 2 || live >= min, "{live} of {min} tasks of {id} live");
+    }
+}
+
+/// Rows and views are patched by what an outcome names: whatever differs must be named.
+fn no_change_is_untold(before: &State, after: &State, outcome: &Outcome) {
+    let (before, after) = (objects(before), objects(after));
+    for change in before.keys().chain(after.keys()) {
+        if before.get(change) != after.get(change) {
+            let told = outcome.changes.contains(change);
+            assert!(
+                told,
+                "{change:?} has changed and is not named in {outcome:?}"
+            );
+        }
+    }
+}
+
+/// Every object that a change can name, as it is shown.
+fn objects(state: &State) -> BTreeMap<Change, String> {
+    let mut objects = BTreeMap::new();
+    for agent in state.agents() {
+        let shown = format!("{agent:?} {:?}", state.free(agent.id));
+        objects.insert(Change::Agent(agent.id), shown);
+    }
+    for framework in state.frameworks() {
+        let used: Vec<_> = state.used_by_framework(framework.id).collect();
+        // What calls were answered is seen by nobody.
+        let shown = (
+            &framework.settings,
+            framework.incarnation,
+            framework.away,
+            framework.demand_version,
+            state.store_bytes(framework.id),
+            state.run_count(framework.id),
+        );
+        objects.insert(
+            Change::Framework(framework.id),
+            format!("{shown:?} {used:?}"),
+        );
+    }
+    for tombstone in state.tombstones() {
+        let shown = (tombstone.framework, tombstone.torn_down);
+        objects.insert(Change::Framework(tombstone.framework), format!("{shown:?}"));
+    }
+    for role in state.roles() {
+        let holders = state
+            .frameworks()
+            .filter(|it| it.settings.roles.contains(&role.path));
+        let holders: Vec<FrameworkId> = holders.map(|framework| framework.id).collect();
+        let claims = state.frameworks().flat_map(|it| state.claims(it.id));
+        let waits = claims.filter(|record| record.claim.role == role.path);
+        let waits: u32 = waits.map(|record| record.remaining()).sum();
+        let used = state.used_by_role(&role.path);
+        let tickets = state.open_tickets().filter(|it| it.claimant.is_some());
+        let tickets = tickets.filter(|it| it.role.as_ref() == Some(&role.path));
+        let asked = |it: &Ticket| (it.id, it.deadline, it.live().count());
+        let tickets: Vec<_> = tickets.map(asked).collect();
+        let shown = format!("{role:?} {used:?} {holders:?} {waits} {tickets:?}");
+        objects.insert(Change::Role(role.path.clone()), shown);
+    }
+    for framework in state.frameworks() {
+        for record in state.claims(framework.id) {
+            let change = Change::Claim(framework.id, record.claim.id.clone());
+            objects.insert(change, format!("{record:?}"));
+        }
+    }
+    for run in state.all_runs().chain(state.history()) {
+        let change = Change::Run(run.framework, run.id.clone());
+        objects.insert(change, format!("{run:?}"));
+    }
+    objects
+}
+
+/// Whether a call may go on, asked without a command, is what the check of one says.
+fn answered_as_checked(state: &State, caller: mete_state::Caller) {
+    let probe = Command::Suppress {
+        caller,
+        roles: Vec::new(),
+        suppressed: false,
+    };
+    let checked = state.check(&Stamped {
+        at: state.clock(),
+        command: probe,
+    });
+    let checked = checked.map(|preview| match preview {
+        Preview::Repeat { revision, verdict } => Some((revision, verdict)),
+        Preview::NoChange(_) | Preview::Change => None,
+    });
+    assert_eq!(state.answered(&caller), checked);
+}
+
+/// Everything owed to anybody: first to agents, by run, then to frameworks.
+pub(crate) fn owed(state: &State) -> Vec<mete_state::Effect> {
+    let runs = state.all_runs().filter(|run| !run.phase.is_terminal());
+    let agents = runs.flat_map(|of| {
+        let owed = state.owed_to_agent(of.agent).into_iter();
+        owed.filter(|effect| {
+            let (mete_state::Effect::StartTask { framework, run, .. }
+            | mete_state::Effect::ResizeTask { framework, run, .. }
+            | mete_state::Effect::OpenGate { framework, run, .. }
+            | mete_state::Effect::KillTask { framework, run, .. }) = effect
+            else {
+                panic!("an agent is owed {effect:?}");
+            };
+            (*framework, run) == (of.framework, &of.id)
+        })
+    });
+    let frameworks = state.frameworks();
+    let frameworks = frameworks.flat_map(|framework| state.owed_to_framework(framework.id));
+    agents.chain(frameworks).collect()
+}

@@ -1,0 +1,150 @@
+//! Offers after they are over, and nodes that have less than they gave away.
+
+use mete_model::OfferId;
+use mete_proto::admin::v1 as admin;
+use mete_proto::admin::v1::object::Object as Row;
+use mete_proto::agent::v1 as agent;
+use mete_proto::explain::v1 as explain;
+use mete_proto::framework::v1 as framework;
+use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
+use mete_proto::types::v1 as types;
+
+use crate::admin::world::{Master, claim, eventually, join, offered, subscribe};
+
+fn ids(page: &admin::ListResponse) -> Vec<(String, String, String)> {
+    let rows = page.objects.iter().map(|object| match &object.object {
+        Some(Row::Offer(row)) => (row.id.clone(), row.state.clone(), row.reason.clone()),
+        other => panic!("not an offer: {other:?}"),
+    });
+    rows.collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offers_that_are_over_are_listed_and_counted_by_framework() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let _agent = join(&master, "n07", 4000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    claim(&master, &header, "fits", 3000).await;
+    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let mut declined = Vec::new();
+    for number in 1..=3 {
+        let offer: OfferId = offered(&master).await.id.parse().unwrap();
+        let reason = format!("too slow {number}");
+        declined.insert(
+            0,
+            (offer.to_string(), "declined".to_owned(), reason.clone()),
+        );
+        let decline = framework::DeclineRequest {
+            header: Some(header.clone()),
+            offers: vec![mete_proto::convert::write_offer_id(offer)],
+            reason,
+            ..framework::DeclineRequest::default()
+        };
+        client.decline(decline).await.unwrap();
+        let revive = framework::ReviveRequest {
+            header: Some(header.clone()),
+            ..framework::ReviveRequest::default()
+        };
+        client.revive(revive).await.unwrap();
+    }
+
+    let mut request = admin::ListRequest {
+        kind: admin::Kind::EndedOffer.into(),
+        page_size: 2,
+        ..admin::ListRequest::default()
+    };
+    let first = master.admin().list(request.clone()).await.unwrap();
+    let first = first.into_inner();
+    request.page_token = first.next_page_token.clone();
+    let second = master.admin().list(request).await.unwrap().into_inner();
+    assert_eq!([ids(&first), ids(&second)].concat(), declined);
+
+    let get = admin::GetRequest {
+        kind: admin::Kind::Offer.into(),
+        name: declined[0].0.clone(),
+    };
+    let found = master.admin().get(get).await.unwrap().into_inner();
+    let Some(Row::Offer(row)) = found.object.and_then(|object| object.object) else {
+        panic!("an offer that is over is shown");
+    };
+    assert_eq!(
+        (row.reason.as_str(), row.node.as_str()),
+        ("too slow 3", "n07")
+    );
+    assert!(row.ended_ms > 0);
+
+    let rows = master
+        .list(admin::Kind::Framework, admin::Filter::default())
+        .await;
+    let Some(Row::Framework(row)) = &rows[0].object else {
+        panic!("not a framework: {rows:?}");
+    };
+    let counts = row.offer_counts.unwrap();
+    assert_eq!((counts.declined, counts.accepted), (3, 0));
+    assert!(counts.made >= 3);
+}
+
+/// Case 27.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let agent = join(&master, "n07", 16_000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    claim(&master, &header, "fits", 16_000).await;
+    let offer: OfferId = offered(&master).await.id.parse().unwrap();
+    let accept = framework::AcceptRequest {
+        header: Some(header.clone()),
+        offers: vec![mete_proto::convert::write_offer_id(offer)],
+        launches: vec![framework::Launch {
+            run: Some(types::Run {
+                task: "t".to_owned(),
+                attempt: 1,
+            }),
+            claim: "fits".to_owned(),
+            resources: Some(types::Resources {
+                cpu_milli: 16_000,
+                ..types::Resources::default()
+            }),
+            ..framework::Launch::default()
+        }],
+        specs: vec![types::TaskSpec {
+            command: vec!["true".to_owned()],
+            ..types::TaskSpec::default()
+        }],
+        ..framework::AcceptRequest::default()
+    };
+    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    let accepted = client.accept(accept).await.unwrap().into_inner();
+    assert_eq!(accepted.launches[0].verdict.as_ref().unwrap().code, "OK");
+    let inventory = types::Inventory {
+        total: Some(types::Resources {
+            cpu_milli: 8_000,
+            ..types::Resources::default()
+        }),
+        topology_epoch: 2,
+        fake: true,
+        ..types::Inventory::default()
+    };
+    let shrunk = agent::AgentMessage {
+        message: Some(agent::agent_message::Message::Inventory(inventory)),
+    };
+    agent.send(shrunk).await.unwrap();
+
+    let beyond = eventually("the node to be overcommitted", || async {
+        let rows = master
+            .list(admin::Kind::Node, admin::Filter::default())
+            .await;
+        let Row::Node(node) = rows.into_iter().next()?.object? else {
+            return None;
+        };
+        node.overcommitted
+    });
+    assert_eq!(beyond.await.cpu_milli, 8_000);
+    let why = master.why(explain::Subject::Node, "n07", false).await;
+    let why = why.unwrap();
+    assert_eq!(why.reasons[0].code, "CPU_SHORT");
+    let detail = &why.reasons[0].detail;
+    assert!(detail.contains("hold 8 cpu more than it has"), "{detail}");
+}

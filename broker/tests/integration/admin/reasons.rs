@@ -1,0 +1,296 @@
+//! Rows and reasons of what frameworks want and run.
+
+use std::collections::BTreeMap;
+
+use mete_proto::admin::v1 as admin;
+use mete_proto::admin::v1::object::Object as Row;
+use mete_proto::explain::v1 as explain;
+use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
+use mete_proto::framework::v1 as framework;
+use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
+use mete_proto::types::v1 as types;
+
+use crate::admin::world::{Master, claim, eventually, fields, join, offered, reason, subscribe};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn why_is_never_empty_and_carries_the_failing_number() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let _agent = join(&master, "n07", 4000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    claim(&master, &header, "big", 9000).await;
+
+    let why = eventually("INFEASIBLE", || async {
+        let why = master
+            .why(explain::Subject::Claim, "batch/big", true)
+            .await
+            .unwrap();
+        (why.reasons[0].code == "INFEASIBLE").then_some(why)
+    })
+    .await;
+    let amount = &why.reasons[0].amounts[0];
+    assert_eq!(
+        (amount.want, amount.have, amount.short_by),
+        (9000, 4000, 5000)
+    );
+    assert!(
+        why.reasons[0].detail.contains("9 cpu"),
+        "{}",
+        why.reasons[0].detail
+    );
+    assert_eq!(why.nodes_total, 1);
+    assert_eq!(why.nodes[0].nodes, ["n07"]);
+    assert!(
+        why.helps
+            .iter()
+            .any(|help| help.who == "change" && !help.command.is_empty())
+    );
+
+    let job = master
+        .why(explain::Subject::Job, "train-41", false)
+        .await
+        .unwrap();
+    assert_eq!(job.reasons[0].code, "INFEASIBLE");
+    assert!(job.title.contains("3 of 3 waiting"), "{}", job.title);
+    for (subject, name) in [
+        (explain::Subject::Framework, "batch"),
+        (explain::Subject::Role, "ml"),
+        (explain::Subject::Node, "n07"),
+    ] {
+        let why = master.why(subject, name, false).await.unwrap();
+        assert!(
+            !why.reasons.is_empty() && !why.reasons[0].detail.is_empty(),
+            "{why:?}"
+        );
+        assert!(!why.title.is_empty(), "{why:?}");
+    }
+    let status = master
+        .why(explain::Subject::Job, "nothing", false)
+        .await
+        .unwrap_err();
+    assert_eq!(reason(&status), "NOT_FOUND");
+
+    let rows = master
+        .list(admin::Kind::Claim, admin::Filter::default())
+        .await;
+    let Some(Row::Claim(row)) = &rows[0].object else {
+        panic!("not a claim: {rows:?}");
+    };
+    assert_eq!(
+        (row.framework.as_str(), row.reason.as_str()),
+        ("batch", "INFEASIBLE")
+    );
+}
+
+/// Launches runs, each a task's name and its attempt, of one CPU on an offer.
+async fn accept(
+    master: &Master,
+    header: &framework::CallHeader,
+    offer: &admin::OfferRow,
+    runs: &[(&str, u32)],
+) -> framework::AcceptResponse {
+    let id: mete_model::OfferId = offer.id.parse().unwrap();
+    let launches = runs.iter().map(|(task, attempt)| framework::Launch {
+        run: Some(types::Run {
+            task: (*task).to_owned(),
+            attempt: *attempt,
+        }),
+        claim: offer.claim.clone(),
+        resources: Some(types::Resources {
+            cpu_milli: 1000,
+            ..types::Resources::default()
+        }),
+        ..framework::Launch::default()
+    });
+    let request = framework::AcceptRequest {
+        header: Some(header.clone()),
+        offers: vec![mete_proto::convert::write_offer_id(id)],
+        launches: launches.collect(),
+        specs: vec![types::TaskSpec {
+            command: vec!["true".to_owned()],
+            labels: BTreeMap::from([("job".to_owned(), "train-41".to_owned())]),
+            ..types::TaskSpec::default()
+        }],
+        ..framework::AcceptRequest::default()
+    };
+    let mut client = FrameworkServiceClient::new(master.channel.clone());
+    client.accept(request).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let _agent = join(&master, "n07", 8000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    claim(&master, &header, "some", 1000).await;
+    let offer = offered(&master).await;
+    let accepted = accept(&master, &header, &offer, &[("a", 1), ("b", 2)]).await;
+    let codes = accepted.launches.iter().map(|launch| {
+        let verdict = launch.verdict.as_ref().unwrap();
+        verdict.code.as_str()
+    });
+    assert_eq!(codes.collect::<Vec<_>>(), ["OK", "OK"]);
+    let why = master.why(explain::Subject::Job, "train-41", false).await;
+    let title = why.unwrap().title;
+    let expected = "train-41  1 waiting, 1 begun again so far  ";
+    assert!(title.starts_with(expected), "{title}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let _agent = join(&master, "n07", 4000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    claim(&master, &header, "fits", 1000).await;
+    let offer = offered(&master).await;
+    assert_eq!((offer.node.as_str(), offer.claim.as_str()), ("n07", "fits"));
+
+    let before = master.set_role("marker").await;
+    let accepted = accept(&master, &header, &offer, &[("t", 1)]).await;
+    assert_eq!(accepted.launches[0].verdict.as_ref().unwrap().code, "OK");
+
+    let filter = admin::Filter {
+        name: "t".to_owned(),
+        states: vec!["staging".to_owned()],
+        node: "n07".to_owned(),
+        ..admin::Filter::default()
+    };
+    let rows = master.list(admin::Kind::Task, filter).await;
+    let Some(Row::Task(task)) = &rows[0].object else {
+        panic!("not a task: {rows:?}");
+    };
+    assert_eq!(
+        (rows.len(), task.claim.as_str(), task.role.as_str()),
+        (1, "fits", "ml")
+    );
+    assert_eq!(rows[0].revision, accepted.revision);
+    let none = admin::Filter {
+        states: vec!["running".to_owned()],
+        ..admin::Filter::default()
+    };
+    assert!(master.list(admin::Kind::Task, none).await.is_empty());
+
+    let why = master
+        .why(explain::Subject::Task, "batch/t", false)
+        .await
+        .unwrap();
+    assert!(why.title.contains("batch/t#1  staging"), "{}", why.title);
+
+    let kill = admin::KillTasksRequest {
+        runs: vec![
+            types::RunRef {
+                framework_id: header.framework_id.clone(),
+                run: task.run.clone(),
+            },
+            types::RunRef {
+                framework_id: header.framework_id.clone(),
+                run: Some(types::Run {
+                    task: "unknown".to_owned(),
+                    attempt: 1,
+                }),
+            },
+        ],
+        reason: "maintenance".to_owned(),
+        ..admin::KillTasksRequest::default()
+    };
+    let killed = master.admin().kill_tasks(kill).await.unwrap().into_inner();
+    let codes: Vec<&str> = killed
+        .runs
+        .iter()
+        .map(|verdict| verdict.code.as_str())
+        .collect();
+    assert_eq!(codes, ["OK", "NOT_FOUND"]);
+
+    let told = master.events(before).await;
+    let kinds: Vec<&str> = told.iter().map(|event| event.kind.as_str()).collect();
+    assert!(kinds.contains(&"task_launched"), "{kinds:?}");
+    let kill = told
+        .iter()
+        .find(|event| event.kind == "task_kill_asked")
+        .unwrap();
+    assert!(kill.message.contains("maintenance"), "{}", kill.message);
+    assert_eq!(kill.object, "batch/t#1");
+
+    let status = master
+        .admin()
+        .get_status(admin::GetStatusRequest::default())
+        .await
+        .unwrap();
+    let status = status.into_inner();
+    assert_eq!((status.nodes["ready"], status.frameworks_connected), (1, 1));
+    assert_eq!(status.tasks.values().sum::<u64>(), 1);
+    assert_eq!(status.total.unwrap().cpu_milli, 4000);
+    let raft = master
+        .admin()
+        .get_raft(admin::GetRaftRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(raft.masters[0].role, "leader");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
+    let master = Master::start().await;
+    master.set_role("ml").await;
+    let _agent = join(&master, "n07", 4000).await;
+    let header = subscribe(&master, "batch", "ml").await;
+    let claim = |id: &str, role: &str, cpu_milli, count| types::Claim {
+        id: id.to_owned(),
+        role: role.to_owned(),
+        shape: Some(types::Shape {
+            cpu_milli,
+            ..types::Shape::default()
+        }),
+        count,
+        ..types::Claim::default()
+    };
+    let preview = |framework: &str, claims: Vec<types::Claim>| {
+        let request = explain::PreviewRequest {
+            framework: framework.to_owned(),
+            claims,
+        };
+        let channel = master.channel.clone();
+        async move {
+            let mut client = ExplainServiceClient::new(channel);
+            client
+                .preview(request)
+                .await
+                .map(tonic::Response::into_inner)
+        }
+    };
+
+    let claims = || {
+        vec![
+            claim("big", "ml", 9000, 1),
+            claim("first", "ml", 3000, 2),
+            claim("second", "ml", 1000, 1),
+        ]
+    };
+    let told = eventually("the node to count", || async {
+        let told = preview("batch", claims()).await.unwrap();
+        (told.claims[1].starting == 1).then_some(told)
+    })
+    .await;
+
+    let outlooks: Vec<_> = told.claims.iter().map(|it| it.outlook()).collect();
+    use explain::Outlook::{Never, Starts};
+    assert_eq!(outlooks, [Never, Starts, Starts]);
+    assert_eq!(told.claims[1].nodes[0].node, "n07");
+    assert!(told.claims[2].reason.is_none(), "nothing of it waits");
+    let none = master
+        .list(admin::Kind::Claim, admin::Filter::default())
+        .await;
+    assert!(none.is_empty(), "nothing was declared: {none:?}");
+
+    let by_id = preview(&header.framework_id, claims()).await.unwrap();
+    assert_eq!(by_id.claims, told.claims);
+    let refused = preview("batch", vec![claim("c", "other", 1, 1)]).await;
+    assert_eq!(fields(&refused.unwrap_err()), ["claims[0].role"]);
+    let refused = preview("batch", Vec::new()).await;
+    assert_eq!(fields(&refused.unwrap_err()), ["claims"]);
+    let refused = preview("nobody", claims()).await;
+    assert_eq!(reason(&refused.unwrap_err()), "NOT_FOUND");
+}

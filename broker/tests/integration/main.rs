@@ -1,0 +1,10 @@
+//! Integration tests of the master, on real directories and ports.
+
+#[path = "../../../proto/tests/integration/dice/mod.rs"]
+mod dice;
+
+mod admin;
+mod format;
+mod store_killed;
+mod three_masters;
+mod whole_master;

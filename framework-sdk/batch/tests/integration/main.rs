@@ -1,0 +1,4 @@
+//! Integration tests of the batch framework, against the in-process master.
+
+mod conformance;
+mod quota;

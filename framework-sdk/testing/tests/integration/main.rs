@@ -1,0 +1,5 @@
+//! Integration tests of the in-process test master.
+
+mod broker;
+mod cluster;
+mod direct;

@@ -1,0 +1,424 @@
+//! People at running tasks, as they type it: commands beside a task, a terminal, files, ports.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::support::daemon::program;
+use crate::support::schema::Schema;
+use crate::support::{METE, Site, holds, until};
+use mete_test_support::skip;
+use rustix::pty::OpenptFlags;
+use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
+use serde_json::Value;
+
+/// Submits a job and waits until it runs.
+fn running(site: &Site, flags: &[&str], script: &str) -> String {
+    let small = ["submit", "--cpus", "0.1", "--memory", "64MiB"];
+    let command = ["--", "sh", "-c", script];
+    let job = site.mete(&[&small[..], flags, &command].concat()).done();
+    let wait = [
+        "batch",
+        "wait",
+        &job,
+        "--for",
+        "running",
+        "--timeout",
+        "60s",
+    ];
+    site.mete(&wait).done();
+    job
+}
+
+/// Bytes without an order, the same each time.
+fn noise(size: usize) -> Vec<u8> {
+    let mut dice = crate::support::Dice::of(41);
+    let mut bytes: Vec<u8> = Vec::with_capacity(size);
+    while bytes.len() < size {
+        bytes.extend(dice.next().to_le_bytes());
+    }
+    bytes.truncate(size);
+    bytes
+}
+
+fn codes(site: &Site, job: &str) {
+    let plain = site.arg("work/plain");
+    std::fs::write(&plain, "no program").expect("a file");
+    let ends: [(&[&str], i32); 7] = [
+        (&["true"], 0),
+        (&["sh", "-c", "exit 7"], 7),
+        (&["sh", "-c", "exit 125"], 125),
+        (&["sh", "-c", "kill -9 $$"], 128 + 9),
+        (&["sh", "-c", "kill -15 $$"], 128 + 15),
+        (&["no-such-command-anywhere"], 127),
+        (&[&plain], 126),
+    ];
+    for (command, code) in ends {
+        for exec in [["task", "exec"], ["batch", "exec"]] {
+            let answer = site.mete(&[&exec[..], &[job, "--"], command].concat());
+            assert_eq!(answer.code, code, "{answer}");
+            assert!(answer.stdout.is_empty(), "{answer}");
+        }
+    }
+    let nobody = site.mete(&["task", "exec", "nobody", "--", "true"]);
+    assert_eq!(nobody.code, 125, "{nobody}");
+    nobody.says("error[NOT_FOUND]");
+    let json = [
+        "task",
+        "exec",
+        job,
+        "-o",
+        "json",
+        "--",
+        "sh",
+        "-c",
+        "echo hi; exit 3",
+    ];
+    let json = site.mete(&json);
+    let end = crate::support::ask::Envelope::read(&json).one().clone();
+    assert_eq!((json.code, &end["exit_by"]), (3, &Value::from("COMMAND")));
+    assert_eq!(json.stderr, "hi\n");
+}
+
+fn bytes_both_ways(site: &Site, job: &str) {
+    let bytes = noise(1 << 20);
+    let script = "cat; echo after >&2; cat";
+    let output = site.fed(
+        &["task", "exec", job, "-i", "--", "sh", "-c", script],
+        &bytes,
+    );
+    assert!(output.status.success(), "{:?}", output.status);
+    assert!(output.stdout == bytes, "{} bytes came", output.stdout.len());
+    assert_eq!(output.stderr, b"after\n");
+    // Without -i it reads nothing from here.
+    let output = site.fed(&["task", "exec", job, "--", "cat"], b"not for it");
+    assert!(output.status.success() && output.stdout.is_empty());
+    let head = ["task", "exec", job, "-i", "--", "head", "-c", "3"];
+    assert_eq!(site.fed(&head, &bytes).stdout, bytes[..3]);
+}
+
+#[test]
+fn a_command_beside_a_task_is_like_one_here() {
+    let site = Site::cluster();
+    let job = running(&site, &[], "exec sleep 1000");
+    codes(&site, &job);
+    bytes_both_ways(&site, &job);
+    files(&site, &job);
+    // Of several elements none is picked.
+    let several = running(&site, &["--array", "0-1"], "exec sleep 1000");
+    until("both run", || {
+        let jobs = site.json(&["batch", "list"]);
+        let row = jobs.find("job", &several)?;
+        holds(row["running"] == 2, || row.to_string())
+    });
+    let index = ["sh", "-c", "exit $METE_INDEX"];
+    let which = site.mete(&[&["batch", "exec", &several, "--"], &index[..]].concat());
+    which.refused(2, "AMBIGUOUS").says(&format!("{several}/1"));
+    let second = format!("{several}/1");
+    let answer = site.mete(&[&["batch", "exec", &second, "--"], &index[..]].concat());
+    assert_eq!(answer.code, 1, "{answer}");
+    // Over, it says so.
+    site.mete(&["batch", "cancel", &job]).done();
+    until("it is refused", || {
+        let answer = site.mete(&["task", "exec", &job, "--", "true"]);
+        let is_over = answer.code == 125 && answer.stderr.contains("ALREADY_TERMINAL");
+        holds(is_over, || answer.to_string())
+    });
+}
+
+/// Everything below a directory: name, kind and mode, content or where it leads.
+fn tree(root: &Path) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut todo = vec![root.to_owned()];
+    while let Some(path) = todo.pop() {
+        let found = path.symlink_metadata().expect("there");
+        let name = path.strip_prefix(root).expect("below");
+        let mode = std::os::unix::fs::PermissionsExt::mode(&found.permissions());
+        let time = std::os::unix::fs::MetadataExt::mtime(&found);
+        let content = if found.is_symlink() {
+            format!("to {:?}", std::fs::read_link(&path).expect("a link"))
+        } else if found.is_dir() {
+            let entries = std::fs::read_dir(&path).expect("a directory");
+            todo.extend(entries.map(|entry| entry.expect("readable").path()));
+            format!("{mode:o} directory")
+        } else {
+            let bytes = std::fs::read(&path).expect("readable");
+            format!("{mode:o} {time} {bytes:?}")
+        };
+        lines.push(format!("{name:?} {content}"));
+    }
+    lines.sort();
+    lines
+}
+
+fn files(site: &Site, job: &str) {
+    let from = site.path("work/from");
+    std::fs::create_dir_all(from.join("deep/ down")).expect("a directory");
+    for name in ["-rf", "a b\nc", "\u{fc}'\"$HOME*", &"long".repeat(60)] {
+        std::fs::write(from.join("deep/ down").join(name), name).expect("a file");
+    }
+    std::os::unix::fs::symlink("../deep/-rf", from.join("deep/link")).expect("a link");
+    std::os::unix::fs::symlink("/nowhere", from.join("broken")).expect("a link");
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o750);
+    std::fs::set_permissions(from.join("deep/ down/-rf"), mode).expect("a mode");
+    let here = site.arg("work/from");
+    let there = site.arg("work/there");
+    let back = site.arg("work/back");
+    // Under a new name, and then into what is there.
+    site.mete(&["task", "cp", &here, &format!("{job}:{there}")])
+        .done();
+    assert_eq!(tree(Path::new(&there)), tree(&from));
+    site.mete(&["task", "cp", &format!("{job}:{there}"), &back])
+        .done();
+    assert_eq!(tree(Path::new(&back)), tree(&from));
+    site.mete(&["task", "cp", &here, &format!("{job}:{there}")])
+        .done();
+    assert_eq!(tree(&Path::new(&there).join("from")), tree(&from));
+    site.mete(&["task", "cp", &format!("{job}:{there}/broken"), &back])
+        .done();
+    // One file, renamed; and as an archive through a pipe.
+    let file = format!("{job}:{there}/deep/ down/-rf");
+    site.mete(&["task", "cp", &file, &site.arg("work/one")])
+        .done();
+    let one = std::fs::read_to_string(site.path("work/one")).expect("there");
+    assert_eq!(one, "-rf");
+    let archive = site.fed(&["task", "cp", &format!("{job}:{there}/deep"), "-"], b"");
+    assert!(archive.status.success(), "{archive:?}");
+    let unpacked = site.path("work/unpacked");
+    std::fs::create_dir(&unpacked).expect("a directory");
+    let target = format!("{job}:{}", unpacked.display());
+    assert!(
+        site.fed(&["task", "cp", "-", &target], &archive.stdout)
+            .status
+            .success()
+    );
+    assert_eq!(tree(&unpacked.join("deep")), tree(&from.join("deep")));
+    let missing = site.mete(&["task", "cp", &format!("{job}:/no/such"), &back]);
+    missing.refused(1, "FILE").says("o such file");
+    site.mete(&["task", "cp", "a", "b"]).refused(2, "USAGE");
+}
+
+/// A terminal with a command at it, as somebody has who types.
+struct Typed {
+    screen: File,
+    /// Kept open, so that its modes can be looked at when the command is gone.
+    terminal: OwnedFd,
+    before: Termios,
+    child: Child,
+    seen: String,
+}
+
+fn modes(terminal: &Termios) -> String {
+    format!("{terminal:?}")
+}
+
+impl Typed {
+    fn at(site: &Site, args: &[&str]) -> Self {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let screen = rustix::pty::openpt(flags).expect("a terminal");
+        rustix::pty::unlockpt(&screen).expect("a terminal");
+        let terminal = rustix::pty::ioctl_tiocgptpeer(&screen, flags).expect("a terminal");
+        tcsetwinsize(&screen, size(70, 20)).expect("a terminal");
+        let before = tcgetattr(&terminal).expect("a terminal");
+        let end = || Stdio::from(terminal.try_clone().expect("a copy"));
+        let mut command: Command = program(site, "setsid");
+        command.args(["--ctty", "--wait", METE]).args(args);
+        let child = command.stdin(end()).stdout(end()).stderr(end()).spawn();
+        Self {
+            screen: File::from(screen),
+            terminal,
+            before,
+            child: child.expect("setsid of util-linux"),
+            seen: String::new(),
+        }
+    }
+
+    fn types(&mut self, text: &str) {
+        self.screen.write_all(text.as_bytes()).expect("open");
+    }
+
+    /// Reads until this is shown. Gives what came before it; what comes after it is kept.
+    fn shows(&mut self, text: &str) -> String {
+        let mut bytes = [0; 4096];
+        loop {
+            if let Some((before, after)) = self.seen.split_once(text) {
+                let (before, after) = (before.to_owned(), after.to_owned());
+                self.seen = after;
+                return before;
+            }
+            let poll = rustix::event::PollFd::new(&self.screen, rustix::event::PollFlags::IN);
+            let most = rustix::event::Timespec {
+                tv_sec: 60,
+                tv_nsec: 0,
+            };
+            let ready = rustix::event::poll(&mut [poll], Some(&most)).expect("it polls");
+            assert!(ready > 0, "{text:?} is not shown, but {:?}", self.seen);
+            let read = self.screen.read(&mut bytes).expect("open");
+            self.seen += &String::from_utf8_lossy(&bytes[..read]);
+        }
+    }
+
+    /// Its exit code, once it is gone and the terminal is as it was.
+    fn ends(mut self) -> Option<i32> {
+        let status = until("the command to end", || {
+            let ended = self.child.try_wait().expect("our child");
+            ended.ok_or_else(|| self.seen.clone())
+        });
+        let after = tcgetattr(&self.terminal).expect("a terminal");
+        assert_eq!(modes(&after), modes(&self.before), "left as it was");
+        status.code()
+    }
+}
+
+fn size(columns: u16, rows: u16) -> Winsize {
+    Winsize {
+        ws_row: rows,
+        ws_col: columns,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    }
+}
+
+#[test]
+fn a_terminal_reaches_through_and_is_left_as_it_was_whatever_happens() {
+    let mut site = Site::cluster();
+    let job = running(&site, &[], "exec sleep 1000");
+    let script = "trap 'echo interrupted' INT; stty size; \
+                  while read word; do echo \"<$word>\"; stty size; done; exit 9";
+    let exec = ["task", "exec", &job, "-it", "--", "sh", "-c", script];
+    let mut typed = Typed::at(&site, &exec);
+    typed.shows("20 70");
+    tcsetwinsize(&typed.screen, size(99, 33)).expect("open");
+    // It is told a moment later.
+    until("the new size to be known there", || {
+        typed.types("one\r");
+        typed.shows("<one>\r\n");
+        let said = typed.shows("\r\n");
+        holds(said == "33 99", || said)
+    });
+    typed.types("\u{3}");
+    typed.shows("interrupted");
+    typed.types("\u{4}");
+    assert_eq!(typed.ends(), Some(9));
+
+    let mut typed = Typed::at(&site, &exec);
+    typed.shows("20 70");
+    site.kill("n1");
+    typed.shows("error[");
+    assert_eq!(typed.ends(), Some(125));
+    site.restart("n1");
+    site.wait_for_agent("n1");
+    let answer = site.mete(&["task", "exec", &job, "--", "sh", "-c", "exit 4"]);
+    assert_eq!(answer.code, 4, "the task goes on: {answer}");
+}
+
+#[test]
+fn a_job_has_the_input_and_the_terminal_that_its_caller_gives_it() {
+    let site = Site::cluster();
+    let small = ["run", "--cpus", "0.1", "--memory", "64MiB"];
+    let lines: String = (0..50_000)
+        .rev()
+        .map(|line| format!("{line:05}\n"))
+        .collect();
+    let script = "sort; echo sorted >&2; exit 5";
+    let sorted = site.fed(
+        &[&small[..], &["-i", "--", "sh", "-c", script]].concat(),
+        lines.as_bytes(),
+    );
+    assert_eq!(
+        sorted.status.code(),
+        Some(5),
+        "{:?}",
+        String::from_utf8_lossy(&sorted.stderr)
+    );
+    let wanted: String = (0..50_000).map(|line| format!("{line:05}\n")).collect();
+    assert!(
+        sorted.stdout == wanted.as_bytes(),
+        "{} bytes came",
+        sorted.stdout.len()
+    );
+
+    let script = "printf 'name? '; read name; stty size; echo \"hi $name\"; read key; exit 6";
+    let shell = [&small[..], &["-it", "--", "sh", "-c", script]].concat();
+    let mut typed = Typed::at(&site, &shell);
+    typed.shows("name? ");
+    typed.types("you\r");
+    typed.shows("20 70\r\nhi you");
+    // Left and taken up again.
+    typed.types("\u{1d}");
+    typed.shows("mete task attach ");
+    assert_eq!(typed.ends(), Some(0));
+    let tasks = site.json(&["task", "list", "--state", "running"]);
+    let task = tasks.texts("name")[0].to_owned();
+    let mut typed = Typed::at(&site, &["task", "attach", &task]);
+    typed.shows("hi you");
+    typed.types("\r");
+    typed.shows("has ended, exit 6");
+    assert_eq!(typed.ends(), Some(6));
+    // One that is over before anybody can look is shown all the same.
+    let mut typed = Typed::at(
+        &site,
+        &[&small[..], &["-t", "--", "echo", "quick"]].concat(),
+    );
+    typed.shows("quick\r");
+    assert_eq!(typed.ends(), Some(0));
+    let several = [&small[..], &["--array", "0-1", "-it", "--", "true"]].concat();
+    site.mete(&several).refused(2, "USAGE");
+}
+
+#[test]
+fn ports_of_a_task_are_ports_here_for_many_at_once_until_it_ends() {
+    if !Path::new("/bin/busybox").is_file() {
+        return skip("ports of a task: there is no busybox that listens in it");
+    }
+    let mut site = Site::cluster();
+    let free = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
+    let port = free.expect("a free port").port();
+    let keep = "f=$(mktemp); cat > $f; cat $f; rm $f";
+    let serve = format!("exec /bin/busybox nc -ll -p {port} -e sh -c '{keep}'");
+    let job = running(&site, &[], &serve);
+    until("it listens", || {
+        TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
+    });
+    let schema = Schema::of(&site);
+    let pair = format!("0:{port}");
+    site.spawn(
+        "ports",
+        &["task", "port-forward", &job, &pair, "-o", "json"],
+    );
+    let said: Value = until("it says where it listens", || {
+        let said = site.daemon("ports").alive()?;
+        serde_json::from_str(&said).map_err(|_| said)
+    });
+    assert_eq!(schema.faults("ForwardedPortList", &said), [""; 0]);
+    let here = said["items"][0]["name"].as_str().expect("an address");
+    let mut streams: Vec<TcpStream> = (0..8)
+        .map(|_| TcpStream::connect(here).expect("it listens"))
+        .collect();
+    for (number, stream) in (0..).zip(&mut streams) {
+        let bytes = [&[number], &noise(300_000)[..]].concat();
+        stream.write_all(&bytes).expect("open");
+        stream.shutdown(std::net::Shutdown::Write).expect("open");
+    }
+    for (number, mut stream) in (0..).zip(streams) {
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).expect("its end");
+        assert_eq!((bytes.len(), bytes.first()), (300_001, Some(&number)));
+    }
+    site.mete(&["batch", "cancel", &job]).done();
+    until("it notices that the task is over", || {
+        drop(TcpStream::connect(here));
+        let ended = site.daemon("ports").status();
+        holds(ended.is_some_and(|status| !status.success()), || {
+            "it listens on".to_owned()
+        })
+    });
+}

@@ -1,0 +1,85 @@
+//! Gangs: tasks that start together on several nodes, or wait together and hold nothing.
+
+use std::collections::BTreeSet;
+
+use crate::cases::job;
+use crate::support::{Site, holds, until};
+
+/// Two nodes of half a CPU each.
+fn two_nodes() -> Site {
+    let mut site = Site::new();
+    site.start_master();
+    for name in ["n1", "n2"] {
+        site.start_agent(name, &["--share", "500m,512MiB"]);
+    }
+    site.start_batch();
+    site
+}
+
+/// What each rank of a gang has written down: rank, size and nodes.
+fn written(site: &Site, ranks: u32) -> Vec<String> {
+    until("all ranks to say where they are", || {
+        let texts = (0..ranks).map(|rank| {
+            let path = site.path(&format!("work/rank.{rank}"));
+            let text = std::fs::read_to_string(path).unwrap_or_default();
+            holds(text.ends_with('\n'), || format!("{rank}: '{text}'"))?;
+            Ok(text.trim().to_owned())
+        });
+        texts.collect()
+    })
+}
+
+// Cases 90 and 123.
+#[test]
+fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing() {
+    let site = two_nodes();
+    let script = "echo $METE_RANK $METE_SIZE $METE_HOSTS > rank.$METE_RANK; exec sleep 1000";
+    let gang = |name: &str, script: &str| {
+        let flags = ["submit", "--name", name, "--gang", "4", "--cpus", "150m"];
+        let rest = ["--memory", "16MiB", "--", "sh", "-c", script];
+        site.mete(&[&flags[..], &rest[..]].concat()).done()
+    };
+    let first = gang("first", script);
+    let ranks = written(&site, 4);
+    let mut hosts = BTreeSet::new();
+    for (rank, said) in ranks.iter().enumerate() {
+        let words: Vec<&str> = said.split(' ').collect();
+        assert_eq!(words[..2], [rank.to_string().as_str(), "4"], "{said}");
+        hosts.insert(words[2].to_owned());
+        let nodes: BTreeSet<&str> = words[2].split(',').collect();
+        assert_eq!(nodes.len(), 2, "no node has room for all of them: {said}");
+    }
+    assert_eq!(hosts.len(), 1, "all ranks know the same nodes: {hosts:?}");
+
+    // There is room for two more tasks, and for no gang: it waits whole.
+    let second = gang("second", "echo second >> ran; exec sleep 1000");
+    until("the second gang to know why it waits", || {
+        let why = site.mete(&["why", "job", &second]);
+        holds(why.to_string().contains("4 tasks start together"), || {
+            why.to_string()
+        })
+    });
+    let row = job(&site, &second);
+    assert_eq!((&row["running"], &row["pending"]), (&0.into(), &4.into()));
+    assert!(!site.path("work/ran").exists(), "a part of it ran");
+
+    site.mete(&["batch", "cancel", &first, "--yes"]).done();
+    until("the second gang to run", || {
+        let row = job(&site, &second);
+        holds(row["running"] == 4, || row.to_string())
+    });
+}
+
+#[test]
+fn a_gang_fails_whole_when_one_of_it_fails() {
+    let site = two_nodes();
+    let script = "test $METE_RANK = 2 && exit 3; exec sleep 1000";
+    let flags = ["submit", "--name", "torn", "--gang", "4", "--cpus", "150m"];
+    let rest = ["--memory", "16MiB", "--", "sh", "-c", script];
+    let torn = site.mete(&[&flags[..], &rest[..]].concat()).done();
+    let waited = site.mete(&["batch", "wait", &torn, "--timeout", "60s"]);
+    assert_eq!(waited.code, 3, "{waited}");
+    let row = job(&site, &torn);
+    assert_eq!(row["state"], "FAILED", "{row}");
+    assert_eq!((&row["failed"], &row["cancelled"]), (&1.into(), &3.into()));
+}

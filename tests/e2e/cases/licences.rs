@@ -1,0 +1,65 @@
+//! Licences: jobs on different nodes share what no node has.
+
+use crate::cases::job;
+use crate::support::{Site, holds, until};
+
+#[test]
+fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
+    let mut site = Site::new();
+    site.start_master();
+    for name in ["n1", "n2"] {
+        site.start_agent(name, &["--share", "500m,512MiB"]);
+    }
+    site.start_batch();
+    site.mete(&["quota", "set", "/", "--count", "matlab=3"])
+        .done();
+    let submit = |name: &str, more: &[&str]| {
+        let flags = [
+            "submit", "--name", name, "--cpus", "100m", "--memory", "16MiB",
+        ];
+        let command = ["--", "sleep", "1000"];
+        site.mete(&[&flags[..], more, &command].concat()).done()
+    };
+    let first = submit("first", &["--array", "0-1", "--licence", "matlab"]);
+    until("the first job to run", || {
+        let row = job(&site, &first);
+        holds(row["running"] == 2, || row.to_string())
+    });
+
+    let path = site.path("second.toml");
+    let file = "[task]\nlicences = { matlab = 2 }\n";
+    std::fs::write(&path, file).expect("written");
+    let second = submit("second", &["--file", &path.to_string_lossy()]);
+    until("the second job to know what it waits for", || {
+        let why = site.mete(&["why", "job", &second]).to_string();
+        let said = "needs 2 matlab at once; 1 are free in the cluster";
+        holds(why.contains(said) && why.contains("NO_CAPACITY"), || why)
+    });
+    let tree = site.mete(&["quota", "tree", "--resource", "count/matlab"]);
+    let root = tree.stdout.lines().find(|line| line.starts_with("root"));
+    let root: Vec<&str> = root.expect("the root").split_whitespace().collect();
+    // Guarantee, used, borrowed, lent, limit.
+    assert_eq!(root[1..6], ["0", "2", "-", "-", "3"], "{tree}");
+    let tasks = site.json(&["task", "list", "--state", "running"]);
+    let tasks = tasks.items();
+    assert_eq!(tasks.len(), 2, "{tasks:?}");
+    for task in tasks {
+        assert_eq!(task["resources"]["counted"]["count/matlab"], 1, "{task}");
+    }
+
+    site.mete(&["batch", "cancel", &first, "--yes"]).done();
+    until("the second job to run", || {
+        let row = job(&site, &second);
+        holds(row["running"] == 1, || row.to_string())
+    });
+    // More than there are is said at once.
+    let never = submit("never", &["--licence", "matlab=4"]);
+    until("the third job to know that it never runs", || {
+        let why = site.mete(&["why", "job", &never]).to_string();
+        let said = "needs 4 matlab at once, and the whole cluster has 3";
+        holds(
+            why.contains(said) && why.contains("--count matlab=4"),
+            || why,
+        )
+    });
+}

@@ -1,0 +1,235 @@
+//! Jobs in containers as their users ask for them: from the command line and from a job file, on a
+//! cluster of which one node has a container runtime.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+use crate::support::ask::Answer;
+use crate::support::{Site, holds, until};
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+use mete_test_support::has_kernel;
+use serde_json::Value;
+
+const GROUP: &str = r#"
+name = "group"
+[run]
+image   = "mete.test/busybox:1"
+pull    = "never"
+command = ["sh", "-c", "cat /shared/step; cat; exit 4"]
+mounts  = ["SHARED:/shared"]
+[run.env]
+FROM = "the file"
+[task]
+cpus = 0.1
+[[run.init]]
+image   = "mete.test/busybox:1"
+command = ["sh", "-c", "echo from a step > /shared/step"]
+mounts  = ["SHARED:/shared"]
+[[run.beside]]
+name    = "helper"
+image   = "mete.test/busybox:1"
+command = ["sh", "-c", "echo helping; sleep 1000"]
+"#;
+
+/// The name of a task, once there is such a one.
+fn task(site: &Site, is_it: impl Fn(&Value) -> bool) -> String {
+    until("the task to be there", || {
+        let tasks = site.json(&["task", "list"]);
+        let found = tasks.items().iter().find(|task| is_it(task));
+        let name = found.and_then(|task| task["name"].as_str().map(str::to_owned));
+        name.ok_or_else(|| tasks.0.to_string())
+    })
+}
+
+/// It says "here", and before how far its image had come.
+fn is_fetched(answer: &Answer) {
+    assert_eq!((answer.code, &*answer.stdout), (0, "here\n"), "{answer}");
+    let said = &answer.stderr;
+    assert!(said.contains("pull the image localhost:"), "{answer}");
+    assert!(said.contains(" % of "), "{answer}");
+}
+
+#[test]
+fn a_job_runs_in_an_image_on_the_node_that_can() {
+    let mut site = Site::new();
+    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+        return;
+    };
+    site.start_master();
+    let socket = containerd.socket().display().to_string();
+    site.start_agent("with", &["--share", "1,1GiB", "--containers", &socket]);
+    site.start_agent("without", &["--share", "500m,1GiB", "--containers", "off"]);
+    site.start_batch();
+    until("one node to have the label", || {
+        let nodes = site.json(&["node", "list"]);
+        let has = |name: &str| -> Result<bool, String> {
+            let node = nodes.find("name", &site.node(name))?;
+            Ok(node["labels"]["container-runtime"] == "containerd")
+        };
+        holds(has("with")? && !has("without")?, || nodes.0.to_string())
+    });
+
+    let small = ["run", "--cpus", "0.1", "--image", IMAGE];
+    let said = site.mete(&[&small[..], &["--", "sh", "-c", "id; pwd; exit 6"]].concat());
+    assert_eq!(said.code, 6, "{said}");
+    assert!(said.stdout.starts_with("uid=0"), "{said}");
+    assert!(
+        said.stdout.ends_with("\n/\n"),
+        "the image's directory: {said}"
+    );
+    // Neither has the image: each fetches it, and says so.
+    let image = containerd.serve_image("first");
+    let fetched = [
+        "run", "--cpus", "0.1", "--image", &image, "--", "echo", "here",
+    ];
+    is_fetched(&site.mete(&fetched));
+    let image = containerd.serve_image("second");
+    let fetched = [
+        "submit", "--cpus", "0.1", "--image", &image, "--", "echo", "here",
+    ];
+    let first = format!("{}#1", site.mete(&fetched).done());
+    let fetching = task(&site, |task| task["name"] == first.as_str());
+    is_fetched(&site.mete(&["task", "logs", "-f", &fetching]));
+    a_group(&site);
+}
+
+/// A step before, a container beside, and whoever is attached to the first one's input.
+fn a_group(site: &Site) {
+    let shared = site.arg("work");
+    std::fs::write(site.path("group.toml"), GROUP.replace("SHARED", &shared)).expect("a file");
+    let file = site.arg("group.toml");
+    let job = site.mete(&["submit", "-i", "-f", &file]).done();
+    let task = task(site, |task| task["phase"] == "RUNNING");
+    let beside = ["task", "exec", &task, "--container", "helper", "--", "true"];
+    // The task runs with its first container; the others begin a moment later.
+    until("the helper to run", || {
+        let answer = site.mete(&beside);
+        holds(answer.code == 0, || answer.to_string())
+    });
+    until("the helper to be heard", || {
+        let logs = site.mete(&["task", "logs", &task, "--container", "helper"]);
+        holds(logs.stdout == "helping\n", || logs.to_string())
+    });
+    site.mete(&["task", "exec", &task, "--", "grep", "step", "/shared/step"])
+        .done();
+    let attached = site.fed(&["task", "attach", &task, "-i"], b"typed\n");
+    if has_kernel(6, 15) {
+        assert_eq!(attached.status.code(), Some(4), "{attached:?}");
+    }
+    let ended = site.mete(&["batch", "wait", &job, "--timeout", "60s"]);
+    assert_eq!(ended.code, 4, "{ended}");
+    let logs = site.mete(&["logs", &job]);
+    assert_eq!(logs.stdout, "from a step\ntyped\n", "{logs}");
+}
+
+#[test]
+fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
+    for release in Release::ALL {
+        let mut site = Site::new();
+        let Some(containerd) = one_node(&mut site, release) else {
+            return;
+        };
+        let [slow, begun] = ["work/slow", "work/begun"].map(|it| site.path(it));
+        containerd.delay_starts(&slow);
+        for is_killed in [true, false] {
+            std::fs::write(&slow, "").expect("a file");
+            let job = submit_one_that_waits(&site);
+            until("the container to run", || {
+                holds(begun.exists(), || "not yet".to_owned())
+            });
+            task(&site, |task| task["phase"] == "STARTING");
+            if is_killed {
+                site.kill("n1");
+            } else {
+                site.daemon("n1").stop();
+            }
+            site.restart("n1");
+            is_back(&mut site);
+            std::fs::remove_file(&slow).expect("there");
+            has_run_once(&site, &job, &format!("{release:?}, killed: {is_killed}"));
+        }
+    }
+}
+
+#[test]
+fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
+    for release in Release::ALL {
+        let mut site = Site::new();
+        let Some(containerd) = one_node(&mut site, release) else {
+            return;
+        };
+        let [next, held] = ["work/next", "work/held"].map(|it| site.path(it));
+        containerd.delay_sandboxes(&next, &held);
+        let submit = |site: &Site| {
+            std::fs::write(&next, "").expect("a file");
+            let job = submit_one_that_waits(site);
+            until("its sandbox to be under way", || {
+                holds(held.exists(), || containerd.log())
+            });
+            job
+        };
+        let made = || containerd.log().matches("returns sandbox id").count();
+        let complete = |all: usize| {
+            std::fs::remove_file(&held).expect("there");
+            until("the sandbox to be completed", || {
+                holds(made() >= all, || containerd.log())
+            });
+        };
+
+        let job = submit(&site);
+        site.kill("n1");
+        complete(1);
+        site.restart("n1");
+        has_run_once(&site, &job, &format!("{release:?}, completed"));
+
+        let job = submit(&site);
+        site.kill("n1");
+        site.restart("n1");
+        is_back(&mut site);
+        complete(2);
+        has_run_once(&site, &job, &format!("{release:?}, waited for"));
+        assert_eq!(made(), 2, "{release:?}: a sandbox for each");
+        assert_eq!(containerd.containers(), [""; 0], "{release:?}");
+    }
+}
+
+fn is_back(site: &mut Site) {
+    until("the next agent to be there", || {
+        let said = site.daemon("n1").said();
+        holds(said.contains("is registered"), || said.clone())
+    });
+}
+
+/// A cluster for batch with the node `n1`; gives its container runtime.
+fn one_node(site: &mut Site, release: Release) -> Option<Containerd> {
+    let containerd = Containerd::start(release, &site.path("containerd"))?;
+    site.start_master();
+    let socket = containerd.socket().display().to_string();
+    site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
+    site.start_batch();
+    Some(containerd)
+}
+
+/// A job that writes the file `work/begun`, and waits for [`has_run_once`].
+fn submit_one_that_waits(site: &Site) -> String {
+    let mount = format!("{}:/own", site.arg("work"));
+    let script = "echo once >> /own/begun; until [ -e /own/go ]; do sleep 0.05; done; exit 7";
+    let flags = ["submit", "--cpus", "0.1", "--image", IMAGE];
+    site.mete(&[&flags[..], &["--mount", &mount, "--", "sh", "-c", script]].concat())
+        .done()
+}
+
+fn has_run_once(site: &Site, job: &str, case: &str) {
+    let [begun, go] = ["work/begun", "work/go"].map(|it| site.path(it));
+    task(site, |task| task["phase"] == "RUNNING");
+    std::fs::write(&go, "").expect("a file");
+    let ended = site.mete(&["batch", "wait", job, "--timeout", "60s"]);
+    assert_eq!(ended.code, 7, "{case}: {ended}");
+    let lives = std::fs::read_to_string(&begun).expect("there");
+    assert_eq!(lives, "once\n", "{case}");
+    for file in [begun, go] {
+        std::fs::remove_file(file).expect("there");
+    }
+}

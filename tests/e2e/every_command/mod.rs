@@ -1,0 +1,428 @@
+//! Every command of the tree, held against the published schema; no command can be left out.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+mod asked;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::support::ask::Answer;
+use crate::support::framework::Raw;
+use crate::support::schema::Schema;
+use crate::support::{Site, holds, until};
+use asked::{Made, Prints, asked, made};
+use mete_sdk::Claim;
+use serde_json::{Value, json};
+
+/// Commands that print no data of ours, and why.
+const APART: &[(&str, &str)] = &[
+    (
+        "dev",
+        "runs until it is stopped; its line of readiness is held against the schema below",
+    ),
+    (
+        "demo",
+        "tells a story; the stories of the first contact play it",
+    ),
+    ("master start", "runs until it is stopped"),
+    ("agent start", "runs until it is stopped"),
+    ("batch start", "runs until it is stopped"),
+    ("service start", "runs until it is stopped"),
+    ("kube start", "runs until it is stopped"),
+    (
+        "kube check",
+        "needs an API server; the story of the Kubernetes framework asks it",
+    ),
+    (
+        "bench kubernetes",
+        "needs the programs of Kubernetes, and minutes",
+    ),
+    (
+        "task port forward",
+        "runs until it is stopped; the stories of tasks hold its lines against the schema",
+    ),
+    (
+        "task attach",
+        "prints what the task writes, and nothing of ours",
+    ),
+    (
+        "batch remote",
+        "runs where a launcher does; the stories of MPI play it",
+    ),
+    (
+        "batch executor",
+        "runs in a session's place; the story of sessions has it",
+    ),
+    ("completion", "prints a script of a shell"),
+    ("man", "writes manual pages"),
+    ("config default", "prints a configuration file"),
+];
+
+/// Holds every offer that it gets for a claim of its own, so that there is one to look at.
+fn hoard(site: &Site) -> tokio::runtime::Runtime {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let mut hoarder = runtime.block_on(Raw::open(site, "hoarder", "dev"));
+    runtime.block_on(async {
+        let claim = Claim::cpu_milli(100).memory_mib(16).count(4);
+        let wanted = hoarder.session.want("all", claim).await;
+        wanted.expect("declared");
+        hoarder.offer("all").await;
+    });
+    runtime.spawn(async move {
+        loop {
+            hoarder.listen(Duration::from_secs(1)).await;
+            hoarder.offers.clear();
+        }
+    });
+    runtime
+}
+
+/// Shows an offer that is open: they lapse while one looks, and are made again.
+fn show_offer(site: &Site, schema: &Schema) {
+    until("an open offer to be shown", || {
+        let offers = site.json(&["offer", "list", "--framework", "hoarder"]);
+        let id = offers.texts("id").first().copied().map(str::to_owned);
+        let id = id.ok_or_else(|| offers.0.to_string())?;
+        let answer = site.mete(&["offer", "show", &id, "-o", "json"]);
+        holds(answer.code == 0, || answer.to_string())?;
+        check(schema, &answer, Prints::Kind("Offer"));
+        let text = site.mete(&["offer", "show", &id]);
+        holds(text.stdout.contains("hoarder"), || text.to_string())
+    });
+}
+
+/// Every command that can be typed, read off the manual pages: those below which there is no other.
+fn leaves(site: &Site) -> BTreeSet<String> {
+    let folder = site.arg("man");
+    site.mete(&["man", &folder]).done();
+    let pages: BTreeSet<String> = std::fs::read_dir(&folder)
+        .expect("a directory")
+        .flatten()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .map(|name| {
+            name.trim_end_matches(".1")
+                .trim_start_matches("mete")
+                .to_owned()
+        })
+        .collect();
+    let leaf = |page: &&String| {
+        !pages
+            .iter()
+            .any(|other| other.starts_with(&format!("{page}-")))
+    };
+    let leaves = pages.iter().filter(leaf);
+    leaves
+        .map(|page| page.trim_start_matches('-').replace('-', " "))
+        .collect()
+}
+
+fn check(schema: &Schema, answer: &Answer, prints: Prints) {
+    match prints {
+        Prints::Kind(kind) => {
+            let value: Value = serde_json::from_str(&answer.stdout)
+                .unwrap_or_else(|error| panic!("no JSON ({error}): {answer}"));
+            let faults = schema.faults(kind, &value);
+            assert!(faults.is_empty(), "{faults:#?}\nin {answer}");
+        }
+        Prints::Lines(object) => {
+            assert!(!answer.stdout.is_empty(), "{answer}");
+            for line in answer.stdout.lines() {
+                let value: Value = serde_json::from_str(line).expect("JSON on each line");
+                let faults = schema.faults(object, &value);
+                assert!(faults.is_empty(), "{faults:#?}\nin {answer}");
+            }
+        }
+    }
+}
+
+/// The same command for people, as lines, as YAML, as names: all work, and say the same names.
+fn other_formats(made: &Made, schema: &Schema, command: &[&str], kind: &str) {
+    let ask = |more: &[&str]| made.site.mete(&[command, more].concat());
+    let items = made.site.json(command);
+    let names: Vec<&str> = items.texts("name");
+    assert_eq!(
+        names.len(),
+        items.items().len(),
+        "every item has a name: {command:?}"
+    );
+    for format in ["table", "wide", "yaml"] {
+        let answer = ask(&["-o", format]);
+        assert!(!answer.done().is_empty(), "{answer}");
+    }
+    for line in ask(&["-o", "jsonl"]).done().lines() {
+        let value: Value = serde_json::from_str(line).expect("JSON on each line");
+        let faults = schema.faults(&schema.item_of(kind), &value);
+        assert!(faults.is_empty(), "{faults:#?} in {command:?} -o jsonl");
+    }
+    let quiet = ask(&["-q"]).done();
+    let quiet: Vec<&str> = quiet.lines().collect();
+    assert_eq!(quiet, names, "{command:?} -q");
+    let picked = made.site.json(&[command, &["--fields", "name"]].concat());
+    for item in picked.items() {
+        let fields = item.as_object().map_or(0, serde_json::Map::len);
+        assert_eq!(fields, 1, "{command:?} --fields name: {item}");
+    }
+    let none = made
+        .site
+        .json(&[command, &["--filter", "name=nobody"]].concat());
+    assert!(none.items().is_empty(), "{command:?} --filter: {}", none.0);
+    let one = format!("name={}", names.first().copied().unwrap_or_default());
+    let one = made.site.json(&[command, &["--filter", &one]].concat());
+    assert!(!one.items().is_empty(), "{command:?} --filter: {}", one.0);
+    ask(&["--fields", "nonsense"])
+        .refused(2, "USAGE")
+        .says("fields are");
+}
+
+/// Commands that only look and whose answer does not change between two looks.
+const CALM: &[&str] = &[
+    "status",
+    "top",
+    "node list",
+    "node show",
+    "framework list",
+    "framework show",
+    "task list",
+    "task show",
+    "quota tree",
+    "quota show",
+    "admin raft status",
+    "agent show",
+    "batch list",
+    "batch history",
+    "batch show",
+    "ps",
+    "why",
+    "context list",
+    "config show",
+    "help",
+    "version",
+];
+
+#[test]
+fn every_command_prints_what_the_schema_says_in_every_format() {
+    let made = made();
+    let schema = Schema::of(&made.site);
+    let hoarder = hoard(&made.site);
+    show_offer(&made.site, &schema);
+    hoarder.shutdown_background();
+    let apart: BTreeSet<&str> = APART.iter().map(|(command, _)| *command).collect();
+    let asked = asked(&made);
+    let known: BTreeSet<String> = asked
+        .iter()
+        .map(|(command, ..)| (*command).to_owned())
+        .chain(apart.iter().map(|command| (*command).to_owned()))
+        .collect();
+    assert_eq!(
+        leaves(&made.site),
+        known,
+        "a command without a check, or a check without one"
+    );
+    let mut seen = BTreeSet::new();
+    for (command, arguments, code, prints) in &asked {
+        let words: Vec<&str> = command.split(' ').collect();
+        let whole = [words.as_slice(), arguments.as_slice()].concat();
+        if let Prints::Kind(kind) = *prints {
+            seen.insert(kind.to_owned());
+            if CALM.contains(command) {
+                other_formats(&made, &schema, &whole, kind);
+            }
+        }
+        let at = words.len();
+        let with = [&whole[..at], &["-o", "json"], &whole[at..]].concat();
+        let answer = made.site.mete(&with);
+        assert_eq!(answer.code, *code, "{answer}");
+        // One that is open is looked at above: they come and go.
+        if *command != "offer show" {
+            check(&schema, &answer, *prints);
+        }
+        if *command == "bench replay" {
+            let replay: Value = serde_json::from_str(&answer.stdout).expect("JSON");
+            let placed = &replay["items"][0]["placed"];
+            assert_eq!(*placed, 2, "both pods fit: {answer}");
+        }
+    }
+    // Lists inside of something else are only ever shown there; ports as long as they are open; and
+    // a cluster of Kubernetes is looked at where there is one.
+    let inner = [
+        "ClaimList",
+        "ElementList",
+        "LedgerRunList",
+        "ForwardedPortList",
+        "KubeCheck",
+    ];
+    let inner = inner.map(str::to_owned);
+    let unseen: Vec<String> = schema
+        .kinds()
+        .difference(&seen)
+        .filter(|kind| !inner.contains(kind))
+        .cloned()
+        .collect();
+    assert!(
+        unseen.is_empty(),
+        "kinds that no command prints: {unseen:?}"
+    );
+}
+
+#[test]
+fn readiness_errors_and_progress_are_described_too() {
+    let mut site = Site::dev(&[]);
+    let schema = Schema::of(&site);
+    let said = site.daemon("dev").said();
+    let line = said.lines().find(|line| line.contains("DevReady"));
+    let ready: Value = serde_json::from_str(line.expect("a line")).expect("JSON");
+    assert_eq!(schema.faults("DevReady", &ready), Vec::<String>::new());
+    for args in [&["node", "show", "nope"][..], &["node", "lsit"]] {
+        let answer = site.mete(&[args, &["-o", "json"]].concat());
+        let error: Value = serde_json::from_str(&answer.stderr).expect("an error in JSON alone");
+        assert_eq!(
+            schema.faults("Error", &error),
+            Vec::<String>::new(),
+            "{answer}"
+        );
+    }
+    let flags = [
+        "submit",
+        "--wait",
+        "--progress",
+        "json",
+        "--cpus",
+        "0.1",
+        "--",
+        "sleep",
+        "1",
+    ];
+    let answer = site.mete(&flags);
+    assert_eq!(answer.code, 0, "{answer}");
+    let lines = answer.stderr.lines().filter(|line| line.starts_with('{'));
+    let lines: Vec<Value> = lines
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
+    assert!(!lines.is_empty(), "nothing was said while it ran: {answer}");
+    for line in lines {
+        assert_eq!(
+            schema.faults("Progress", &line),
+            Vec::<String>::new(),
+            "{answer}"
+        );
+    }
+    let silent = site.mete(&["run", "--progress", "none", "--cpus", "0.1", "--", "true"]);
+    assert_eq!(silent.stderr, "", "{silent}");
+}
+
+#[test]
+fn the_validator_finds_what_is_wrong() {
+    let site = Site::new();
+    let schema = Schema::of(&site);
+    let good = json!({ "name": "mete", "version": "1", "protocols": ["p"] });
+    assert_eq!(schema.faults("version", &good), Vec::<String>::new());
+    for (bad, why) in [
+        (json!({ "name": "mete" }), "version.version is missing"),
+        (json!({ "name": 7, "version": "1" }), "version.name is 7"),
+        (
+            json!({ "name": "m", "version": "1", "x": 1 }),
+            "version.x is not described",
+        ),
+        (json!([]), "version is []"),
+    ] {
+        let faults = schema.faults("version", &bad);
+        assert!(
+            faults.iter().any(|fault| fault.contains(why)),
+            "{why}: {faults:?}"
+        );
+    }
+}
+
+#[test]
+fn check_turns_what_is_amiss_into_its_exit_code_and_changes_no_data() {
+    let mut site = Site::cluster();
+    let plain = site.json(&["node", "list"]);
+    let checked = site.mete(&["node", "list", "--check", "-o", "json"]);
+    assert_eq!(checked.code, 0, "{checked}");
+    assert_eq!(
+        crate::support::ask::Envelope::read(&checked).texts("name"),
+        plain.texts("name")
+    );
+    let flags = ["submit", "--name", "huge", "--cpus", "5000", "--", "true"];
+    let job = site.mete(&flags).done();
+    until("the job to be known to wait", || {
+        let answer = site.mete(&["why", "job", &job]);
+        holds(answer.code == 0, || answer.to_string())
+    });
+    for args in [
+        &["why", "job", &job][..],
+        &["batch", "show", &job],
+        &["batch", "list"],
+    ] {
+        assert_eq!(site.mete(args).code, 0, "a query that worked is no failure");
+        let answer = site.mete(&[args, &["--check"]].concat());
+        answer.refused(9, "CHECK_FAILED");
+        assert!(
+            !answer.stdout.is_empty(),
+            "what was found is shown: {answer}"
+        );
+    }
+    site.kill("n1");
+    until("the node to be amiss", || {
+        let answer = site.mete(&["node", "list", "--check"]);
+        holds(answer.code == 9, || answer.to_string())
+    });
+    let node = site.node("n1");
+    let answer = site.mete(&["node", "list", "--check"]);
+    answer
+        .refused(9, "CHECK_FAILED")
+        .says(&node)
+        .says("unreachable");
+    assert!(answer.stdout.contains(&node), "{answer}");
+    site.mete(&["status", "--check"]).refused(9, "CHECK_FAILED");
+    assert_eq!(site.mete(&["status"]).code, 0);
+    for args in [&["quota", "set", "x", "--check"][..], &["dev", "--dry-run"]] {
+        site.mete(args)
+            .refused(2, "USAGE")
+            .says("does nothing here");
+    }
+}
+
+#[test]
+fn a_watch_says_first_what_is_and_then_what_changes() {
+    let mut site = Site::dev(&["--nodes", "0", "--fake", "1"]);
+    let commands: [(&str, &[&str]); 3] = [
+        ("stream", &["quota", "tree", "--watch", "-o", "json"]),
+        ("again", &["quota", "tree", "--watch=0.2", "-o", "json"]),
+        ("status", &["status", "--watch=0.2", "-q"]),
+    ];
+    for (name, args) in commands {
+        site.spawn(name, args);
+    }
+    let said = |site: &mut Site, name: &str, text: &str| {
+        until(&format!("{name} to say {text}"), || {
+            let said = site.daemon(name).alive()?;
+            holds(said.contains(text), || said)
+        });
+    };
+    for name in ["stream", "again"] {
+        said(&mut site, name, "\"path\":\"batch\"");
+    }
+    let id = site.json(&["status"]).one()["cluster_id"].clone();
+    let id = id.as_str().expect("an id").to_owned();
+    until("the status to be said twice", || {
+        let said = site.daemon("status").alive()?;
+        holds(said.matches(&id).count() >= 2, || said)
+    });
+    site.mete(&["quota", "set", "late"]).done();
+    for name in ["stream", "again"] {
+        said(&mut site, name, "\"path\":\"late\"");
+        let lines: BTreeMap<usize, Value> = site
+            .daemon(name)
+            .said()
+            .lines()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .enumerate()
+            .collect();
+        assert!(lines.len() >= 4, "each item is a line of JSON: {lines:?}");
+    }
+}

@@ -1,0 +1,49 @@
+//! Every example runs as its README says, and prints what stands there.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::support::Site;
+
+const EXAMPLES: &str = "framework-sdk/batch/examples";
+
+/// Seconds after which one is ended.
+const LONGEST: &str = "180";
+
+/// The lines behind the command in the README's first block.
+fn promised(folder: &Path) -> String {
+    let readme = std::fs::read_to_string(folder.join("README.md")).expect("a README");
+    let (_, rest) = readme.split_once("$ sh run.sh\n").expect("how to run it");
+    let (printed, _) = rest.split_once("```").expect("the end of the block");
+    printed.to_owned()
+}
+
+#[test]
+fn examples_print_what_their_readmes_say() {
+    let site = Site::dev(&[]);
+    let program = Path::new(env!("CARGO_BIN_EXE_mete"));
+    let path = std::env::var("PATH").unwrap_or_default();
+    let path = format!("{}:{path}", program.parent().expect("a folder").display());
+    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join(EXAMPLES);
+    let folders = std::fs::read_dir(&all).expect("examples");
+    let folders = folders.map(|entry| entry.expect("an entry").path());
+    let folders = folders.filter(|folder| folder.join("run.sh").is_file());
+    let mut folders: Vec<PathBuf> = folders.collect();
+    folders.sort();
+    assert!(folders.len() >= 5, "{folders:?}");
+    for folder in folders {
+        let ran = Command::new("timeout")
+            .args([LONGEST, "sh"])
+            .arg(folder.join("run.sh"))
+            .env("PATH", &path)
+            .env("METE_MASTER", site.address())
+            .env("FILM", site.path("work"))
+            .stdin(Stdio::null())
+            .output()
+            .expect("it runs");
+        let [printed, said] = [&ran.stdout, &ran.stderr].map(|it| String::from_utf8_lossy(it));
+        let name = folder.display();
+        assert!(ran.status.success(), "{name}: {}\n{said}", ran.status);
+        assert_eq!(printed, promised(&folder), "{name}\n{said}");
+    }
+}

@@ -1,0 +1,481 @@
+//! Jobs as people know them who come from Slurm: scripts, dependencies, signals, files.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+use crate::support::{Dice, Site, holds, until};
+
+/// As its users write it.
+const SCRIPT: &str = "#!/bin/bash
+#SBATCH --job-name=sweep
+#SBATCH --array=2-4:2%1
+#SBATCH --output=%x-%A_%a.out
+#SBATCH --mem=32M
+#SBATCH --mail-type=END
+echo \"$1 $SLURM_ARRAY_TASK_ID of $SLURM_ARRAY_TASK_COUNT in $SLURM_JOB_NAME\"
+";
+
+fn submit(site: &Site, flags: &[&str], script: &str) -> String {
+    let usual = ["submit", "--cpus", "0.1", "--memory", "16MiB"];
+    let rest = ["--", "sh", "-c", script];
+    site.mete(&[&usual[..], flags, &rest[..]].concat()).done()
+}
+
+/// What a job has written into a file of the directory that it was submitted from.
+fn written(site: &Site, name: &str) -> String {
+    let text = std::fs::read_to_string(site.path(&format!("work/{name}")));
+    text.unwrap_or_else(|error| format!("{name}: {error}"))
+}
+
+fn state(site: &Site, job: &str) -> Result<String, String> {
+    let jobs = site.json(&["batch", "list", "-A"]);
+    let row = jobs.find("job", job)?;
+    Ok(format!("{} {}", row["state"], row["waits"]))
+}
+
+#[test]
+fn jobs_wait_for_one_another_and_run_as_scripts_for_slurm() {
+    let site = Site::dev(&[]);
+    let held = submit(&site, &["--name", "held", "--hold"], "true");
+    let warned = "trap 'echo warned; exit 0' USR1; echo begun; while :; do sleep 0.1; done";
+    let flags = ["--time", "1h", "--signal", "USR1@59m58s", "--out", "%x.out"];
+    let warned = submit(&site, &[&["--name", "warned"], &flags[..]].concat(), warned);
+    let told = "trap 'exit 5' USR2; touch told; while :; do sleep 0.1; done";
+    let told = submit(&site, &["--name", "told"], told);
+
+    // The script's own lines, its arguments, and what it finds in its environment.
+    std::fs::write(site.path("work/sweep.sh"), SCRIPT).expect("a script");
+    let path = site.arg("work/sweep.sh");
+    let sweep = site.mete(&["submit", &path, "--cpus", "0.1", "--", "point"]);
+    sweep.says("line 6: --mail-type does nothing here");
+    let sweep = sweep.done();
+    let behind = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");
+    let never = submit(
+        &site,
+        &["--name", "never", "-d", &format!("afterok:{behind}")],
+        "",
+    );
+    assert_eq!(site.mete(&["batch", "wait", &behind]).code, 3);
+    for index in [2, 4] {
+        let text = written(&site, &format!("{sweep}_{index}.out"));
+        assert_eq!(text, format!("point {index} of 2 in sweep\n"));
+    }
+    until("what can never run to be cancelled", || {
+        let state = state(&site, &never)?;
+        holds(state.starts_with("\"CANCELLED\""), || state)
+    });
+
+    until("the job to be ready for a signal", || {
+        holds(site.path("work/told").exists(), || "it is not".to_owned())
+    });
+    site.mete(&["batch", "signal", "USR2", &told]).done();
+    assert_eq!(site.mete(&["batch", "wait", &told]).code, 5);
+    assert_eq!(site.mete(&["batch", "wait", &warned]).code, 0);
+    assert_eq!(written(&site, "warned.out"), "begun\nwarned\n");
+
+    let why = site.mete(&["why", "job", &held]);
+    assert!(why.stdout.contains("HELD"), "{why}");
+    site.mete(&["batch", "release", &held]).done();
+    assert_eq!(site.mete(&["batch", "wait", &held]).code, 0);
+}
+
+/// Loads its data, and doubles numbers. It fails at 13 for good, ends at 5 the first time, and
+/// takes too long at 8 the first time.
+const DOUBLES: &str = r#"echo loaded >&2; echo '{"ready":true}'
+while read -r line; do
+  number=${line##*:}; number=${number%\}}
+  case "$line" in
+    *'"attempt":1,"input":5}') exit 3;;
+    *'"attempt":1,"input":8}') sleep 60;;
+    *'"input":13}') echo '{"ok":false,"error":"unlucky"}'; continue;;
+  esac
+  echo "{\"ok\":true,\"output\":$((number * 2))}"
+done"#;
+
+#[test]
+fn programs_that_stay_take_many_tasks_and_lose_none() {
+    let site = Site::dev(&[]);
+    let session = [
+        ["batch", "session", "start", "double"],
+        ["--max", "2", "--task-timeout", "2s"],
+        ["--cpus", "0.1", "--memory", "16MiB"],
+        ["--", "sh", "-c", DOUBLES],
+    ];
+    let session = site.mete(&session.concat()).done();
+    let tasks: String = (0..40).map(|number| format!("{number}\n")).collect();
+    std::fs::write(site.path("work/tasks.jsonl"), tasks).expect("a file of tasks");
+    let path = site.arg("work/tasks.jsonl");
+    let submitted = site.mete(&["submit", "--session", &session, "--retries", "1", &path]);
+    let job = submitted.done();
+    assert_eq!(site.mete(&["batch", "wait", &job]).code, 1, "one failed");
+
+    let answers = site.mete(&["logs", &job]);
+    let mut outputs: Vec<u64> = answers
+        .stdout
+        .lines()
+        .map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"))
+        .map(|answer| answer["output"].as_u64().expect("a number"))
+        .collect();
+    outputs.sort_unstable();
+    let expected: Vec<u64> = (0..40).filter(|it| *it != 13).map(|it| it * 2).collect();
+    assert_eq!(outputs, expected, "{answers}");
+    let failed = site.mete(&["batch", "show", &format!("{job}/13")]);
+    assert!(failed.stdout.contains("unlucky"), "{failed}");
+
+    let sessions = site.json(&["batch", "session", "list", "-A"]);
+    let row = sessions.find("job", &session).expect("it is open");
+    assert!(
+        row["elements"].as_u64() <= Some(2),
+        "the programs stayed: {row}"
+    );
+    site.mete(&["batch", "session", "stop", "--drain", &session])
+        .done();
+    until("the session to end", || {
+        let state = state(&site, &session)?;
+        holds(state.starts_with("\"COMPLETED\""), || state)
+    });
+    let late = site.mete(&["submit", "--session", &session, &path]);
+    late.refused(1, "ALREADY_TERMINAL");
+}
+
+#[test]
+fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
+    let site = Site::dev(&[]);
+    let loads = format!("echo >{}; exec sleep 1000", site.arg("work/loads"));
+    let session = [
+        ["batch", "session", "start", "slow"],
+        ["--min=1", "--max=1", "--cpus=0.1", "--memory=16MiB"],
+        ["--", "sh", "-c", &loads],
+    ];
+    let session = site.mete(&session.concat()).done();
+    until("the program to load", || {
+        holds(site.path("work/loads").exists(), String::new)
+    });
+    site.mete(&["batch", "session", "stop", "--drain", &session])
+        .done();
+    until("the session to end", || {
+        let state = state(&site, &session)?;
+        holds(state.starts_with("\"COMPLETED\""), || state)
+    });
+}
+
+// Case 123.
+#[test]
+fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "500m,512MiB"]);
+    site.start_batch();
+    let runs = submit(&site, &["--gang", "3", "--time", "50m"], "exec sleep 1000");
+    until_running(&site, &runs);
+    let wide = submit(
+        &site,
+        &["--gang", "5", "--time", "1h"],
+        "echo wide >> order",
+    );
+    let told = |job: &str, texts: [&str; 2]| {
+        until("a job to be told why it waits", || {
+            let why = site.mete(&["why", "job", job]);
+            holds(texts.iter().all(|text| why.stdout.contains(text)), || {
+                why.to_string()
+            })
+        });
+    };
+    told(&wide, ["expected start in 49m", "position 1 of 1"]);
+    let long = submit(&site, &["--time", "2h"], "echo long >> order");
+    let short = submit(&site, &["--time", "10m"], "echo short >> order");
+    site.mete(&["batch", "wait", &short]).done();
+    told(&long, [&wide, "position 2 of 2"]);
+    assert_eq!(site.json(&["batch", "history"]).texts("job"), [&short]);
+
+    site.mete(&["batch", "cancel", &runs, "--yes"]).done();
+    site.mete(&["batch", "wait", &long]).done();
+    assert!(written(&site, "order").starts_with("short\nwide\n"));
+}
+
+// Case 125. With METE_LONG=1 it is killed 200 times in 10 000 elements.
+#[test]
+fn every_element_runs_once_however_often_the_framework_is_killed() {
+    let is_long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
+    let (kills, elements) = if is_long { (200, 10_000) } else { (10, 500) };
+    let (mut site, mut dice) = (Site::cluster(), Dice::new());
+    let array = format!("0-{}", elements - 1);
+    let flags = ["--array", &array, "--throttle", "12"];
+    let job = submit(&site, &flags, "echo $METE_INDEX >> ran");
+    let path = site.path("work/ran");
+    let ran = || -> Vec<u64> {
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        text.lines().filter_map(|line| line.parse().ok()).collect()
+    };
+    // Some lie so close together that it dies while it starts.
+    let mut moments: Vec<u64> = (0..kills).map(|_| dice.below(elements - 150)).collect();
+    moments.sort_unstable();
+    for moment in moments {
+        until("the array to get on", || {
+            site.daemon("batch").alive()?;
+            let so_far = ran().len() as u64;
+            holds(so_far >= moment, || {
+                format!("{so_far} of {moment} have run")
+            })
+        });
+        site.kill("batch");
+        assert!((ran().len() as u64) < elements, "killed too late to tell");
+        site.restart("batch");
+    }
+    site.wait_for_batch();
+    site.mete(&["batch", "wait", &job]).done();
+    let mut ran = ran();
+    ran.sort_unstable();
+    assert_eq!(ran, (0..elements).collect::<Vec<_>>());
+    assert_eq!(site.json(&["batch", "list"]).one()["completed"], elements);
+    assert_eq!(
+        site.json(&["batch", "stats", &job]).one()["attempts"],
+        elements
+    );
+}
+
+#[test]
+fn an_element_is_held_to_its_limits_of_cpu_and_processes() {
+    if !rustix::process::geteuid().is_root() {
+        return mete_test_support::lacks("limits of CPU and processes: they need root");
+    }
+    let site = Site::cluster();
+    let run = |limit, script| site.mete(&["run", limit, "--", "bash", "-c", script]);
+    let burns = "TIMEFORMAT=%P; { time timeout 2 sh -c 'while :; do :; done'; } 2>&1; true";
+    let percent: f64 = run("--cpu-limit=0.05", burns)
+        .done()
+        .parse()
+        .expect("a number");
+    assert!(percent < 10.0, "{percent} % of a CPU");
+    let forks = "exec sh -c 'for i in 1 2 3 4 5 6; do sleep 5 & done'";
+    run("--pids-limit=7", forks).done();
+    let refused = run("--pids-limit=6", forks);
+    assert!(refused.to_string().contains("fork"), "{refused}");
+}
+
+#[test]
+fn elements_that_reuse_a_grant_have_ends_and_files_of_their_own_and_run_once() {
+    let mut site = Site::cluster();
+    let script = "echo $METE_INDEX >> ran; echo $PPID
+case $METE_INDEX in 3) exit 7;; 5) sleep 1000;; 7) [ $METE_ATTEMPT = 2 ] || exit 75;; esac";
+    let flags = "submit --array=1-399:2 --reuse=3 --cpus=0.1 --time=5s --out=%a.out --retries=1 \
+                 --retry-on=75 -- sh -c";
+    let job = site
+        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
+        .done();
+    until("some to have run", || {
+        holds(site.path("work/21.out").exists(), String::new)
+    });
+    site.kill("batch");
+    site.restart("batch");
+    site.wait_for_batch();
+    assert_ne!(site.mete(&["batch", "wait", &job, "--timeout=90s"]).code, 0);
+    let shown = site.json(&["batch", "show", &job]);
+    let elements = &shown.one()["elements_list"];
+    let ends = [0, 1, 2, 3].map(|at| elements[at]["state"].clone());
+    assert_eq!(ends, ["COMPLETED", "FAILED", "TIMEOUT", "COMPLETED"]);
+    assert_eq!(elements[1]["exit_code"], 7);
+    let read = |name: &str| std::fs::read_to_string(site.path("work").join(name)).expect(name);
+    assert_eq!(read("ran").lines().count(), 201, "one was tried twice");
+    let parents: std::collections::BTreeSet<String> = (1..400)
+        .step_by(2)
+        .map(|index| read(&format!("{index}.out")))
+        .collect();
+    assert!(parents.len() <= 4, "{parents:?}");
+    until("the grants to be given back", || {
+        let tasks = site.json(&["task", "list", "--state", "running"]);
+        holds(tasks.items().is_empty(), || format!("{:?}", tasks.items()))
+    });
+    assert_ne!(site.mete(&["batch", "requeue", &job]).code, 0);
+}
+
+#[test]
+fn an_element_leaves_nothing_in_the_grant_that_the_next_one_reuses() {
+    let site = Site::cluster();
+    let script = "flock -n lock true || exit 9; test $METE_MASTER = nowhere || exit 8
+exec 3>lock; flock 3; setsid sleep 1000 &";
+    let flags = "submit --array=0-9 --reuse=1 --cpus=0.1 --env=METE_MASTER=nowhere -- sh -c";
+    let job = site
+        .mete(&flags.split(' ').chain([script]).collect::<Vec<_>>())
+        .done();
+    site.mete(&["batch", "wait", &job, "--timeout=50s"]).done();
+    let shown = site.json(&["batch", "show", &job]);
+    let executors = shown.one()["in_session"].as_str().expect("a job");
+    site.mete(&["batch", "wait", executors, "--timeout=50s"])
+        .done();
+}
+
+#[test]
+fn an_array_says_why_its_executors_do_not_run() {
+    let site = Site::cluster();
+    let submit = |flag| {
+        site.mete(&["submit", "--array=0-3", "--reuse=1", flag, "--", "true"])
+            .done()
+    };
+    for (flag, field, code) in [
+        ("--chdir=/nope", "reason", "EXEC_FAILED"),
+        ("--cpus=500", "waits", "INFEASIBLE"),
+    ] {
+        let job = submit(flag);
+        until(code, || {
+            let said = site.json(&["batch", "show", &job]).one()[field].to_string();
+            holds(said.contains(code), || said.clone())
+        });
+    }
+}
+
+fn until_running(site: &Site, job: &str) {
+    until("a job to run", || {
+        let state = state(site, job)?;
+        holds(state.starts_with("\"RUNNING\""), || state)
+    });
+}
+
+#[test]
+fn who_waits_for_a_submission_gives_up_in_time() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    let said = site.mete(&["submit", "--hold", "--wait", "--timeout=3s", "--", "true"]);
+    assert_eq!(said.code, 7, "{said}");
+}
+
+#[test]
+fn many_executors_may_die_at_once() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "1,1GiB"]);
+    site.start_batch();
+    let script = "mkdir died$METE_INDEX || exit 0
+        until [ $(ls -d died* | wc -l) = 6 ]; do sleep 0.05; done; kill -9 $PPID";
+    let array = submit(&site, &["--array=0-5", "--reuse=6"], script);
+    site.mete(&["batch", "wait", &array]).done();
+}
+
+// Case Q131.
+#[test]
+fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "500m,512MiB"]);
+    site.start_batch();
+    let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
+    until_running(&site, &runs);
+    let wide = submit(&site, &["--gang", "5", "--time", "1h"], "true");
+    let long = submit(&site, &["--time", "1h", "--time-min", "45m"], "true");
+    let flags = ["--array", "0-1%1", "--time", "1h", "--time-min", "10m"];
+    let script = "echo $METE_TIME_LIMIT > limit$METE_INDEX; until [ -e go ]; do sleep 0.05; done";
+    let array = submit(&site, &flags, script);
+    until_running(&site, &array);
+    assert!(state(&site, &long).expect("there").starts_with("\"PENDING"));
+    site.mete(&["batch", "cancel", &wide, "--yes"]).done();
+    site.mete(&["batch", "wait", &long]).done();
+    std::fs::write(site.path("work/go"), "").expect("a file");
+    site.mete(&["batch", "wait", &array]).done();
+    let [first, next] =
+        ["limit0", "limit1"].map(|it| written(&site, it).trim().parse::<u32>().expect("seconds"));
+    assert!((2_100..=2_400).contains(&first), "{first}");
+    assert_eq!(next, 3_600);
+    site.mete(&["submit", "--time-min", "1m", "--", "true"])
+        .says("--time-min needs a --time");
+}
+
+#[test]
+fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_deadline() {
+    let site = lent("10m");
+    let program = r#"echo '{"ready":true}'; touch here$METE_INDEX
+        while read -r task; do sleep 0.2; echo '{"ok":true}'; done; echo bye >> left"#;
+    let session = [
+        ["batch", "session", "start", "stays"],
+        ["--max", "2", "--min", "2"],
+        ["--cpus", "0.1", "--memory", "16MiB"],
+        ["--", "sh", "-c", program],
+    ];
+    let session = site.mete(&session.concat()).done();
+    std::fs::write(site.path("work/tasks"), "1\n".repeat(2_000)).expect("a file");
+    until_running(
+        &site,
+        &site
+            .mete(&["submit", "--session", &session, &site.arg("work/tasks")])
+            .done(),
+    );
+    // The youngest, which the broker suggests; to the framework they are the dearest.
+    let dear = submit(
+        &site,
+        &["--array", "0-1", "--priority", "5"],
+        "touch dear$METE_INDEX; exec sleep 1000",
+    );
+    until("the node to be full", || {
+        let all = ["here0", "here1", "dear0", "dear1"]
+            .map(|it| site.path(&format!("work/{it}")).exists());
+        holds(all == [true; 4], || format!("{all:?}"))
+    });
+    let owner = submit(
+        &site,
+        &["--role", "service", "--gang", "2"],
+        "echo $METE_JOB_ID $METE_GENERATION > gang",
+    );
+    site.mete(&["batch", "wait", &owner, "--timeout", "45s"])
+        .done();
+    assert_eq!(written(&site, "gang"), format!("{owner} 1\n"));
+    assert_eq!(written(&site, "left"), "bye\nbye\n");
+    until_running(&site, &dear);
+}
+
+/// A node of 0.4 CPUs, of which `service` owns the half and gets it back after so long.
+fn lent(grace: &str) -> Site {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share", "400m,512MiB"]);
+    site.mete(&[
+        "quota",
+        "set",
+        "service",
+        "--guarantee=cpu=0.2",
+        "--grace",
+        grace,
+    ])
+    .done();
+    site.spawn(
+        "batch",
+        &[
+            "batch",
+            "start",
+            "--listen=127.0.0.1:0",
+            "--role=batch",
+            "--role=service",
+        ],
+    );
+    site.wait_for_batch();
+    site
+}
+
+#[test]
+fn a_launcher_saves_its_work_and_resumes_though_the_framework_is_killed_meanwhile() {
+    let mut site = lent("10m");
+    let script = "[ -e saved ] && { touch resumed; exit; }
+        trap 'touch warned; until [ -e go ]; do sleep 0.05; done; touch saved; exit 0' USR1
+        touch begun; while :; do sleep 0.05; done";
+    let job = submit(
+        &site,
+        &["--gang=4", "--launcher", "--signal=USR1@10m"],
+        script,
+    );
+    let there = |site: &Site, name: &str| {
+        until(name, || {
+            holds(site.path("work").join(name).exists(), String::new)
+        })
+    };
+    there(&site, "begun");
+    submit(&site, &["--role=service"], "true");
+    there(&site, "warned");
+    site.kill("batch");
+    std::fs::write(site.path("work/go"), "").expect("a file");
+    there(&site, "saved");
+    site.restart("batch");
+    site.wait_for_batch();
+    there(&site, "resumed");
+    site.mete(&["batch", "wait", &job]).done();
+}

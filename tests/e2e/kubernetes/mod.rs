@@ -1,0 +1,520 @@
+//! Pods of a real control plane on nodes of a real cluster: `mete kube start` between them.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+mod claims;
+
+mod machines;
+mod outages;
+mod rights;
+mod sharing;
+mod sizes;
+mod stage;
+mod upgrade;
+
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::net::TcpStream;
+
+use crate::support::{Site, holds, kube, until};
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+use mete_test_support::control_plane::{self, ControlPlane};
+use serde_json::{Value, json};
+
+/// What `kubectl get -o json` says.
+fn get(plane: &ControlPlane, what: &[&str]) -> Result<Value, String> {
+    let said = plane.kubectl(&[&["get", "-o", "json"], what].concat());
+    let text = String::from_utf8_lossy(&said.stdout);
+    serde_json::from_str(&text).map_err(|_| format!("{said:?}"))
+}
+
+fn pods(plane: &ControlPlane, label: &str) -> Result<Vec<Value>, String> {
+    let list = get(plane, &["pods", "-l", &format!("app={label}")])?;
+    Ok(list["items"].as_array().cloned().unwrap_or_default())
+}
+
+/// Its containers run, and it can be reached.
+fn is_running(pod: &Value) -> bool {
+    let conditions = pod["status"]["conditions"].as_array();
+    let mut conditions = conditions.into_iter().flatten();
+    let is_ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
+    is_ready && pod["status"]["phase"] == "Running" && pod["status"]["podIP"].is_string()
+}
+
+fn name_of(pod: &Value) -> String {
+    pod["metadata"]["name"].as_str().expect("a name").to_owned()
+}
+
+/// What kubectl says when all is well.
+fn done(plane: &ControlPlane, arguments: &[&str]) -> String {
+    let said = plane.kubectl(arguments);
+    assert!(said.status.success(), "{arguments:?}: {said:?}");
+    String::from_utf8_lossy(&said.stdout).into_owned()
+}
+
+/// A Deployment whose pods tell whoever calls what their settings say.
+fn deployment(name: &str, replicas: u32, cpu: &str) -> String {
+    let asked = json!({ "cpu": cpu, "memory": "32Mi" });
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": { "name": name },
+        "spec": {
+            "replicas": replicas,
+            "selector": { "matchLabels": { "app": name } },
+            "template": {
+                "metadata": { "labels": { "app": name } },
+                "spec": {
+                    "terminationGracePeriodSeconds": 1,
+                    "containers": [{
+                        "name": "main", "image": IMAGE, "imagePullPolicy": "Never",
+                        "command": ["sh", "-c", SERVE],
+                        "resources": { "requests": asked, "limits": asked },
+                        "readinessProbe": { "tcpSocket": { "port": 8080 }, "periodSeconds": 1 },
+                        "volumeMounts": [{ "name": "settings", "mountPath": "/settings" }],
+                    }],
+                    "volumes": [{ "name": "settings", "configMap": { "name": "settings" } }],
+                },
+            },
+        },
+    })
+    .to_string()
+}
+
+/// What a container of a Deployment here does.
+const SERVE: &str = "echo up; exec nc -ll -p 8080 -e cat /settings/color";
+
+/// What pods here need beside themselves.
+const SETTINGS: &str = r#"{"apiVersion": "v1", "kind": "List", "items": [
+{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"},
+ "data": {"color": "blue"}},
+{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keys"},
+ "stringData": {"door": "s3cret"}}]}"#;
+
+/// A step before, then a container that shows what it was given.
+const JOB: &str = r#"{"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "once"},
+"spec": {"backoffLimit": 0, "template": {"spec": {"restartPolicy": "Never",
+ "volumes": [{"name": "work", "emptyDir": {}}],
+ "initContainers": [{"name": "before", "image": "IMAGE", "imagePullPolicy": "Never",
+  "command": ["sh", "-c", "echo from a step > /data/step"],
+  "volumeMounts": [{"name": "work", "mountPath": "/data"}]}],
+ "containers": [{"name": "main", "image": "IMAGE", "imagePullPolicy": "Never",
+  "command": ["sh", "-c",
+   "cat /data/step; sleep 1; echo $KEY on $NODE; wc -c < /var/run/secrets/$API/namespace"],
+  "env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "keys", "key": "door"}}},
+   {"name": "API", "value": "kubernetes.io/serviceaccount"},
+   {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+  "volumeMounts": [{"name": "work", "mountPath": "/data"}]}]}}}}"#;
+
+/// For a node that somebody names.
+const PLACED: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "NAME"},
+"spec": {"nodeName": "NODE", "terminationGracePeriodSeconds": 1,
+ "containers": [{"name": "main", "image": "IMAGE", "imagePullPolicy": "Never",
+ "command": ["sleep", "1000"], "resources": {"requests": {"cpu": "CPU"}}}]}}"#;
+
+/// A set of either kind.
+const SET: &str = r#"{"apiVersion": "apps/v1", "kind": "KIND", "metadata": {"name": "set"},
+"spec": {"selector": {"matchLabels": {"app": "set"}},
+ "template": {"metadata": {"labels": {"app": "set"}}, "spec": {"terminationGracePeriodSeconds": 1,
+ "containers": [{"name": "main", "image": "IMAGE", "imagePullPolicy": "Never",
+ "command": ["sleep", "1000"], "resources": {"requests": {"cpu": "10m"}}}]}}}}"#;
+
+/// Whole CPUs, as much asked for as permitted; and an input that somebody types into.
+const PINNED: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned"},
+"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "IMAGE",
+ "imagePullPolicy": "Never", "stdin": true, "stdinOnce": true,
+ "command": ["sh", "-c", "grep Cpus_allowed_list /proc/self/status; head -n 1"],
+ "resources": {"limits": {"cpu": "1", "memory": "32Mi"}}}]}}"#;
+
+/// At a pod that runs: its output, commands beside it, files, its port.
+fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
+    assert_eq!(done(plane, &["logs", pod]), "up\n");
+    let exec = |script: &str| plane.fed(&["exec", "-i", pod, "--", "sh", "-c", script], "typed");
+    let said = exec("cat; echo; echo aside >&2; exit 3");
+    assert_eq!(said.status.code(), Some(3), "{said:?}");
+    assert_eq!(String::from_utf8_lossy(&said.stdout), "typed\n");
+    assert!(
+        String::from_utf8_lossy(&said.stderr).starts_with("aside\n"),
+        "{said:?}"
+    );
+
+    std::fs::write(site.path("carried"), "there and back").expect("a file");
+    let (from, back) = (site.arg("carried"), site.arg("returned"));
+    let inside = format!("{pod}:/tmp/carried");
+    done(plane, &["cp", &from, &inside]);
+    done(plane, &["cp", &inside, &back]);
+    let returned = std::fs::read_to_string(&back).expect("it came back");
+    assert_eq!(returned, "there and back");
+
+    let mut forward = plane.begin_kubectl(&["port-forward", pod, ":8080"]);
+    // It goes on telling: who stops listening ends it.
+    let mut lines = BufReader::new(forward.stdout.take().expect("a pipe")).lines();
+    let told = lines.next().expect("a line").expect("text");
+    let port = told.strip_prefix("Forwarding from 127.0.0.1:");
+    let port = port.and_then(|rest| rest.split(' ').next()?.parse::<u16>().ok());
+    let mut stream = TcpStream::connect(("127.0.0.1", port.expect(&told))).expect("it listens");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("it answers");
+    forward.kill().expect("it is there");
+    let ended = forward.wait_with_output().expect("its end");
+    assert_eq!(answer, "blue", "{ended:?}");
+}
+
+/// What tools ask a node for by way of the API server: what its pods use.
+fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
+    let ask = |path: &str| {
+        done(
+            plane,
+            &[
+                "get",
+                "--raw",
+                &format!("/api/v1/nodes/{node}/proxy/{path}"),
+            ],
+        )
+    };
+    let summary: Value = serde_json::from_str(&ask("stats/summary")).expect("JSON");
+    let mut pods = summary["pods"].as_array().expect("pods").iter();
+    let ours = pods
+        .find(|it| it["podRef"]["name"] == pod)
+        .expect("this one");
+    assert!(
+        ours["memory"]["workingSetBytes"].as_u64() > Some(0),
+        "{ours}"
+    );
+    let metrics = ask("metrics/cadvisor");
+    let named = format!("image={IMAGE:?},namespace=\"default\",pod={pod:?}");
+    assert_eq!(metrics.matches(&named).count(), 3, "{metrics}");
+    let metrics = ask("metrics/resource");
+    let named = format!("pod=\"{pod}\"");
+    assert!(
+        metrics.lines().any(|line| line.contains(&named)),
+        "{metrics}"
+    );
+}
+
+/// Pods that somebody else has put on a node: one fits, the other says what is missing.
+fn late_pods(plane: &ControlPlane, node: &str) {
+    for (name, cpu) in [("small", "50m"), ("large", "64")] {
+        let pod = PLACED.replace("IMAGE", IMAGE).replace("NODE", node);
+        plane.apply(&pod.replace("NAME", name).replace("CPU", cpu));
+    }
+    done(
+        plane,
+        &[
+            "wait",
+            "--for=condition=ready",
+            "--timeout=60s",
+            "pod/small",
+        ],
+    );
+    until("the large one to be refused", || {
+        let pod = get(plane, &["pod", "large"])?;
+        let status = &pod["status"];
+        let is_refused = status["phase"] == "Failed" && status["reason"] == "OutOfcpu";
+        holds(is_refused, || status.to_string())
+    });
+    done(plane, &["delete", "pod", "small", "large"]);
+
+    // Many at once, as a DaemonSet has them: each gets its grant, however many of them ask.
+    let names: Vec<String> = (0..16).map(|number| format!("pod/put-{number}")).collect();
+    let pods = names.iter().map(|name| {
+        let name = name.trim_start_matches("pod/");
+        let pod = PLACED.replace("IMAGE", IMAGE).replace("NODE", node);
+        pod.replace("NAME", name).replace("CPU", "10m")
+    });
+    let items = pods.collect::<Vec<String>>().join(",");
+    plane.apply(&format!(
+        r#"{{"apiVersion": "v1", "kind": "List", "items": [{items}]}}"#
+    ));
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let ready = ["wait", "--for=condition=ready", "--timeout=90s"];
+    done(plane, &[&ready[..], &names].concat());
+    done(plane, &[&["delete"][..], &names].concat());
+}
+
+/// Batch owns most of the node: a pod leaves by way of the Eviction API, and the job runs.
+fn the_owner_returns(site: &Site, plane: &ControlPlane) {
+    let owned = [
+        "quota",
+        "set",
+        "batch",
+        "--guarantee",
+        "cpu=1.6",
+        "--grace",
+        "10s",
+    ];
+    site.mete(&owned).done();
+    let before: Vec<String> = pods(plane, "web")
+        .expect("pods")
+        .iter()
+        .map(name_of)
+        .collect();
+    let job = [
+        "run", "--cpus", "1.5", "--memory", "16MiB", "--", "echo", "mine",
+    ];
+    assert_eq!(site.mete(&job).done(), "mine");
+    let after = pods(plane, "web").expect("pods");
+    assert!(
+        after.iter().any(|pod| !before.contains(&name_of(pod))),
+        "nobody left: {before:?}"
+    );
+    assert!(
+        after.iter().all(|pod| pod["status"]["phase"] != "Failed"),
+        "{after:?}"
+    );
+}
+
+/// One pod for each node, and pods with names that stay. Then the node is emptied: all but the
+/// first leave.
+fn sets_and_a_drain(plane: &ControlPlane, node: &str) {
+    for kind in ["DaemonSet", "StatefulSet"] {
+        plane.apply(&SET.replace("IMAGE", IMAGE).replace("KIND", kind));
+        let set = format!("{kind}/set");
+        done(plane, &["rollout", "status", &set, "--timeout", "60s"]);
+    }
+    done(plane, &["get", "pod", "set-0"]);
+    let drain = [
+        "drain",
+        node,
+        "--ignore-daemonsets",
+        "--delete-emptydir-data",
+        "--force",
+    ];
+    done(plane, &[&drain[..], &["--timeout", "60s"]].concat());
+    let left = pods(plane, "set").expect("pods");
+    let there = left.iter().filter(|pod| pod["spec"]["nodeName"] == node);
+    assert_eq!(there.count(), 1, "{left:?}");
+    done(plane, &["uncordon", node]);
+    done(plane, &["delete", "daemonset,statefulset", "set"]);
+}
+
+/// A namespace with a role of its own has a quota that ordinary tools show, and its pods count
+/// there.
+fn a_namespace_with_a_role(plane: &ControlPlane) {
+    done(plane, &["create", "namespace", "shop"]);
+    until("the quota to be there", || {
+        let quota = get(plane, &["resourcequota", "mete", "-n", "shop"])?;
+        let is_there = quota["status"]["hard"]["requests.cpu"] == "300m";
+        holds(is_there, || quota.to_string())
+    });
+    let run = [
+        "run",
+        "till",
+        "-n",
+        "shop",
+        "--image",
+        IMAGE,
+        "--image-pull-policy",
+        "Never",
+    ];
+    let asks = r#"--overrides={"spec":{"containers":[{"name":"till","image":"IMAGE",
+"imagePullPolicy":"Never","command":["sleep","1000"],"resources":{"requests":{"cpu":"100m"}}}],
+"terminationGracePeriodSeconds":1}}"#;
+    done(
+        plane,
+        &[&run[..], &[&asks.replace("IMAGE", IMAGE)]].concat(),
+    );
+    until("its use to be told", || {
+        let quota = get(plane, &["resourcequota", "mete", "-n", "shop"])?;
+        let notes = &quota["metadata"]["annotations"];
+        let note = |name: &str| notes[format!("mete/{name}")].as_str().unwrap_or_default();
+        // It owns nothing, so all that it has is borrowed.
+        let is_told = ["used", "borrowed", "target"].map(|name| note(name).contains("cpu=100m"));
+        let revision = note("revision").parse::<u64>();
+        holds(
+            is_told == [true; 3] && revision.is_ok_and(|it| it > 0),
+            || quota.to_string(),
+        )
+    });
+    done(plane, &["delete", "namespace", "shop"]);
+}
+
+/// The framework is killed: pods do not notice, and the next process goes on with them.
+fn the_framework_is_killed(site: &mut Site, plane: &ControlPlane) {
+    let before = pods(plane, "web").expect("pods");
+    site.kill("kube");
+    site.restart("kube");
+    until("logs to be there again", || {
+        let said = plane.kubectl(&["logs", &name_of(&before[0])]);
+        holds(said.stdout == b"up\n", || format!("{said:?}"))
+    });
+    let containers = |pods: &[Value]| -> Vec<Value> {
+        let statuses = pods.iter().map(|pod| &pod["status"]["containerStatuses"]);
+        statuses.cloned().collect()
+    };
+    let after = pods(plane, "web").expect("pods");
+    assert_eq!(containers(&after), containers(&before));
+}
+
+/// A Job with all that it is given, and its whole log as it comes.
+fn a_job(plane: &ControlPlane, node: &str) {
+    plane.apply(&JOB.replace("IMAGE", IMAGE));
+    until("the job to have a log", || {
+        let said = plane.kubectl(&["logs", "-f", "job/once"]);
+        let text = String::from_utf8_lossy(&said.stdout);
+        let wanted = format!("from a step\ns3cret on {node}\n7\n");
+        holds(text == wanted, || format!("{said:?}"))
+    });
+    done(
+        plane,
+        &[
+            "wait",
+            "--for=condition=complete",
+            "--timeout=60s",
+            "job/once",
+        ],
+    );
+}
+
+/// A Guaranteed pod has a core by name; who is attached to it ends it with a word.
+fn a_pinned_pod(plane: &ControlPlane) {
+    plane.apply(&PINNED.replace("IMAGE", IMAGE));
+    done(
+        plane,
+        &[
+            "wait",
+            "--for=condition=ready",
+            "--timeout=60s",
+            "pod/pinned",
+        ],
+    );
+    let pod = get(plane, &["pod", "pinned"]).expect("the pod");
+    let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
+    let granted: Value = serde_json::from_str(granted.expect("a note")).expect("JSON");
+    let core = granted["cores"].as_str().expect("a core");
+    let log = done(plane, &["logs", "pinned"]);
+    assert_eq!(
+        log.trim_end(),
+        format!("Cpus_allowed_list:\t{core}"),
+        "{pod}"
+    );
+    until("the grant to be told as an event", || {
+        let events = done(plane, &["events", "--for", "pod/pinned"]);
+        holds(events.contains(&format!("Granted cores {core}")), || events)
+    });
+    let attached = plane.fed(&["attach", "-i", "pinned"], "a last word\n");
+    let said = String::from_utf8_lossy(&attached.stdout).into_owned();
+    assert!(said.contains("a last word"), "{attached:?}");
+    until("the pod to have succeeded", || {
+        let pod = get(plane, &["pod", "pinned"])?;
+        holds(pod["status"]["phase"] == "Succeeded", || pod.to_string())
+    });
+}
+
+/// The control plane with the framework as its extender.
+fn start_kube(site: &mut Site, plane: &mut ControlPlane) {
+    let kubeconfig = plane.kubeconfig().display().to_string();
+    let checked = site.mete(&["kube", "check", "--kubeconfig", &kubeconfig]);
+    assert_eq!(checked.code, 0, "{checked}");
+    let nodes = format!("{}:0", kube::own_address());
+    let flags = ["--nodes-listen", &nodes, "--namespace", "shop=shop"];
+    kube::start(site, plane, &flags);
+}
+
+/// Three pods, and room for two: nothing is bound without a grant, and who waits says why. Gives
+/// those that run.
+fn room_for_two(site: &Site, plane: &ControlPlane, node: &str) -> Vec<Value> {
+    plane.apply(&deployment("web", 3, "200m"));
+    let running = until("two pods to run", || {
+        let pods = pods(plane, "web")?;
+        let running: Vec<Value> = pods.iter().filter(|pod| is_running(pod)).cloned().collect();
+        let why = || json!(pods).to_string();
+        holds(running.len() == 2, why).map(|()| running)
+    });
+    for pod in &running {
+        assert_eq!(pod["spec"]["nodeName"], node);
+    }
+    until("the third to say why it waits", || {
+        let pods = pods(plane, "web")?;
+        let waiting = pods.iter().find(|pod| !is_running(pod));
+        let waiting = waiting.ok_or("nobody waits")?;
+        assert!(waiting["spec"]["nodeName"].is_null(), "{waiting}");
+        let said = waiting["status"]["conditions"].to_string();
+        holds(said.contains("QUOTA_LIMIT"), || said)
+    });
+    assert_eq!(tasks(site), 2);
+
+    // More is permitted: the third follows without anybody touching it.
+    site.mete(&["quota", "set", "kubernetes", "--limit", "cpu=2"])
+        .done();
+    until("the third to run", || {
+        let pods = pods(plane, "web")?;
+        holds(pods.iter().all(is_running), || json!(pods).to_string())
+    });
+    running
+}
+
+/// How many tasks run.
+fn tasks(site: &Site) -> usize {
+    let tasks = site.json(&["task", "list"]);
+    let tasks = tasks.items().iter();
+    tasks.filter(|task| task["phase"] == "RUNNING").count()
+}
+
+#[test]
+fn the_demo_keeps_its_promises() {
+    let site = Site::new();
+    // It needs what that needs.
+    let can = Containerd::start(Release::Packaged, &site.path("containerd")).map(drop);
+    let Some(programs) = can.and_then(|()| control_plane::programs()) else {
+        return;
+    };
+    let programs = programs.display().to_string();
+    // Below the site's own, paths of sockets would be too long.
+    let given = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
+    let told = crate::support::ask::run(&site, &["demo", "--kubernetes"], &given);
+    assert!(told.done().ends_with("as promised; bye"), "{told}");
+}
+
+#[test]
+fn pods_are_bound_with_a_grant_or_not_at_all() {
+    let mut site = Site::new();
+    let Some(mut plane) = ControlPlane::start(&site.path("plane")) else {
+        return;
+    };
+    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+        return;
+    };
+    site.start_master();
+    site.mete(&["quota", "set", "kubernetes", "--limit", "cpu=0.5"])
+        .done();
+    site.mete(&["quota", "set", "shop", "--limit", "cpu=0.3"])
+        .done();
+    let socket = containerd.socket().display().to_string();
+    let whole = ["--cpus", "0-1", "--memory", "1GiB", "--containers", &socket];
+    site.start_agent("n1", &whole);
+    start_kube(&mut site, &mut plane);
+    let node = site.node("n1");
+    plane.apply(SETTINGS);
+    let running = room_for_two(&site, &plane, &node);
+
+    // A batch array has its part of the same agent meanwhile.
+    site.start_batch();
+    let array = [
+        "submit", "--cpus", "0.05", "--memory", "16MiB", "--array", "0-1",
+    ];
+    let array = site.mete(&[&array[..], &["--", "true"]].concat()).done();
+    let pod = name_of(&running[0]);
+    at_a_pod(&site, &plane, &pod);
+    what_a_node_uses(&plane, &node, &pod);
+    a_job(&plane, &node);
+    a_pinned_pod(&plane);
+    late_pods(&plane, &node);
+    a_namespace_with_a_role(&plane);
+    let ended = site.mete(&["batch", "wait", &array, "--timeout", "60s"]);
+    assert_eq!(ended.code, 0, "{ended}");
+    the_framework_is_killed(&mut site, &plane);
+    the_owner_returns(&site, &plane);
+    sets_and_a_drain(&plane, &node);
+
+    done(&plane, &["delete", "deployment", "web"]);
+    until("pods and tasks to be gone", || {
+        let pods = pods(&plane, "web")?;
+        let tasks = tasks(&site);
+        holds(pods.is_empty() && tasks == 0, || {
+            format!("{tasks} tasks, {}", json!(pods))
+        })
+    });
+}

@@ -1,0 +1,408 @@
+//! What pods make of parts that are away, hang, or come back: section F of the cases.
+
+use std::io::Read as _;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
+use mete_test_support::containers::{Containerd, Release};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::kubernetes::stage::{PATIENCE, Stage, condition, container, first, pod};
+use crate::kubernetes::{done, get, is_running, tasks};
+use crate::scripted::{Plugin, device};
+use crate::support::relay::Relay;
+use crate::support::{free_port, holds, until, within};
+
+fn plain(name: &str, script: &str) -> Value {
+    pod(name, &[container("main", script, json!({}))])
+}
+
+/// A watch of one pod, which has begun.
+struct Watch(Child);
+
+impl Watch {
+    fn of(stage: &Stage, pod: &str, path: &str) -> Self {
+        let format = format!("-o=jsonpath=>{{{path}}} ");
+        let mut watch = stage.plane.begin_kubectl(&["get", "--watch", pod, &format]);
+        let pipe = watch.stdout.as_mut().expect("a pipe");
+        pipe.read_exact(&mut [0]).expect("the pod as it is");
+        Self(watch)
+    }
+
+    /// Every value that the field has had.
+    fn seen(mut self) -> String {
+        self.0.kill().expect("it is ours");
+        let said = self.0.wait_with_output().expect("its end");
+        String::from_utf8_lossy(&said.stdout).into_owned()
+    }
+}
+
+pub(crate) fn plugin(stage: &Stage) -> Plugin {
+    let devices = vec![device("0", true, &[])];
+    let plugin = Plugin::begin(
+        stage.site.path("plugins/gpu"),
+        devices,
+        DevicePluginOptions::default(),
+    );
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime
+        .block_on(plugin.register("a.com/gpu"))
+        .expect("it is taken in");
+    plugin
+}
+
+fn until_it_says(stage: &mut Stage, daemon: &str, words: &str) {
+    within(PATIENCE, words, || {
+        let said = stage.site.daemon(daemon).alive()?;
+        holds(said.contains(words), || said)
+    });
+}
+
+/// Cases F7, F11 and F13. Leaves the pod `stays`, which has a device.
+fn a_pod_knows_its_cluster(stage: &Stage) {
+    let gpu = json!({ "limits": { "a.com/gpu": 1 } });
+    let mut stays = pod("stays", &[container("main", "", gpu)]);
+    stays["spec"]["initContainers"] = json!([container("step", "exit", json!({}))]);
+    let stays = stage.run(&stays);
+    assert_eq!(stays["status"]["initContainerStatuses"][0]["ready"], true);
+    assert!(done(&stage.plane, &["get", "pod/stays"]).contains(" Running "));
+    let address = "echo $KUBERNETES_SERVICE_HOST:$KUBERNETES_SERVICE_PORT";
+    assert_eq!(stage.exec("stays", "main", address), "10.96.0.1:443");
+
+    let token = stage.exec(
+        "stays",
+        "main",
+        "cat /var/run/secrets/kubernetes.io/*/token",
+    );
+    let review = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token },
+    });
+    let said = stage.plane.fed(
+        &["create", "-f-", "-o=jsonpath={.status.user}"],
+        &review.to_string(),
+    );
+    let uid = stays["metadata"]["uid"].as_str().expect("a uid");
+    assert!(
+        String::from_utf8_lossy(&said.stdout).contains(uid),
+        "{said:?}"
+    );
+}
+
+/// Case C11.
+fn a_pod_shows_that_its_device_has_failed(stage: &Stage, plugin: &Plugin) {
+    for (is_healthy, shown) in [(false, "False"), (true, "True")] {
+        plugin.has(vec![device("0", is_healthy, &[])]);
+        stage.until("pod/stays", shown, |pod| {
+            condition(pod, "mete/DevicesHealthy")["status"] == shown && is_running(pod)
+        });
+    }
+}
+
+/// Case F27.
+fn commands_take_all_their_input_and_leave_nothing_open(stage: &mut Stage) {
+    let said = stage.plane.fed(
+        &["exec", "-i", "stays", "-c=main", "--", "wc", "-c"],
+        &"x".repeat(50 << 20),
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&said.stdout).trim(),
+        (50 << 20).to_string()
+    );
+    let pids = ["kube", "n1"].map(|name| stage.site.daemon(name).pid());
+    let open = || -> usize {
+        pids.iter()
+            .map(|pid| {
+                std::fs::read_dir(format!("/proc/{pid}/fd"))
+                    .expect("it runs")
+                    .count()
+            })
+            .sum()
+    };
+    let before = open();
+    let times = if std::env::var_os("METE_LONG").is_some() {
+        1_000
+    } else {
+        12
+    };
+    for _ in 0..times {
+        stage.exec("stays", "main", "true");
+    }
+    until("descriptors to be closed", || {
+        holds(open() <= before + 4, || {
+            format!("{before}, then {}", open())
+        })
+    });
+}
+
+/// Cases F1, F5 and F25.
+fn a_later_deletion_shortens_the_grace_whoever_reads_nothing(stage: &Stage) {
+    stage.run(&plain("deaf", "exec sleep 10000"));
+    let mut unread = stage.plane.begin_kubectl(&[
+        "exec",
+        "deaf",
+        "--",
+        "sh",
+        "-c",
+        "while :; do echo more; done",
+    ]);
+    unread
+        .stdout
+        .as_mut()
+        .expect("a pipe")
+        .read_exact(&mut [0])
+        .expect("it has begun");
+    let watch = Watch::of(stage, "pod/deaf", "..state.terminated.exitCode");
+    done(
+        &stage.plane,
+        &["delete", "pod/deaf", "--grace-period=300", "--wait=false"],
+    );
+    done(
+        &stage.plane,
+        &["delete", "pod/deaf", "--grace-period=2", "--timeout=60s"],
+    );
+    assert!(
+        watch.seen().contains("137"),
+        "its end is told before it goes"
+    );
+    unread
+        .kill()
+        .and_then(|()| unread.wait())
+        .expect("it is ours");
+}
+
+/// Cases F3, F15, F19, F21 and F29.
+fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
+    let (mut unready, mut over) = (plain("unready", ""), plain("over", "exit"));
+    unready["spec"]["containers"][0]["readinessProbe"] = json!({ "tcpSocket": { "port": 9 } });
+    for pod in [&mut unready, &mut over] {
+        pod["spec"]["restartPolicy"] = "Never".into();
+        stage.plane.apply(&pod.to_string());
+    }
+    stage.until("pod/over", "to end", |pod| {
+        pod["status"]["phase"] == "Succeeded"
+    });
+    stage.until("pod/unready", "to run", |pod| {
+        pod["status"]["phase"] == "Running"
+    });
+    // With it the node is full.
+    let rest = json!({ "requests": { "cpu": "1997m" } });
+    stage.run(&pod("fills", &[container("main", "", rest)]));
+    stage.run(&plain("replaced", ""));
+    let watch = Watch::of(stage, "pod/unready", ".status.containerStatuses[0].ready");
+
+    stage.site.kill("n1");
+    let node = format!("node/{}", stage.site.node("n1"));
+    stage.until(&node, "to be missed", |node| {
+        condition(node, "Ready")["status"] == "Unknown"
+    });
+    stage.delete("over");
+    done(&stage.plane, &["delete", "pod/replaced", "--force"]);
+    stage.site.restart("n1");
+    stage.until(&node, "to be back", |node| {
+        condition(node, "Ready")["status"] == "True"
+    });
+    for name in ["pod/stays", "pod/fills"] {
+        assert_eq!(
+            first(&stage.until(name, "to be ready", is_running))["restartCount"],
+            0
+        );
+    }
+    let containerd = stage.containerd.as_ref().expect("it runs");
+    until("what has no pod any more to be ended", || {
+        // Three sandboxes, their containers, and a step.
+        let left = containerd.containers();
+        holds(tasks(&stage.site) == 3 && left.len() == 7, || {
+            format!("{left:?}")
+        })
+    });
+    assert!(!watch.seen().contains("true"));
+    stage.delete("fills");
+}
+
+/// Case F9.
+fn nothing_is_ended_while_the_api_server_hangs(stage: &mut Stage) {
+    stage.plane.freeze(true);
+    stage.site.restart("kube");
+    until_it_says(stage, "kube", "the API server does not answer");
+    stage.plane.freeze(false);
+    until_it_says(stage, "kube", "kube serves");
+    assert_eq!(tasks(&stage.site), 1);
+}
+
+/// The API server is killed, the master is out of reach, and agent and framework are replaced as
+/// in an upgrade, the agent by one with a taint.
+fn a_pod_notices_no_restart(stage: &mut Stage) {
+    let id = |stage: &Stage| {
+        first(&stage.until("pod/stays", "to be ready", is_running))["containerID"].clone()
+    };
+    let before = id(stage);
+    stage.plane.restart_api_server();
+    stage.site.signal("master", Signal::STOP);
+    assert_eq!(stage.exec("stays", "main", "sleep 12; echo here"), "here");
+    stage.site.signal("master", Signal::CONT);
+    stage.run(&plain("after", ""));
+    stage.delete("after");
+    stage
+        .site
+        .daemon("n1")
+        .args
+        .push("--label=taint/old=yes".to_owned());
+    for name in ["n1", "kube"] {
+        stage.site.daemon(name).stop();
+        stage.site.restart(name);
+    }
+    let node = format!("node/{}", stage.site.node("n1"));
+    let is_tainted = |node: &Value| node["spec"].to_string().contains("mete/old");
+    stage.until(&node, "to have the taint", is_tainted);
+    stage.site.daemon("n1").args.pop();
+    stage.site.restart("n1");
+    stage.until(&node, "to be rid of it", |node| !is_tainted(node));
+    assert_eq!(id(stage), before);
+}
+
+/// With other flags than the one at work: case 127.
+fn start_standby(stage: &mut Stage) {
+    let mut args = stage.site.daemon("kube").args.clone();
+    args.extend(["--standby", "--band=other=spill"].map(str::to_owned));
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    stage.site.spawn("standby", &args);
+    until_it_says(stage, "standby", "stands by");
+}
+
+fn a_standby_takes_over(stage: &mut Stage) {
+    assert_eq!(
+        stage.site.daemon("kube").status(),
+        None,
+        "not from one that works"
+    );
+    stage.site.signal("kube", Signal::STOP);
+    until_it_says(stage, "standby", "keeps nodes and pods");
+    // It finds that it is superseded, and ends.
+    stage.site.signal("kube", Signal::CONT);
+    until_it_says(stage, "standby", "kube serves");
+    stage.run(&plain("later", ""));
+    assert_eq!(
+        first(&stage.until("pod/stays", "to be ready", is_running))["restartCount"],
+        0
+    );
+    stage.delete("later");
+}
+
+/// Cases F17 and C3.
+fn pods_begin_anew_after_a_reboot_when_their_devices_are_back(stage: &mut Stage) {
+    stage.site.kill("n1");
+    stage.containerd = None;
+    let directory = stage.site.path("containerd");
+    until("nothing of it to be left", || {
+        std::fs::remove_dir_all(&directory).map_err(|error| error.to_string())
+    });
+    stage.containerd = Containerd::start(Release::Packaged, &directory);
+    std::fs::write(
+        stage.site.path("boot"),
+        "99999999-8888-4777-8666-555555555555\n",
+    )
+    .expect("a file");
+    stage.site.restart_under(
+        "n1",
+        "mount --bind \"$0\"/boot /proc/sys/kernel/random/boot_id",
+    );
+    stage.until("pod/unready", "to have failed", |pod| {
+        pod["status"]["reason"] == "NODE_REBOOTED"
+    });
+    stage.until("pod/stays", "to wait", |pod| {
+        !is_running(pod) && first(pod)["state"]["waiting"].is_object()
+    });
+    let _plugin = plugin(stage);
+    assert_eq!(
+        first(&stage.until("pod/stays", "to run again", is_running))["restartCount"],
+        1
+    );
+}
+
+/// Case F31.
+fn a_teardown_leaves_no_task_and_no_node(stage: &Stage) {
+    stage
+        .site
+        .mete(&["framework", "rm", "kubernetes", "--yes"])
+        .done();
+    let containerd = stage.containerd.as_ref().expect("it runs");
+    until("all to be gone", || {
+        let left = get(&stage.plane, &["nodes,leases", "-n=kube-node-lease"])?;
+        holds(
+            left["items"] == json!([]) && containerd.containers().is_empty(),
+            || left.to_string(),
+        )
+    });
+}
+
+#[test]
+fn pods_outlast_whatever_carries_them() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    let first_plugin = plugin(&stage);
+    a_pod_knows_its_cluster(&stage);
+    a_pod_shows_that_its_device_has_failed(&stage, &first_plugin);
+    commands_take_all_their_input_and_leave_nothing_open(&mut stage);
+    a_later_deletion_shortens_the_grace_whoever_reads_nothing(&stage);
+    nothing_is_ended_while_the_api_server_hangs(&mut stage);
+    a_pod_notices_no_restart(&mut stage);
+    start_standby(&mut stage);
+    an_agent_is_away_and_comes_back(&mut stage);
+    a_standby_takes_over(&mut stage);
+    first_plugin.die();
+    pods_begin_anew_after_a_reboot_when_their_devices_are_back(&mut stage);
+    a_teardown_leaves_no_task_and_no_node(&stage);
+}
+
+/// Case F29, as long as Kubernetes has not given the pod up.
+#[test]
+fn a_pod_goes_on_while_its_agent_is_cut_off() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    let site = &mut stage.site;
+    let relay = Relay::new(site.root());
+    let way = relay.carry("master", free_port(), site.address());
+    for (name, flag) in [("master", "advertise"), ("n1", "master")] {
+        site.daemon(name).args.push(format!("--{flag}={way}"));
+        site.restart(name);
+    }
+    site.wait_for_agent("n1");
+    let before = stage.run(&plain("stays", ""));
+
+    relay.cut_both("n1", "master");
+    stage.site.wait_for_node("n1", "unreachable");
+    assert_eq!(stage.exec("stays", "main", "echo here"), "here");
+    relay.heal();
+
+    stage.site.wait_for_node("n1", "ready");
+    stage.run(&plain("after", ""));
+    let after = stage.until("pod/stays", "to be ready", is_running);
+    assert_eq!(first(&after)["containerID"], first(&before)["containerID"]);
+    assert_eq!(tasks(&stage.site), 2);
+}
+
+/// Case F7.
+#[test]
+#[ignore = "eight minutes: no token is good for less than ten"]
+fn a_token_is_renewed_after_four_fifths_of_its_time() {
+    let Some(stage) = Stage::new() else { return };
+    let mut short = plain("short", "");
+    let source = json!({ "serviceAccountToken": { "path": "token", "expirationSeconds": 600 } });
+    short["spec"]["volumes"] = json!([{ "name": "own", "projected": { "sources": [source] } }]);
+    short["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "own", "mountPath": "/own" }]);
+    let begun = Instant::now();
+    stage.run(&short);
+    let waits = "old=$(cat /own/token); for i in $(seq 590); do sleep 1; \
+                 [ $old = $(cat /own/token) ] || break; done";
+    stage.exec("short", "main", waits);
+    let took = begun.elapsed();
+    assert!(
+        (Duration::from_secs(480)..Duration::from_secs(580)).contains(&took),
+        "{took:?}"
+    );
+}

@@ -1,0 +1,179 @@
+//! The framework with only its own account, as inside a cluster; pods with secrets and pages.
+
+use mete_test_support::lacks;
+use mete_test_support::pages::Pages;
+use serde_json::json;
+
+use crate::kubernetes::stage::{Stage, container, first, pod};
+use crate::kubernetes::{done, is_running};
+use crate::support::{holds, until};
+
+const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// Gives the token of the account.
+fn a_check_names_the_rights_that_the_manifests_give(stage: &Stage) -> String {
+    let Stage { site, plane, .. } = stage;
+    done(
+        plane,
+        &["-n", "kube-system", "create", "serviceaccount", "mete"],
+    );
+    let token = done(plane, &["-n", "kube-system", "create", "token", "mete"])
+        .trim()
+        .to_owned();
+    let mut config = settings(stage);
+    config["users"][0]["user"] = json!({ "token": token });
+    std::fs::write(site.path("own.json"), config.to_string()).expect("a file");
+    let check = || site.mete(&["kube", "check", "--kubeconfig", &site.arg("own.json")]);
+    let refused = check();
+    assert_ne!(refused.code, 0, "{refused}");
+    assert!(refused.to_string().contains("pods/binding"), "{refused}");
+    plane.apply(&site.mete(&["kube", "manifests"]).done());
+    until("the rights to be there", || {
+        let checked = check();
+        holds(checked.code == 0, || checked.to_string())
+    });
+    token
+}
+
+fn settings(stage: &Stage) -> serde_json::Value {
+    let text = std::fs::read(stage.plane.kubeconfig()).expect("there");
+    serde_json::from_slice(&text).expect("JSON")
+}
+
+fn the_framework_begins_anew_as_in_a_pod(stage: &mut Stage, token: &str) {
+    let config = settings(stage);
+    let server = config["clusters"][0]["cluster"]["server"]
+        .as_str()
+        .expect("a URL");
+    let (host, port) = server
+        .trim_start_matches("https://")
+        .split_once(':')
+        .expect("a port");
+    let authority = stage.plane.authority();
+    let shell = format!(
+        "mount -t tmpfs none /run && mkdir -p {ACCOUNT} && cd {ACCOUNT} && cp {} ca.crt && \
+         printf {token} > token && printf kube-system > namespace && \
+         export KUBERNETES_SERVICE_HOST={host} KUBERNETES_SERVICE_PORT={port}",
+        authority.display()
+    );
+    let args = &mut stage.site.daemon("kube").args;
+    args.retain(|it| !it.ends_with("kubeconfig"));
+    stage.site.restart_under("kube", &shell);
+    until("the framework to be ready", || {
+        let said = stage.site.daemon("kube").alive()?;
+        holds(said.contains("kube serves"), || said)
+    });
+}
+
+fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
+    let image = stage
+        .containerd
+        .as_ref()
+        .expect("there")
+        .serve_image("private");
+    let mut main = container("main", "", json!({}));
+    (main["image"], main["imagePullPolicy"]) = (json!(image), json!("Always"));
+    let main = [main];
+    stage.plane.apply(&pod("without", &main).to_string());
+    stage.until("pod/without", "to be refused its image", |pod| {
+        let reason = &first(pod)["state"]["waiting"]["reason"];
+        reason == "ErrImagePull" || reason == "ImagePullBackOff"
+    });
+    let server = format!(
+        "--docker-server={}",
+        image.split('/').next().expect("a host")
+    );
+    done(
+        &stage.plane,
+        &[
+            "create",
+            "secret",
+            "docker-registry",
+            "own",
+            &server,
+            "--docker-username=ada",
+            "--docker-password=secret",
+        ],
+    );
+    let mut with = pod("with", &main);
+    with["spec"]["imagePullSecrets"] = json!([{ "name": "own" }]);
+    stage.run(&with);
+    assert_eq!(stage.exec("with", "main", "cat /etc/issue"), "private");
+    let why = stage.site.mete(&["why", "pod", "without"]);
+    assert!(why.stdout.contains("NOT_READY"), "{why}");
+    pods_take_another_image(stage);
+    stage.delete("without");
+    a_pod_whose_sandbox_has_ended_fails(stage);
+    stage.delete("with");
+}
+
+/// One that runs, and one that could not have its own.
+fn pods_take_another_image(stage: &Stage) {
+    let image = stage
+        .containerd
+        .as_ref()
+        .expect("there")
+        .serve_image("other");
+    for (name, restarts) in [("without", 0), ("with", 1)] {
+        let pod = format!("pod/{name}");
+        done(
+            &stage.plane,
+            &["set", "image", &pod, &format!("main={image}")],
+        );
+        stage.until(&pod, "to run in it", |pod| {
+            is_running(pod) && first(pod)["restartCount"] == restarts
+        });
+        assert_eq!(stage.exec(name, "main", "cat /etc/issue"), "other");
+    }
+}
+
+fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
+    let containerd = stage.containerd.as_ref().expect("there");
+    let pod = stage.until("pod/with", "to run", is_running);
+    let own = first(&pod)["containerID"].as_str().expect("an id");
+    let mut all = until("only this pod to be there", || {
+        let all = containerd.containers();
+        holds(all.len() == 2, || format!("{all:?}")).map(|()| all)
+    });
+    all.sort_by_key(|id| own.ends_with(id));
+    for id in all {
+        containerd.ctr(&["tasks", "kill", "--signal", "KILL", &id]);
+    }
+    stage.until("pod/with", "to fail", |pod| {
+        pod["status"]["phase"] == "Failed"
+    });
+}
+
+fn a_volume_is_made_of_the_huge_pages_of_its_pod(stage: &Stage) {
+    let limits = json!({ "limits": { "memory": "32Mi", "hugepages-2Mi": "4Mi" } });
+    let mut main = container("main", "", limits);
+    main["volumeMounts"] = json!([{ "name": "pages", "mountPath": "/pages" }]);
+    let mut pod = pod("pages", &[main]);
+    pod["spec"]["volumes"] = json!([{ "name": "pages", "emptyDir": { "medium": "HugePages" } }]);
+    stage.run(&pod);
+    let script = "busybox fallocate -l 4194304 /pages/all && grep /pages /proc/mounts";
+    let mount = stage.exec("pages", "main", script);
+    assert!(
+        mount.contains("hugetlbfs") && mount.contains("pagesize=2M"),
+        "{mount}"
+    );
+    stage.delete("pages");
+}
+
+#[test]
+fn pods_run_with_no_more_rights_than_the_manifests_give() {
+    let pages = Pages::more(4);
+    // Huge pages belong to an agent that has all of the machine.
+    let Some(mut stage) = Stage::on(&[]) else {
+        return;
+    };
+    let token = a_check_names_the_rights_that_the_manifests_give(&stage);
+    the_framework_begins_anew_as_in_a_pod(&mut stage, &token);
+    a_private_image_is_pulled_with_the_secret_of_its_pod(&stage);
+    match pages {
+        Some(_) => a_volume_is_made_of_the_huge_pages_of_its_pod(&stage),
+        None => lacks("huge pages of 2 MiB that can be set aside"),
+    }
+    let said = stage.site.daemon("kube").said();
+    assert!(!said.contains("forbidden"), "{said}");
+}

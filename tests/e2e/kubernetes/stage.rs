@@ -1,0 +1,127 @@
+//! A control plane, a master, the framework, and one agent with two CPUs and a container runtime.
+
+use std::time::Duration;
+
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+use mete_test_support::control_plane::ControlPlane;
+use serde_json::{Value, json};
+
+use crate::kubernetes::{done, get, is_running};
+use crate::support::{Site, holds, kube, within};
+
+/// Kubernetes itself takes half a minute to believe that a node is away.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+
+pub(crate) struct Stage {
+    pub(crate) containerd: Option<Containerd>,
+    pub(crate) plane: ControlPlane,
+    pub(crate) site: Site,
+}
+
+/// A container that runs a script and then waits to be asked to end.
+pub(crate) fn container(name: &str, script: &str, resources: Value) -> Value {
+    let script = format!("{script}\ntrap 'exit 0' TERM; sleep 10000 & wait");
+    json!({
+        "name": name, "image": IMAGE, "imagePullPolicy": "Never",
+        "command": ["sh", "-c", script], "resources": resources,
+    })
+}
+
+/// A pod of these containers.
+pub(crate) fn pod(name: &str, containers: &[Value]) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name },
+        "spec": { "terminationGracePeriodSeconds": 2, "containers": containers },
+    })
+}
+
+/// One of the conditions of a pod or node; null if it has none of that kind.
+pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    let mut all = object["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    all.find(|it| it["type"] == kind).unwrap_or(&Value::Null)
+}
+
+/// How its first container is.
+pub(crate) fn first(pod: &Value) -> &Value {
+    &pod["status"]["containerStatuses"][0]
+}
+
+/// The cores that stand on a pod as granted.
+pub(crate) fn cores(pod: &Value) -> String {
+    let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
+    let granted: Value = serde_json::from_str(granted.unwrap_or("{}")).expect("JSON");
+    granted["cores"].as_str().unwrap_or_default().to_owned()
+}
+
+impl Stage {
+    /// `None`: this machine cannot; that is said.
+    pub(crate) fn new() -> Option<Self> {
+        Self::on(&["--cpus=0-1", "--memory=1GiB"])
+    }
+
+    /// The same on another part of the machine.
+    pub(crate) fn on(part: &[&str]) -> Option<Self> {
+        Self::at(Site::new(), part)
+    }
+
+    /// The same on a site where nothing runs yet.
+    pub(crate) fn at(mut site: Site, part: &[&str]) -> Option<Self> {
+        let mut plane = ControlPlane::start(&site.path("plane"))?;
+        let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
+        site.start_master();
+        site.mete(&["quota", "set", "kubernetes"]).done();
+        let settings = format!("[devices]\nplugins = \"{}\"\n", site.arg("plugins"));
+        std::fs::write(site.path("agent.toml"), settings).expect("a file");
+        let (file, socket) = (
+            site.arg("agent.toml"),
+            containerd.socket().display().to_string(),
+        );
+        let flags = ["--containers", &socket, "--config", &file];
+        site.start_agent("n1", &[part, &flags].concat());
+        let nodes = format!("{}:0", kube::own_address());
+        kube::start(
+            &mut site,
+            &mut plane,
+            &["--nodes-listen", &nodes, "--band=cheap=spill"],
+        );
+        Some(Self {
+            containerd: Some(containerd),
+            plane,
+            site,
+        })
+    }
+
+    /// Waits until something holds of an object, `pod/NAME`; gives it.
+    pub(crate) fn until(&self, object: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+        within(PATIENCE, &format!("{object}: {what}"), || {
+            let found = get(&self.plane, &[object])?;
+            holds(is_so(&found), || found.to_string()).map(|()| found)
+        })
+    }
+
+    /// Makes a pod and waits until it is ready.
+    pub(crate) fn run(&self, pod: &Value) -> Value {
+        self.plane.apply(&pod.to_string());
+        self.until(
+            &format!("pod/{}", crate::kubernetes::name_of(pod)),
+            "to run",
+            is_running,
+        )
+    }
+
+    /// What a script says in a container.
+    pub(crate) fn exec(&self, pod: &str, container: &str, script: &str) -> String {
+        let said = done(
+            &self.plane,
+            &["exec", pod, "-c", container, "--", "sh", "-c", script],
+        );
+        said.trim().to_owned()
+    }
+
+    pub(crate) fn delete(&self, pod: &str) {
+        done(&self.plane, &["delete", "--timeout=60s", "pod", pod]);
+    }
+}

@@ -1,0 +1,32 @@
+//! End-to-end tests: the built `mete` binary, as real processes.
+
+#[expect(dead_code, reason = "the agent's own tests use the rest of it")]
+#[path = "../../agent/tests/integration/scripted.rs"]
+mod scripted;
+mod support;
+
+mod apart;
+mod at_tasks;
+mod backup;
+mod cases;
+mod chaos;
+mod conformance;
+mod containers;
+mod devices;
+mod durability;
+mod every_command;
+mod every_server;
+mod examples;
+mod failover;
+mod first_contact;
+mod interface;
+mod jobs;
+mod kubernetes;
+mod mpi;
+mod quota_guide;
+mod quota_scenarios;
+mod rolling_update;
+mod settings;
+mod survives;
+mod topology;
+mod wrong_input;

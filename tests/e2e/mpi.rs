@@ -1,0 +1,168 @@
+//! A real MPI on places that we gave it: its daemons start through `mete batch remote`, so every
+//! rank runs in the groups of its own element.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::trio::Trio;
+use crate::support::{DEADLINE, Site, holds, until, within};
+
+const RING: &str = "framework-sdk/batch/examples/mpi/ring.c";
+
+/// Makes the example with the compiler of one MPI; says so if it is not there.
+fn made(site: &Site, compiler: &str, file: &str) -> Option<String> {
+    let (program, source) = (site.arg("work/ring"), Path::new(env!("CARGO_MANIFEST_DIR")));
+    let made = Command::new(compiler)
+        .args(["-o", &program])
+        .arg(source.join(file))
+        .status();
+    match made {
+        Ok(status) => assert!(status.success(), "{compiler} does not take the example"),
+        Err(error) => {
+            mete_test_support::skip(format!(
+                "MPI: {compiler}: {error}; cargo xtask setup brings it"
+            ));
+            return None;
+        }
+    }
+    Some(program)
+}
+
+/// Four ranks on two nodes pass a number around and add up, under the launcher of one MPI.
+fn ring(compiler: &str, launcher: &str, keeps_variables: bool) {
+    let mut site = Site::new();
+    let Some(program) = made(&site, compiler, RING) else {
+        return;
+    };
+    site.start_master();
+    for name in ["n1", "n2"] {
+        site.start_agent(name, &["--share", "500m,1GiB"]);
+    }
+    site.start_batch();
+    let shape = [
+        "run",
+        "--gang",
+        "4",
+        "--launcher",
+        "--cpus",
+        "200m",
+        "--memory",
+        "400MiB",
+    ];
+    // Open MPI asks whether root means it.
+    let root = [
+        "OMPI_ALLOW_RUN_AS_ROOT=1",
+        "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1",
+    ];
+    let root = ["--env", root[0], "--env", root[1]];
+    // Each rank says whose groups it is in: the variable comes from its element.
+    let say = format!("echo rank of $METE_TASK; exec {program}");
+    let command = ["--", launcher, "sh", "-c", &say];
+    let answer = site.mete(&[&shape[..], &root, &command].concat());
+    let said = answer.done();
+    assert!(said.contains("ring of 4, sum 6"), "{answer}");
+    for rank in (0..4).filter(|_| keeps_variables) {
+        let line = format!("/{rank}\n");
+        assert!(
+            answer.stdout.contains(&line),
+            "rank {rank} ran elsewhere: {answer}"
+        );
+    }
+}
+
+#[test]
+fn a_ring_of_open_mpi_runs_on_the_places_of_a_job() {
+    ring("mpicc.openmpi", "mpirun.openmpi", true);
+}
+
+#[test]
+fn a_ring_of_mpich_runs_on_the_places_of_a_job() {
+    // This one gives all ranks the variables of the first.
+    ring("mpicc.mpich", "mpirun.mpich", false);
+}
+
+/// Waits until the ranks have made exactly these steps together.
+fn stepped(site: &Site, ranks: usize, steps: &[u32]) {
+    let sum = ranks * (ranks - 1) / 2;
+    let line = |step| format!("step {step}: ring of {ranks}, sum {sum}");
+    within(DEADLINE * 3, "the ranks to make a step", || {
+        let text = std::fs::read_to_string(site.path("work/steps")).unwrap_or_default();
+        holds(text.lines().eq(steps.iter().map(line)), || text.clone())
+    });
+}
+
+/// Attempt and node of each rank.
+fn places(site: &Site, job: &str) -> Vec<(u64, String)> {
+    let shown = site.json(&["batch", "show", job]);
+    let ranks = shown.one()["elements_list"].as_array().expect("elements");
+    let place = |rank: &serde_json::Value| {
+        Some((rank["attempt"].as_u64()?, rank["node"].as_str()?.to_owned()))
+    };
+    ranks.iter().filter_map(place).collect()
+}
+
+/// With METE_LONG=1 there are 64 ranks, and no operator says that the node is gone.
+#[test]
+fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies() {
+    let is_long = std::env::var("METE_LONG").is_ok_and(|long| long != "0");
+    let ranks = if is_long { 64 } else { 8 };
+    let mut trio = Trio::start(false);
+    let site = &mut trio.site;
+    let Some(program) = made(site, "mpicc.openmpi", "tests/e2e/mpi_steps.c") else {
+        return;
+    };
+    let touch = |site: &Site, name: &str| std::fs::write(site.path(name), "").expect("a file");
+    // A quarter of the ranks fit on a node; the launcher needs memory for a remote shell to each.
+    let (names, memory) = (["n1", "n2", "n3", "n4"], 240);
+    let share = format!("320m,{}MiB", memory * ranks / 4);
+    for name in names.iter().skip(1) {
+        site.start_agent(name, &["--share", &share]);
+    }
+    site.start_batch();
+    let submit = format!(
+        "submit --gang {ranks} --launcher --cpus {}m --memory {memory}MiB -- \
+         mpirun.openmpi --allow-run-as-root --mca mpi_yield_when_idle 1 {program}",
+        1280 / ranks
+    );
+    let job = site.mete(&submit.split(' ').collect::<Vec<_>>()).done();
+    until("the job to lack a node", || {
+        let why = site.mete(&["why", "job", &job]);
+        holds(why.stdout.contains("INFEASIBLE"), || why.to_string())
+    });
+    assert!(site.json(&["task", "list"]).items().is_empty());
+    site.start_agent("n1", &["--share", &share]);
+    touch(site, "work/step.0");
+    stepped(site, ranks, &[0]);
+    let first = places(site, &job);
+
+    let leader = trio.wait_for_leader();
+    trio.kill(leader);
+    trio.wait_for_leader_but(leader);
+    let site = &mut trio.site;
+    site.start_agent("spare", &["--share", &share]);
+    touch(site, "work/step.1");
+    stepped(site, ranks, &[0, 1]);
+    assert_eq!(places(site, &job), first);
+
+    // Not the launcher's. Its ranks run on, out of everybody's reach.
+    let (_, node) = first.last().expect("ranks");
+    let dead = names.iter().find(|name| site.node(name) == *node);
+    site.kill(dead.expect("one of ours"));
+    if !is_long {
+        until("the node to be taken out", || {
+            let answer = site.mete(&["node", "rm", node, "--yes"]);
+            holds(answer.code == 0, || answer.to_string())
+        });
+    }
+    stepped(site, ranks, &[0, 1, 0, 1]);
+    let second = places(site, &job);
+    assert_eq!(second.len(), ranks);
+    assert!(
+        second
+            .iter()
+            .all(|(attempt, at)| *attempt == 2 && at != node),
+        "{second:?}"
+    );
+    touch(site, "work/end");
+    site.mete(&["batch", "wait", &job]).done();
+}

@@ -1,0 +1,243 @@
+//! A Deployment is updated again and again, and each time somebody who carries its pods is killed:
+//! the framework, the agent, the container runtime, the leading master, or two of them. The update
+//! is completed, each pod runs once, and nothing is left of those that are gone.
+//!
+//! METE_UPDATE_ROUNDS says how many rounds, METE_UPDATE_SEED which ones.
+
+#![expect(
+    clippy::indexing_slicing,
+    reason = "a missing field must fail the story"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::support::ask::Envelope;
+use crate::support::trio::Trio;
+use crate::support::{holds, kube, until, within};
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+use mete_test_support::control_plane::ControlPlane;
+use serde_json::{Value, json};
+
+/// Rounds where nobody says: each is killed once, and two together.
+const SHORT: u64 = 5;
+
+/// Pods of the Deployment.
+const PODS: usize = 4;
+
+/// An update is completed within this, and all is tidy.
+const BOUND: Duration = Duration::from_secs(120);
+
+/// Who is killed.
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    Framework,
+    Agent,
+    Runtime,
+    Leader,
+}
+
+const VICTIMS: [Victim; 4] = [
+    Victim::Framework,
+    Victim::Agent,
+    Victim::Runtime,
+    Victim::Leader,
+];
+
+fn setting(name: &str) -> Option<u64> {
+    let said = std::env::var(name).ok()?;
+    Some(
+        said.parse()
+            .unwrap_or_else(|_| panic!("{name} is no number: {said}")),
+    )
+}
+
+/// A number below `most` that belongs to a seed and a place (`SplitMix64`).
+fn dice(seed: u64, place: u64, most: u64) -> u64 {
+    let mut mixed = seed.wrapping_add(place).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    (mixed ^ (mixed >> 31)) % most
+}
+
+/// Everything that there is.
+struct Scene {
+    trio: Trio,
+    plane: ControlPlane,
+    containerd: Containerd,
+}
+
+impl Scene {
+    fn start() -> Option<Self> {
+        let mut trio = Trio::found(false);
+        let mut plane = ControlPlane::start(&trio.site.path("plane"))?;
+        let at = trio.site.path("containerd");
+        let containerd = Containerd::start(Release::Packaged, &at)?;
+        for master in crate::support::trio::MASTERS {
+            trio.start_master(master);
+        }
+        trio.wait_for_leader();
+        let site = &mut trio.site;
+        until("the role to be made", || {
+            let made = site.mete(&["quota", "set", "kubernetes"]);
+            holds(made.code == 0, || made.to_string())
+        });
+        let socket = containerd.socket().display().to_string();
+        let part = ["--cpus", "0-1", "--memory", "1GiB", "--containers", &socket];
+        site.start_agent("n1", &part);
+        kube::start(site, &mut plane, &["--nodes-listen", "off"]);
+        Some(Self {
+            trio,
+            plane,
+            containerd,
+        })
+    }
+
+    fn kill(&mut self, victim: Victim) -> Option<u64> {
+        match victim {
+            Victim::Framework => self.trio.site.kill("kube"),
+            Victim::Agent => self.trio.site.kill("n1"),
+            Victim::Runtime => self.containerd.kill(),
+            Victim::Leader => {
+                let leader = self.trio.wait_for_leader();
+                self.trio.kill(leader);
+                return Some(leader);
+            }
+        }
+        None
+    }
+
+    fn restart(&mut self, victim: Victim, leader: Option<u64>) {
+        match victim {
+            Victim::Framework => self.trio.site.restart("kube"),
+            Victim::Agent => self.trio.site.restart("n1"),
+            Victim::Runtime => self.containerd.begin(),
+            Victim::Leader => self.trio.restart(leader.expect("one was killed")),
+        }
+    }
+
+    fn pods(&self) -> Result<Vec<Value>, String> {
+        let said = self.plane.kubectl(&["get", "pods", "-o", "json"]);
+        let text = String::from_utf8_lossy(&said.stdout);
+        let list: Value = serde_json::from_str(&text).map_err(|_| format!("{said:?}"))?;
+        Ok(list["items"].as_array().cloned().unwrap_or_default())
+    }
+
+    /// All pods are of this revision and run; each has its task and its containers, and nobody else
+    /// has any.
+    fn is_tidy(&self, revision: u64) -> Result<(), String> {
+        let pods = self.pods()?;
+        let revision = revision.to_string();
+        let is_right = |pod: &Value| {
+            let labels = &pod["metadata"]["labels"];
+            pod["status"]["phase"] == "Running" && labels["revision"] == revision.as_str()
+        };
+        holds(pods.len() == PODS && pods.iter().all(is_right), || {
+            json!(pods).to_string()
+        })?;
+        let uids = pods
+            .iter()
+            .filter_map(|pod| pod["metadata"]["uid"].as_str());
+        let uids: BTreeSet<String> = uids.map(str::to_owned).collect();
+        let listed = self.trio.site.mete(&["task", "list", "-o", "json"]);
+        holds(listed.code == 0, || listed.to_string())?;
+        let listed = Envelope::read(&listed);
+        let tasks = listed.items().iter();
+        let live = tasks.filter(|task| task["ended"].is_null());
+        let live: Vec<String> = live
+            .map(|task| {
+                let name = task["name"].as_str().unwrap_or_default();
+                name.split('#').next().unwrap_or_default().to_owned()
+            })
+            .collect();
+        let named: BTreeSet<String> = live.iter().cloned().collect();
+        holds(live.len() == PODS && named == uids, || {
+            format!("tasks {live:?} of pods {uids:?}")
+        })?;
+        // A sandbox and what is in it.
+        let containers = self.containerd.containers();
+        holds(containers.len() == 2 * PODS, || {
+            format!("{} containers are there", containers.len())
+        })
+    }
+
+    /// Each pod says once that it begins: a second word would be a second life.
+    fn nothing_ran_twice(&self) {
+        let said = std::fs::read_to_string(self.trio.site.path("begun/log"));
+        let mut counts = BTreeMap::new();
+        for uid in said.expect("pods have begun").lines() {
+            *counts.entry(uid.to_owned()).or_insert(0) += 1;
+        }
+        let twice: Vec<_> = counts.iter().filter(|(_, count)| **count > 1).collect();
+        assert!(twice.is_empty(), "ran more than once: {twice:?}");
+    }
+
+    fn update(&self, revision: u64) {
+        let begun = self.trio.site.path("begun");
+        let labels = json!({ "app": "web", "revision": revision.to_string() });
+        let uid = json!({ "fieldRef": { "fieldPath": "metadata.uid" } });
+        let container = json!({
+            "name": "main", "image": IMAGE, "imagePullPolicy": "Never",
+            "command": ["sh", "-c", "echo $OWN >> /begun/log; exec sleep 100000"],
+            "env": [{ "name": "OWN", "valueFrom": uid }],
+            "resources": { "requests": { "cpu": "50m", "memory": "16Mi" } },
+            "volumeMounts": [{ "name": "begun", "mountPath": "/begun" }],
+        });
+        let deployment = json!({
+            "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "web" },
+            "spec": {
+                "replicas": PODS,
+                "selector": { "matchLabels": { "app": "web" } },
+                "template": { "metadata": { "labels": labels }, "spec": {
+                    "terminationGracePeriodSeconds": 1,
+                    "containers": [container],
+                    "volumes": [{ "name": "begun", "hostPath": { "path": begun } }],
+                }},
+            },
+        });
+        self.plane.apply(&deployment.to_string());
+    }
+}
+
+#[test]
+fn updates_are_completed_whoever_is_killed() {
+    let Some(mut scene) = Scene::start() else {
+        return;
+    };
+    std::fs::create_dir(scene.trio.site.path("begun")).expect("a directory");
+    let rounds = setting("METE_UPDATE_ROUNDS").unwrap_or(SHORT);
+    let seed = setting("METE_UPDATE_SEED").unwrap_or(1);
+    scene.update(0);
+    within(BOUND, "the first pods to run", || scene.is_tidy(0));
+    for round in 1..=rounds {
+        let mut draws = (0..).map(|place| dice(seed, round * 8 + place, 1_500));
+        let mut pause = || Duration::from_millis(draws.next().expect("endless"));
+        let at = usize::try_from(round).expect("a few rounds");
+        let mut victims = vec![VICTIMS[at % 4]];
+        if at % 5 == 0 {
+            victims.push(VICTIMS[(at + at / 5 % 3 + 1) % 4]);
+        }
+        eprintln!("round {round} of seed {seed}: {victims:?}");
+        scene.update(round);
+        let mut killed = Vec::new();
+        for victim in &victims {
+            std::thread::sleep(pause());
+            killed.push((*victim, scene.kill(*victim)));
+        }
+        for (victim, leader) in killed {
+            std::thread::sleep(pause());
+            scene.restart(victim, leader);
+        }
+        let what = format!("the update of round {round} to be completed");
+        within(BOUND, &what, || scene.is_tidy(round));
+        scene.nothing_ran_twice();
+    }
+    let deleted = scene.plane.kubectl(&["delete", "deployment", "web"]);
+    assert!(deleted.status.success(), "{deleted:?}");
+    within(BOUND, "nothing to be left", || {
+        let (pods, containers) = (scene.pods()?, scene.containerd.containers());
+        holds(pods.is_empty() && containers.is_empty(), || {
+            format!("{pods:?}, {containers:?}")
+        })
+    });
+}

@@ -1,0 +1,7 @@
+//! Simulated clusters on virtual time.
+
+mod closed;
+mod load;
+mod quota;
+mod seeds;
+mod variants;
