@@ -199,7 +199,11 @@ impl LeaderTerm {
         let Some(command) = framework_command(caller, action) else {
             return Done::Yes;
         };
-        let (command, checked) = self.check(state, command, now);
+        let (command, mut checked) = self.check(state, command, now);
+        if is_remembered(&command) && matches!(checked, Ok(Preview::Change | Preview::NoChange(_)))
+        {
+            checked = self.orders.check_not_overtaken(caller, state).and(checked);
+        }
         match checked {
             // What is ahead of it and not applied yet may be what it lacks.
             Err(refusal) => match kept {
@@ -369,7 +373,10 @@ impl LeaderTerm {
             return Done::Yes;
         };
         let is_busy = caller.call != 0 && self.orders.is_busy(caller);
-        let (command, checked) = self.check(state, command, now);
+        let (command, mut checked) = self.check(state, command, now);
+        if is_busy || matches!(checked, Ok(Preview::Change)) {
+            checked = self.orders.check_not_overtaken(caller, state).and(checked);
+        }
         match checked {
             Err(_) if is_busy => return Done::NotYet(basis.into_action(), replies),
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),

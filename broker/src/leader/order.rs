@@ -202,6 +202,12 @@ impl Order {
         !self.on_the_way.is_empty()
     }
 
+    /// The highest call number that is proposed but not applied yet.
+    #[must_use]
+    pub fn last_proposed(&self) -> Option<u64> {
+        self.on_the_way.keys().next_back().copied()
+    }
+
     /// Calls whose gap was waited for long enough: to be refused with `CALL_GAP`.
     pub fn take_overdue(&mut self, now: Monotonic) -> Vec<(u64, Held)> {
         if self.held.values().all(|held| held.until > now) || self.is_busy() {

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::FrameworkId;
-use mete_state::Caller;
+use mete_state::{Caller, State};
 
 use super::order::{HELD_BYTES_IN_ALL, Held, Order};
 use crate::event::ReplyTo;
+use crate::request::Refusal;
 use crate::weight::Budget;
 
 /// The orders of all frameworks, each for its present incarnation.
@@ -52,6 +53,25 @@ impl Orders {
         self.by_framework
             .get(&caller.framework)
             .is_some_and(|(_, order)| order.is_busy())
+    }
+
+    /// Refuses a call that would be logged after one with a higher number.
+    ///
+    /// A refusal is not logged, so later calls pass it. If a delayed copy or a retry of the refused
+    /// call arrives when the reason is gone, it would otherwise take effect out of order.
+    pub(super) fn check_not_overtaken(&self, caller: Caller, state: &State) -> Result<(), Refusal> {
+        let order = self.by_framework.get(&caller.framework);
+        let proposed = order.and_then(|(_, order)| order.last_proposed());
+        match proposed.max(state.last_call(caller.framework)) {
+            Some(later) if caller.call != 0 && later > caller.call => {
+                let fault = format!(
+                    "call {} was not applied and cannot follow call {later}; use a new number",
+                    caller.call
+                );
+                Err(Refusal::field("header.call", fault))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The call was not logged and comes again: those after it wait for it.

@@ -3,6 +3,7 @@
 
 mod arrivals;
 mod assurance;
+mod call_order;
 mod deposed;
 mod devices;
 mod doubts;

@@ -95,6 +95,13 @@ impl State {
         let first = first_answer(self, framework, caller)?;
         Ok(first.map(|first| (first.revision, first.verdict)))
     }
+
+    /// The highest call number of a framework's current process whose verdict is stored.
+    #[must_use]
+    pub fn last_call(&self, framework: mete_model::FrameworkId) -> Option<u64> {
+        let calls = self.calls.get(&framework)?;
+        calls.verdicts.keys().next_back().copied()
+    }
 }
 
 /// The caller's framework, if the caller is its present process.
