@@ -104,8 +104,8 @@ impl Log {
         fails
     }
 
-    /// Checks a status that was handled.
-    fn handled(&self, process: u32, update: &TaskUpdate) {
+    /// Checks a status that is about to be handled against those that were handled before.
+    fn delivered(&self, process: u32, update: &TaskUpdate) {
         let mut told = self.told();
         told.updates += 1;
         let run = update.run();
@@ -119,11 +119,15 @@ impl Log {
                 told.wrong.push(text);
             }
         }
-        let key = (process, run.clone());
-        told.by_run.insert(key, (update.sequence, terminal));
         if terminal {
             *told.ended.entry(run).or_default() += 1;
         }
+    }
+
+    /// Notes that the handler succeeded. Until then the SDK may deliver the status again.
+    fn handled(&self, process: u32, update: &TaskUpdate) {
+        let handled = (update.sequence, update.is_terminal());
+        self.told().by_run.insert((process, update.run()), handled);
     }
 }
 
@@ -177,8 +181,10 @@ impl<F: Framework> Framework for Witness<F> {
             "the script makes it panic"
         );
         // Before the framework may end itself over it.
+        self.log.delivered(self.process, &update);
+        self.inner.update(session, update.clone()).await?;
         self.log.handled(self.process, &update);
-        self.inner.update(session, update).await
+        Ok(())
     }
 
     async fn refused(&mut self, session: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {

@@ -53,6 +53,35 @@ async fn hello_survives_every_fault_script() {
     conformance(|| Hello, expect).await;
 }
 
+/// [`Hello`], except that its handler fails the first time it sees a task end.
+#[derive(Debug, Default)]
+struct FailsOnce {
+    has_failed: bool,
+}
+
+impl Framework for FailsOnce {
+    async fn connected(&mut self, s: &Session, connected: Connected) -> Result<()> {
+        Hello.connected(s, connected).await
+    }
+
+    async fn offers(&mut self, s: &Session, offers: &mut Offers) -> Result<()> {
+        Hello.offers(s, offers).await
+    }
+
+    async fn update(&mut self, _: &Session, u: TaskUpdate) -> Result<()> {
+        if u.phase.is_terminal() && !std::mem::replace(&mut self.has_failed, true) {
+            return Err(mete_sdk::Error::handler("not now"));
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_whose_handler_failed_may_be_delivered_again() {
+    let result = conform_to(Script::Nothing, FailsOnce::default, Expect::once(3)).await;
+    assert_eq!(result.expect("no violation").wrong(), [""; 0]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pool_survives_every_fault_script() {
     let make = || {
