@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -57,6 +58,26 @@ impl FakeAgent {
     /// As [`FakeAgent::run`]; plays tasks whose spec does not say how they run as `unsaid` does, so
     /// that frameworks that know nothing of fakes see their tasks end. `sleep 30` takes 30 s.
     pub async fn run_playing(
+        self,
+        unsaid: FakeTask,
+        state: watch::Sender<AgentState>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) {
+        self.run_boxed(unsaid, state, Box::pin(shutdown)).await;
+    }
+
+    /// Not generic, not async and not inlined, so it is compiled once, in this crate.
+    #[inline(never)]
+    fn run_boxed<'a>(
+        self,
+        unsaid: FakeTask,
+        state: watch::Sender<AgentState>,
+        shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+        Box::pin(self.run_until(unsaid, state, shutdown))
+    }
+
+    async fn run_until(
         self,
         unsaid: FakeTask,
         state: watch::Sender<AgentState>,

@@ -6,6 +6,7 @@
 
 use std::future::Future;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
@@ -239,6 +240,25 @@ fn open_store(config: &Config) -> Result<Box<dyn LogStore>, RunError> {
 /// [`RunError`] when it cannot start, or a listener fails. A fault of the disk while running ends
 /// the process instead: memory and disk may disagree from then on.
 pub async fn run(
+    config: Config,
+    listeners: Listeners,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), RunError> {
+    run_boxed(config, listeners, Box::pin(shutdown)).await
+}
+
+/// Not generic, not async and not inlined, so the daemon is compiled once, in this crate, instead
+/// of once for each caller in the caller's crate.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: Config,
+    listeners: Listeners,
+    shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+) -> Pin<Box<dyn Future<Output = Result<(), RunError>> + Send + 'a>> {
+    Box::pin(run_until(config, listeners, shutdown))
+}
+
+async fn run_until(
     mut config: Config,
     listeners: Listeners,
     shutdown: impl Future<Output = ()> + Send,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -204,6 +205,27 @@ async fn serve(
 /// [`StartError`]: what was tried, the facts, what to do. After the start only a lost checkpoint
 /// ends it.
 pub async fn run(
+    config: Config,
+    listener: Option<TcpListener>,
+    changes: watch::Sender<AgentState>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), StartError> {
+    run_boxed(config, listener, changes, Box::pin(shutdown)).await
+}
+
+/// Not generic, not async and not inlined, so the daemon is compiled once, in this crate, instead
+/// of once for each caller in the caller's crate.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: Config,
+    listener: Option<TcpListener>,
+    changes: watch::Sender<AgentState>,
+    shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + 'a>> {
+    Box::pin(run_until(config, listener, changes, shutdown))
+}
+
+async fn run_until(
     config: Config,
     listener: Option<TcpListener>,
     changes: watch::Sender<AgentState>,

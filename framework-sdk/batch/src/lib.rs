@@ -30,6 +30,7 @@ mod tests;
 mod watching;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_proto::batch::v1::batch_service_server::BatchServiceServer;
@@ -83,6 +84,25 @@ fn wall_clock() -> Timestamp {
 /// # Errors
 /// Why the session is over, or why the store cannot be read.
 pub async fn run(
+    config: Config,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), Error> {
+    run_boxed(config, listener, Box::pin(shutdown)).await
+}
+
+/// Not generic, not async and not inlined, so the daemon is compiled once, in this crate, instead
+/// of once for each caller in the caller's crate.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: Config,
+    listener: TcpListener,
+    shutdown: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + 'a>> {
+    Box::pin(run_until(config, listener, shutdown))
+}
+
+async fn run_until(
     mut config: Config,
     listener: TcpListener,
     shutdown: impl Future<Output = ()>,

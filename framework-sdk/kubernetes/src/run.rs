@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -123,6 +124,27 @@ impl Config {
 /// # Errors
 /// No credentials, or why the session is over.
 pub async fn run(
+    config: Config,
+    listener: TcpListener,
+    ready: impl FnOnce() + Send,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    run_boxed(config, listener, Box::new(ready), Box::pin(stop)).await
+}
+
+/// Not generic, not async and not inlined, so the daemon is compiled once, in this crate, instead
+/// of once for each caller in the caller's crate.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: Config,
+    listener: TcpListener,
+    ready: Box<dyn FnOnce() + Send + 'a>,
+    stop: Pin<Box<dyn Future<Output = ()> + 'a>>,
+) -> Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>> {
+    Box::pin(run_until(config, listener, ready, stop))
+}
+
+async fn run_until(
     mut config: Config,
     listener: TcpListener,
     ready: impl FnOnce() + Send,
