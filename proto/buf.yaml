@@ -33,7 +33,7 @@ lint:
     COMMENT_SERVICE:
       - mete/internal
 # Against the last release, whose image a release writes anew:
-#   target/buf/node_modules/.bin/buf build proto --exclude-source-info \
+#   target/tools/buf/node_modules/.bin/buf build proto --exclude-source-info \
 #     -o proto/tests/corpus/api/api.binpb.gz
 breaking:
   # Everything that a program in another language can notice. It holds for what only masters and

@@ -77,8 +77,8 @@ fn newest(cache: &Path) -> Option<PathBuf> {
     let folders = std::fs::read_dir(cache).ok()?.flatten().filter(|entry| {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        // A build that is under way has another end.
-        name.starts_with("kubernetes-") && !name.contains('.')
+        // etcd gets its name last, so a folder without it is still being built.
+        name.starts_with("kubernetes-") && entry.path().join("etcd").is_file()
     });
     let made = |path: &Path| std::fs::metadata(path).and_then(|it| it.modified()).ok();
     let all = folders.map(|entry| entry.path());
@@ -105,7 +105,8 @@ mod tests {
         let cache = tempfile::tempdir().expect("a directory");
         assert_eq!(newest(&cache.path().join("absent")), None);
         std::fs::create_dir(cache.path().join("kubernetes-1")).expect("writable");
-        std::fs::create_dir(cache.path().join("kubernetes-2.part")).expect("writable");
+        std::fs::write(cache.path().join("kubernetes-1/etcd"), "").expect("writable");
+        std::fs::create_dir(cache.path().join("kubernetes-2")).expect("writable");
         assert_eq!(
             newest(cache.path()),
             Some(cache.path().join("kubernetes-1"))

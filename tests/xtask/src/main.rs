@@ -1,75 +1,58 @@
-//! `cargo xtask`: one command for set-up, checks and documentation of the project.
+//! `cargo xtask`: installs what the tests need and runs the project's checks.
 //!
-//! Developers and `.ci/run` call the same thing. It knows the repository's files and cargo's
-//! own output, and nothing of mete: a broken workspace must not keep its checks from building.
-//! For the same reason it has one dependency, `serde_json`, to read `cargo metadata`.
+//! It depends on no product crate, so it still builds when the workspace is broken.
 #![expect(
     clippy::print_stdout,
-    reason = "a developer's tool: its product is what it prints"
+    reason = "a developer tool that reports on stdout"
 )]
 
-mod api;
-mod args;
-mod audit;
-mod cargo;
+mod checks;
 mod ci;
 mod conformance;
-mod docs;
-mod kubernetes;
+mod junit;
+mod nextest;
+mod process;
 mod setup;
-mod shell;
-mod tidy;
-mod toml_subset;
-mod tools;
-mod tree;
+mod tally;
+mod vm;
 
-use args::Command;
 use std::process::ExitCode;
-use tree::Tree;
 
-fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match args::parse(&words) {
-        Ok(command) => match run(&command) {
-            Ok(true) => ExitCode::SUCCESS,
-            Ok(false) => ExitCode::from(1),
-            Err(error) => complain(&error),
-        },
-        Err(error) => complain(&format!("{error}\n\n{}", args::USAGE)),
-    }
+use anyhow::Result;
+use clap::Parser;
+
+/// The commit of the last release, which the compatibility checks compare against.
+const LAST_RELEASE: &str = "5cf23984";
+
+/// Installs what the tests need and runs the project's checks.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask")]
+enum Cli {
+    /// Install what is needed, then run the gate
+    Ci(ci::Args),
+    /// Run the tests that match a filter, from the gate or the long suite
+    Test {
+        /// Arguments for `cargo nextest run`, such as a part of a test's name
+        #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+        args: Vec<String>,
+    },
+    /// Install what the gate needs
+    Setup {
+        /// Also install what the long suite needs
+        #[arg(long)]
+        long: bool,
+    },
+    /// Run Kubernetes' conformance suite on a mete node and on a kubelet
+    Conformance(conformance::Args),
 }
 
-/// Runs one command; `false` means that it ran and found something wrong.
-fn run(command: &Command) -> Result<bool, String> {
-    let root = tree::find_root()?;
-    match command {
-        Command::Help => {
-            println!("{}", args::USAGE);
-            Ok(true)
-        }
-        Command::Setup => setup::run(&root),
-        Command::Ci(options) => ci::run(&root, options),
-        Command::Conformance(options) => conformance::run(&root, options),
-        Command::Tidy => Ok(report("tidy", &tidy::run(&Tree::read(&root)?)?)),
-        Command::Docs => Ok(report("docs", &docs::check(&Tree::read(&root)?))),
-        Command::Audit => {
-            let audit = audit::run(&root)?;
-            println!("{}", audit.note);
-            Ok(report("audit", &audit.findings))
-        }
-    }
-}
-
-/// Prints what a check found, and says in its last line how many there are.
-fn report(check: &str, findings: &[tidy::Finding]) -> bool {
-    for finding in findings {
-        println!("{finding}");
-    }
-    println!("{check}: {}", tidy::sum(findings));
-    findings.is_empty()
-}
-
-fn complain(error: &str) -> ExitCode {
-    eprintln!("xtask: {error}");
-    ExitCode::from(2)
+fn main() -> Result<ExitCode> {
+    let tally = match Cli::parse() {
+        Cli::Ci(args) => ci::run(&args),
+        Cli::Test { args } => nextest::run_selected(&args)?,
+        Cli::Setup { long } => setup::run(long)?,
+        Cli::Conformance(args) => conformance::run(&args)?,
+    };
+    println!("{tally}");
+    Ok(ExitCode::from(u8::from(!tally.failed.is_empty())))
 }

@@ -1,96 +1,129 @@
-//! `cargo xtask conformance`: the end-to-end suite of Kubernetes itself, at a node of mete and
-//! then at a kubelet, each in a new cluster.
+//! `cargo xtask conformance`: runs Kubernetes' own end-to-end suite on a mete node and on a
+//! kubelet, each in a new cluster, and compares the results with `docs/kubernetes-conformance.tsv`.
 //!
-//! The suite, what starts it, and the programs of its images are built from `tests/conformance`,
-//! outside the checkout, as the control plane is. A test of the binary makes the cluster and runs
-//! the suite there; here its reports are read and held against `docs/kubernetes-conformance.tsv`.
+//! The cluster is started by the end-to-end test `conformance`, in a network namespace of its own.
 
-mod report;
 mod table;
 
 use std::path::Path;
-use std::process::Command;
 
-use crate::args::{ConformanceOptions, Side};
-use crate::kubernetes::{self, folder_of, text, whole};
-use crate::{cargo, shell, tools};
+use anyhow::{Result, ensure};
 
-/// What became of each spec, as it is known.
+use self::table::{Outcome, Side, Table};
+use crate::process::{self, command, is_installed, is_root, read, root};
+use crate::setup::Tool;
+use crate::tally::Tally;
+use crate::{junit, nextest};
+
+/// The known result of each spec.
 const TABLE: &str = "docs/kubernetes-conformance.tsv";
-/// Specs that are quick and say the most, one a line.
+/// The specs of the long suite, one per line.
 const SUBSET: &str = "tests/conformance/subset";
-/// The groups that say something about a node. Of the API server's own: those with pods in them.
+/// The groups that involve a node, including the API machinery specs that run pods.
 const FOCUS: &str = "\\[sig-(node|storage|auth|apps|cli|scheduling)\\]|\\[sig-api-machinery\\] \
     (.*Webhook|Aggregator|Garbage collector|.*Namespace|ResourceQuota)|HostPort";
-
-/// Where the suite leaves its reports.
 const REPORTS: &str = "target/conformance-reports";
+/// Specs mostly wait, so many can run at once.
+const PROCS: u32 = 8;
 
-/// Runs the specs that are asked for; `false` = one fails at mete that has passed there before, or
-/// that passes at the kubelet.
-///
-/// # Errors
-/// The suite cannot be built or run.
-pub(crate) fn run(root: &Path, options: &ConformanceOptions) -> Result<bool, String> {
-    if !kubernetes::build(root)? {
-        return Err("there is no control plane of Kubernetes; cargo xtask setup".to_owned());
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Run only the specs that match this regular expression
+    #[arg(long, value_name = "PATTERN")]
+    focus: Option<String>,
+    /// Run only the specs in tests/conformance/subset
+    #[arg(long, conflicts_with = "focus")]
+    subset: bool,
+    /// Specs to run at once
+    #[arg(long, default_value_t = PROCS, value_parser = clap::value_parser!(u32).range(1..=64))]
+    procs: u32,
+    /// Run only on a mete node
+    #[arg(long)]
+    mete: bool,
+    /// Run only on a kubelet
+    #[arg(long, conflicts_with = "mete")]
+    kubelet: bool,
+}
+
+pub(crate) fn run_subset() -> Result<Tally> {
+    if !is_root() || !is_installed("go") {
+        return Ok(Tally::skipped("the conformance suite needs root and Go"));
     }
-    let programs = build(root)?;
-    let reports = root.join(REPORTS);
-    let focus = match (&options.focus, options.subset) {
+    run_on(Side::Mete, &names(&read(&root().join(SUBSET))?), PROCS)
+}
+
+pub(crate) fn run(args: &Args) -> Result<Tally> {
+    let focus = match (&args.focus, args.subset) {
         (Some(focus), _) => focus.clone(),
-        (None, true) => names(&text(&root.join(SUBSET))?),
+        (None, true) => names(&read(&root().join(SUBSET))?),
         (None, false) => FOCUS.to_owned(),
     };
-    let test = cargo::test_program(root, "tests/conformance.rs")?;
-    let mut is_well = true;
-    for &side in options.sides {
-        let reports = reports.join(side.name());
-        let _none = std::fs::remove_dir_all(&reports);
-        let mut cluster = Command::new("unshare");
-        cluster
+    let mut tally = Tally::default();
+    for (side, is_excluded) in [(Side::Mete, args.kubelet), (Side::Kubelet, args.mete)] {
+        if !is_excluded {
+            tally.add(run_on(side, &focus, args.procs)?);
+        }
+    }
+    Ok(tally)
+}
+
+/// A spec counts as failed if it fails on mete but passed there before or passes on a kubelet.
+fn run_on(side: Side, focus: &str, procs: u32) -> Result<Tally> {
+    Tool::Go("kubernetes").install()?;
+    let programs = Tool::Go("conformance").install()?;
+    let reports = root().join(REPORTS).join(side.name());
+    let _absent = std::fs::remove_dir_all(&reports);
+    process::run(
+        command("unshare")
             .arg("--net")
-            .arg(&test)
-            .args(["--ignored", "--nocapture"])
-            .env("METE_CONFORMANCE", script(&reports, &focus, options.procs))
-            .env("METE_CONFORMANCE_BIN", &programs)
-            .env("METE_CONFORMANCE_NODE", side.name())
-            .current_dir(root);
-        if !shell::stream(cluster)?.success {
-            return Err("there was no cluster for the suite".to_owned());
-        }
-        let results = report::read_all(&reports)?;
-        if results.is_empty() {
-            return Err(format!("no spec of conformance matches {focus}"));
-        }
-        is_well &= record(&root.join(TABLE), side, &results)?;
+            .arg(nextest::test_binary("mete::e2e")?)
+            .args(["--ignored", "--nocapture", "conformance::"])
+            .env("METE_CONFORMANCE", script(&reports, focus, procs))
+            .env("METE_CONFORMANCE_BIN", programs)
+            .env("METE_CONFORMANCE_NODE", side.name()),
+    )?;
+    let results = read_reports(&reports)?;
+    ensure!(!results.is_empty(), "no conformance spec matches {focus}");
+    let mut table = Table::read(&read(&root().join(TABLE))?)?;
+    let failed = table.take(side, &results);
+    std::fs::write(root().join(TABLE), table.to_string())?;
+    for result in results.iter().filter(|result| !result.passed) {
+        println!(
+            "failed on {}: {}\n  {}",
+            side.name(),
+            result.spec,
+            result.why
+        );
     }
-    Ok(is_well)
+    Ok(Tally {
+        passed: results.iter().filter(|result| result.passed).count(),
+        failed,
+        skipped: Vec::new(),
+    })
 }
 
-/// Enters results into the table and tells them; `false` = mete has fallen behind.
-fn record(path: &Path, side: Side, results: &[report::Outcome]) -> Result<bool, String> {
-    let mut table = table::Table::read(&text(path)?)?;
-    let lost = table.take(side, results);
-    std::fs::write(path, table.to_string()).map_err(|error| format!("{TABLE}: {error}"))?;
-    println!();
-    for failed in results.iter().filter(|result| !result.passed) {
-        println!("failed: {}\n        {}", failed.spec, failed.why);
+fn read_reports(reports: &Path) -> Result<Vec<Outcome>> {
+    let mut cases = Vec::new();
+    for pass in std::fs::read_dir(reports)? {
+        for file in std::fs::read_dir(pass?.path())? {
+            let path = file?.path();
+            if path.extension().is_some_and(|it| it == "xml") {
+                cases.extend(junit::parse(&read(&path)?)?);
+            }
+        }
     }
-    for spec in &lost {
-        println!("LOST, it has passed before or passes at a kubelet: {spec}");
-    }
-    let passed = results.iter().filter(|result| result.passed).count();
-    println!(
-        "conformance at {}: {passed} of {} specs passed, {} lost",
-        side.name(),
-        results.len(),
-        lost.len()
-    );
-    Ok(lost.is_empty())
+    // The other cases are the suite's own setup and teardown.
+    let spec = |case: junit::Case| {
+        Some(Outcome {
+            spec: case.name.strip_prefix("[It] ")?.trim().to_owned(),
+            passed: case.failure.is_none(),
+            why: case.failure.unwrap_or_default(),
+        })
+    };
+    Ok(cases.into_iter().filter_map(spec).collect())
 }
 
-/// What is run in the cluster: first what may run side by side, then what may not.
+/// The script to run in the cluster: first the parallel specs, then the serial ones.
 fn script(reports: &Path, focus: &str, procs: u32) -> String {
     let quoted = focus.replace('\'', r"'\''");
     let pass = |name: &str, labels: &str, procs: u32| {
@@ -102,7 +135,7 @@ fn script(reports: &Path, focus: &str, procs: u32) -> String {
 \"$METE_CONFORMANCE_BIN\"/ginkgo --procs={procs} --timeout=6h --no-color --silence-skips \
 --label-filter='{labels}' --focus='{quoted}' \"$METE_CONFORMANCE_BIN\"/e2e.test -- \
 --provider=skeleton --kubeconfig=\"$KUBECONFIG\" --report-dir='{reports}' \
---kubectl-path=\"$PWD\"/target/kubernetes/kubectl \
+--kubectl-path=\"$PWD\"/target/tools/kubernetes/kubectl \
 --allowed-not-ready-nodes=0 --minStartupPods=0 --disable-log-dump \
 > '{reports}/log' 2>&1 || echo 'not all have passed: {reports}/log'
 "
@@ -122,44 +155,6 @@ fn names(list: &str) -> String {
         letters.collect::<String>()
     });
     escaped.collect::<Vec<_>>().join("|")
-}
-
-/// Builds the suite unless it is there; gives the folder of its programs.
-fn build(root: &Path) -> Result<std::path::PathBuf, String> {
-    let module = root.join("tests/conformance");
-    let folder = folder_of(&module)?;
-    if folder.is_dir() {
-        return Ok(folder);
-    }
-    if !tools::has_go() {
-        return Err("the suite is built with Go, which is not there".to_owned());
-    }
-    println!(
-        "conformance: building the suite in {}: some ten minutes, once",
-        folder.display()
-    );
-    let what = text(&module.join("build"))?;
-    let (flags, packages): (Vec<&str>, Vec<&str>) =
-        what.lines().partition(|line| line.starts_with('-'));
-    whole(&folder, |part| {
-        let go = |command: &[&str], to: &Path, packages: &[&str]| {
-            let mut go = Command::new("go");
-            go.args(command).arg("-o").arg(to);
-            go.args(&flags).args(packages);
-            go.env("CGO_ENABLED", "0").current_dir(&module);
-            shell::stream(go).map(|ran| ran.success)
-        };
-        let suite = ["k8s.io/kubernetes/test/e2e"];
-        Ok(
-            go(&["build"], part, &packages)?
-                && go(&["test", "-c"], &part.join("e2e.test"), &suite)?,
-        )
-    })?;
-    if folder.is_dir() {
-        Ok(folder)
-    } else {
-        Err("the suite could not be built".to_owned())
-    }
 }
 
 #[cfg(test)]

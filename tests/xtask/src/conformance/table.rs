@@ -3,12 +3,36 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::report::Outcome;
-use crate::args::Side;
+use anyhow::{Result, bail};
 
 const HEAD: &str = "spec\tkubelet\tmete\treason";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
+
+/// The kind of node that the suite runs on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Mete,
+    Kubelet,
+}
+
+impl Side {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Mete => "mete",
+            Self::Kubelet => "kubelet",
+        }
+    }
+}
+
+/// The result of one spec.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) spec: String,
+    pub(crate) passed: bool,
+    /// The start of the failure message.
+    pub(crate) why: String,
+}
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Row {
@@ -26,11 +50,11 @@ impl Table {
     ///
     /// # Errors
     /// A line has not four columns.
-    pub(crate) fn read(text: &str) -> Result<Self, String> {
+    pub(crate) fn read(text: &str) -> Result<Self> {
         let lines = text.lines().skip(1).map(|line| {
             let columns: Vec<&str> = line.split('\t').collect();
             let [spec, kubelet, mete, reason] = columns[..] else {
-                return Err(format!("not four columns: {line}"));
+                bail!("not four columns: {line}");
             };
             let row = Row {
                 kubelet: kubelet.to_owned(),
@@ -39,7 +63,7 @@ impl Table {
             };
             Ok((spec.to_owned(), row))
         });
-        lines.collect::<Result<_, _>>().map(Self)
+        lines.collect::<Result<_>>().map(Self)
     }
 
     /// Takes what became of specs on one side. Gives those that fail at mete although they pass at

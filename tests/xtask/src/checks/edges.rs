@@ -1,0 +1,349 @@
+//! Checks which crate may depend on which, from `cargo metadata`. A workspace crate that is not in
+//! the table is an error too. `docs/internals/architecture.md` gives the reasons for the layers.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::process::{cargo, output};
+use crate::tally::Tally;
+
+/// What one package may name in its manifest.
+struct Rule {
+    package: &'static str,
+    /// Packages of ours, for the product and for build scripts.
+    ours: &'static [&'static str],
+    /// Packages of ours that only its tests may use.
+    for_tests: &'static [&'static str],
+    external: External,
+}
+
+/// Third-party crates.
+enum External {
+    /// Only these, and of tests and build scripts only those.
+    Only {
+        product: &'static [&'static str],
+        tools: &'static [&'static str],
+    },
+    /// Anything that cargo-deny allows, except these.
+    Except(&'static [&'static str]),
+}
+
+const PURE_TESTS: &[&str] = &["goldenscript", "proptest", "uuid"];
+const WIRE_BUILD: &[&str] = &["prost", "protox", "tonic-prost-build", "proptest"];
+/// With what opens connections: all who dial do it alike.
+const WIRE: &[&str] = &[
+    "futures-util",
+    "hyper-util",
+    "prost",
+    "prost-types",
+    "tonic",
+    "tonic-health",
+    "tonic-prost",
+    "tonic-reflection",
+    "tokio",
+    "uuid",
+];
+const CORE_ONLY: &[&str] = &["raft", "sled", "slog"];
+const DOWN_TO_MODEL: &[&str] = &["mete-model"];
+const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto"];
+const FRAMEWORK: &[&str] = &["mete-sdk", "mete-proto"];
+const BROKER: &[&str] = &["mete-model", "mete-proto", "mete-state", "mete-allocator"];
+const TESTING: &[&str] = &["mete-testing"];
+const TEST_SUPPORT: &[&str] = &["mete-test-support"];
+const TEST_BROKER: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-broker",
+    "mete-sdk",
+    "mete-agent",
+];
+const SIMULATED: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-state",
+    "mete-allocator",
+    "mete-broker",
+    "mete-agent",
+];
+const BINARY: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-state",
+    "mete-allocator",
+    "mete-broker",
+    "mete-agent",
+    "mete-sdk",
+    "mete-testing",
+    "mete-simulator",
+    "mete-batch",
+    "mete-service",
+    "mete-kubernetes",
+];
+
+const RULES: &[Rule] = &[
+    pure("mete-model", &[], &["serde", "uuid"]),
+    pure("mete-state", DOWN_TO_MODEL, &[]),
+    pure("mete-allocator", DOWN_TO_MODEL, &[]),
+    Rule {
+        package: "mete-proto",
+        ours: DOWN_TO_MODEL,
+        for_tests: &[],
+        external: External::Only {
+            product: WIRE,
+            tools: WIRE_BUILD,
+        },
+    },
+    rule("mete-broker", BROKER, TEST_SUPPORT, &["kube", "clap"]),
+    rule("mete-agent", CLIENT_SIDE, TEST_SUPPORT, CORE_ONLY),
+    rule("mete-sdk", CLIENT_SIDE, &[], CORE_ONLY),
+    rule("mete-batch", FRAMEWORK, TESTING, CORE_ONLY),
+    rule("mete-service", FRAMEWORK, TESTING, CORE_ONLY),
+    rule("mete-kubernetes", FRAMEWORK, TESTING, CORE_ONLY),
+    rule("mete-testing", TEST_BROKER, &[], CORE_ONLY),
+    rule("mete-simulator", SIMULATED, TEST_SUPPORT, &["rand"]),
+    rule("mete", BINARY, TEST_SUPPORT, CORE_ONLY),
+    Rule {
+        package: "mete-test-support",
+        ours: &[],
+        for_tests: &[],
+        external: External::Only {
+            product: &["rcgen", "rustix", "tokio"],
+            tools: &[],
+        },
+    },
+    rule("mete-xtask", &[], TEST_SUPPORT, CORE_ONLY),
+];
+
+const fn pure(
+    package: &'static str,
+    ours: &'static [&'static str],
+    product: &'static [&'static str],
+) -> Rule {
+    Rule {
+        package,
+        ours,
+        for_tests: &[],
+        external: External::Only {
+            product,
+            tools: PURE_TESTS,
+        },
+    }
+}
+
+const fn rule(
+    package: &'static str,
+    ours: &'static [&'static str],
+    for_tests: &'static [&'static str],
+    except: &'static [&'static str],
+) -> Rule {
+    Rule {
+        package,
+        ours,
+        for_tests,
+        external: External::Except(except),
+    }
+}
+
+pub(crate) fn run() -> Result<Tally> {
+    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
+    Ok(Tally::from_failures(check(&serde_json::from_str(
+        &metadata,
+    )?)))
+}
+
+fn check(metadata: &Value) -> Vec<String> {
+    let packages = list(&metadata["packages"]);
+    let mut failures = Vec::new();
+    if packages.is_empty() {
+        failures.push("cargo metadata lists no packages".to_owned());
+    }
+    for package in packages {
+        let name = text(&package["name"]);
+        let manifest = manifest_of(package, metadata);
+        let Some(rule) = RULES.iter().find(|rule| rule.package == name) else {
+            failures.push(format!("{manifest}: {name} has no rule in {}", file!()));
+            continue;
+        };
+        let dependencies = list(&package["dependencies"]).iter();
+        let refused = dependencies.filter_map(|needed| judge(rule, needed));
+        failures.extend(refused.map(|why| format!("{manifest}: {why}")));
+    }
+    failures
+}
+
+/// Why `rule` may not have this dependency, or nothing.
+fn judge(rule: &Rule, needed: &Value) -> Option<String> {
+    let (name, kind) = (text(&needed["name"]), text(&needed["kind"]));
+    let package = rule.package;
+    let for_tests = kind == "dev";
+    if name == "mete" || name.starts_with("mete-") {
+        if rule.ours.contains(&name) || (for_tests && rule.for_tests.contains(&name)) {
+            return lean_agent(package, needed);
+        }
+        let only = rule.ours.join(", ");
+        return Some(format!(
+            "{package} may not depend on {name}, only on [{only}]"
+        ));
+    }
+    match &rule.external {
+        External::Except(except) if except.contains(&name) => {
+            Some(format!("{package} must not contain {name}"))
+        }
+        External::Except(_) => None,
+        External::Only { product, .. } if product.contains(&name) => generator(package, needed),
+        External::Only { tools, .. } if !kind.is_empty() && tools.contains(&name) => None,
+        External::Only { product, .. } => {
+            let only = product.join(", ");
+            Some(format!(
+                "{package} may not depend on {name}, of third-party crates only on [{only}]"
+            ))
+        }
+    }
+}
+
+/// The test broker and the simulator take the agent without its Linux host layer.
+fn lean_agent(package: &str, needed: &Value) -> Option<String> {
+    let heavy = needed["uses_default_features"].as_bool() == Some(true)
+        || list(&needed["features"])
+            .iter()
+            .any(|feature| text(feature) == "node");
+    let lean = package == "mete-testing" || package == "mete-simulator";
+    (text(&needed["name"]) == "mete-agent" && lean && heavy)
+        .then(|| format!("{package} must take mete-agent without its default features"))
+}
+
+/// `uuid` is a value in the pure crates: no feature that makes new ones.
+fn generator(package: &str, needed: &Value) -> Option<String> {
+    let makes_ids = |feature: &&Value| {
+        let feature = text(feature);
+        feature.starts_with("rng")
+            || feature
+                .strip_prefix('v')
+                .is_some_and(|rest| rest.chars().all(|c| c.is_ascii_digit()))
+    };
+    let feature = list(&needed["features"]).iter().find(makes_ids)?;
+    let pure = ["mete-model", "mete-state", "mete-allocator"].contains(&package);
+    pure.then(|| {
+        format!(
+            "{package} takes uuid with '{}': it may not mint ids",
+            text(feature)
+        )
+    })
+}
+
+fn manifest_of(package: &Value, metadata: &Value) -> String {
+    let path = text(&package["manifest_path"]);
+    let root = text(&metadata["workspace_root"]);
+    path.strip_prefix(root)
+        .map_or(path, |rest| rest.trim_start_matches('/'))
+        .to_owned()
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn said(package: &str, dependency: &Value) -> String {
+        let metadata = json!({
+            "workspace_root": "/w",
+            "packages": [{
+                "name": package,
+                "manifest_path": "/w/some/Cargo.toml",
+                "dependencies": [dependency],
+            }],
+        });
+        check(&metadata)
+            .iter()
+            .map(|finding| format!("{finding}\n"))
+            .collect()
+    }
+
+    #[test]
+    fn an_arrow_downwards_passes() {
+        assert_eq!(
+            said(
+                "mete-broker",
+                &json!({ "name": "mete-state", "kind": null })
+            ),
+            ""
+        );
+        assert_eq!(
+            said(
+                "mete-batch",
+                &json!({ "name": "mete-testing", "kind": "dev" })
+            ),
+            ""
+        );
+        assert_eq!(
+            said("mete-state", &json!({ "name": "proptest", "kind": "dev" })),
+            ""
+        );
+    }
+
+    #[test]
+    fn an_arrow_upwards_or_sideways_is_refused() {
+        for (package, needed) in [
+            ("mete-model", "mete-proto"),
+            ("mete-allocator", "mete-state"),
+            ("mete-sdk", "mete-broker"),
+            ("mete-batch", "mete-service"),
+            ("mete-xtask", "mete-model"),
+        ] {
+            let said = said(package, &json!({ "name": needed, "kind": null }));
+            assert!(
+                said.contains(&format!("{package} may not depend on {needed}")),
+                "{said}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_package_for_tests_is_refused_in_the_product() {
+        let said = said(
+            "mete-batch",
+            &json!({ "name": "mete-testing", "kind": null }),
+        );
+
+        assert!(
+            said.contains("some/Cargo.toml: mete-batch may not depend"),
+            "{said}"
+        );
+    }
+
+    #[test]
+    fn a_pure_crate_with_a_runtime_or_a_generator_is_refused() {
+        let runtime = said("mete-state", &json!({ "name": "tokio", "kind": null }));
+        let test_tool = said("mete-state", &json!({ "name": "proptest", "kind": null }));
+        let uuid = json!({ "name": "uuid", "kind": null, "features": ["serde", "v4"] });
+        let generator = said("mete-model", &uuid);
+
+        assert!(runtime.contains("may not depend on tokio"), "{runtime}");
+        assert!(
+            test_tool.contains("may not depend on proptest"),
+            "{test_tool}"
+        );
+        assert!(generator.contains("may not mint ids"), "{generator}");
+    }
+
+    #[test]
+    fn the_test_broker_takes_the_lean_agent_only() {
+        let heavy = json!({ "name": "mete-agent", "kind": null, "uses_default_features": true });
+
+        assert!(said("mete-testing", &heavy).contains("without its default features"));
+    }
+
+    #[test]
+    fn a_package_without_a_rule_is_refused() {
+        assert!(said("mete-extra", &json!({ "name": "serde" })).contains("has no rule"));
+        assert_eq!(check(&json!({})).len(), 1);
+    }
+}

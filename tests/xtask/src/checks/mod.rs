@@ -1,0 +1,9 @@
+//! Static checks of the checkout.
+
+pub(crate) mod clippy_config;
+pub(crate) mod dependencies;
+pub(crate) mod edges;
+pub(crate) mod links;
+pub(crate) mod protobuf;
+pub(crate) mod scripts;
+pub(crate) mod semver;

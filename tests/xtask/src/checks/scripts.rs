@@ -1,0 +1,113 @@
+//! Lints scripts: ruff for Python, mypy for Python that is not a test, shellcheck for shell.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::process::{self, command, is_installed, root, source_files};
+use crate::setup::Tool;
+use crate::tally::Tally;
+
+/// Scripts that predate these checks. Do not add to this list.
+const EXEMPT: &[&str] = &[
+    ".ci/cache",
+    ".ci/run",
+    "framework-sdk/batch/examples/frames/film.py",
+    "framework-sdk/batch/examples/frames/frame.py",
+    "framework-sdk/batch/examples/frames/run.sh",
+    "framework-sdk/batch/examples/mpi/job.sh",
+    "framework-sdk/batch/examples/pricing/mean.py",
+    "framework-sdk/batch/examples/pricing/run.sh",
+    "framework-sdk/batch/examples/pricing/simulate.py",
+    "framework-sdk/batch/examples/session/price.py",
+    "framework-sdk/batch/examples/session/run.sh",
+    "framework-sdk/batch/examples/session/sum.py",
+    "framework-sdk/batch/examples/training/run.sh",
+    "framework-sdk/batch/examples/training/train.py",
+    "framework-sdk/batch/examples/words/count.py",
+    "framework-sdk/batch/examples/words/run.sh",
+    "framework-sdk/examples/python/hello.py",
+    "tests/guest/init",
+    "tests/guest/run",
+];
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Scripts {
+    python: Vec<PathBuf>,
+    python_source: Vec<PathBuf>,
+    shell: Vec<PathBuf>,
+}
+
+impl Scripts {
+    fn add(&mut self, path: &Path, content: &[u8]) {
+        if EXEMPT.iter().any(|exempt| path == Path::new(exempt)) {
+            return;
+        }
+        let first_line = content.split(|byte| *byte == b'\n').next();
+        let shebang = first_line.and_then(|line| line.strip_prefix(b"#!"));
+        let shebang = String::from_utf8_lossy(shebang.unwrap_or_default());
+        let runs = |names: &[&str]| shebang.split(['/', ' ']).any(|word| names.contains(&word));
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.ends_with(".py") || runs(&["python", "python3"]) {
+            self.python.push(path.to_owned());
+            if !name.starts_with("test_") && !path.iter().any(|part| part == "tests") {
+                self.python_source.push(path.to_owned());
+            }
+        } else if name.ends_with(".sh") || runs(&["sh", "bash"]) {
+            self.shell.push(path.to_owned());
+        }
+    }
+}
+
+pub(crate) fn run() -> Result<Tally> {
+    let mut scripts = Scripts::default();
+    for file in source_files()? {
+        scripts.add(&file, &std::fs::read(root().join(&file))?);
+    }
+    let python_linters = [
+        ("ruff", "check --no-cache", &scripts.python),
+        (
+            "mypy",
+            "--strict --cache-dir=target/mypy",
+            &scripts.python_source,
+        ),
+    ];
+    for (linter, args, files) in python_linters {
+        if !files.is_empty() {
+            let linter = Tool::Python.install()?.join("bin").join(linter);
+            process::run(command(linter).args(args.split(' ')).args(files))?;
+        }
+    }
+    if !scripts.shell.is_empty() {
+        if !is_installed("shellcheck") {
+            return Ok(Tally::skipped("shellcheck is not installed"));
+        }
+        process::run(command("shellcheck").args(&scripts.shell))?;
+    }
+    Ok(Tally::passed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selects_new_scripts_by_extension_or_shebang() {
+        let mut scripts = Scripts::default();
+        for (path, content) in [
+            (".ci/run", "#!/usr/bin/env bash\n"),
+            ("sdk/client.py", ""),
+            ("sdk/tests/helper.py", ""),
+            ("bin/sbatch", "#!/bin/sh -e\n"),
+            ("src/lib.rs", "#![expect(sh)]\n"),
+        ] {
+            scripts.add(Path::new(path), content.as_bytes());
+        }
+        let expected = Scripts {
+            python: vec!["sdk/client.py".into(), "sdk/tests/helper.py".into()],
+            python_source: vec!["sdk/client.py".into()],
+            shell: vec!["bin/sbatch".into()],
+        };
+        assert_eq!(scripts, expected);
+    }
+}

@@ -1,0 +1,122 @@
+//! `cargo xtask ci`: the gate, and with `--long` the long suite after it.
+//!
+//! Steps run one at a time, so no build competes with a test that has a deadline. Every step runs
+//! even if an earlier one failed.
+
+use std::hash::{BuildHasher, RandomState};
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::Result;
+use clap::builder::PossibleValuesParser;
+
+use crate::checks::{clippy_config, dependencies, edges, links, protobuf, scripts, semver};
+use crate::process::{self, cargo};
+use crate::tally::Tally;
+use crate::{conformance, nextest, setup, vm};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Also run the long suite
+    #[arg(long)]
+    long: bool,
+    /// Fail if anything in the gate is skipped
+    #[arg(long, alias = "all")]
+    no_skips: bool,
+    /// Run only these steps
+    #[arg(long, value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
+    only: Vec<String>,
+    /// Leave out these steps
+    #[arg(long, value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
+    skip: Vec<String>,
+}
+
+type Step = (&'static str, fn() -> Result<Tally>);
+
+const GATE: &[Step] = &[
+    ("setup", || setup::run(false)),
+    ("fmt", || check(&mut cargo("fmt --all --check"))),
+    ("edges", edges::run),
+    ("links", links::run),
+    ("scripts", scripts::run),
+    ("deny", dependencies::policy),
+    ("api", protobuf::run),
+    ("clippy", clippy),
+    ("tests", || nextest::run_profile("gate", None)),
+    ("doctests", || {
+        check(&mut cargo("test --locked --workspace --doc"))
+    }),
+];
+
+const LONG: &[Step] = &[
+    ("setup-long", || setup::run(true)),
+    ("long-tests", || {
+        nextest::run_profile("long", Some(fresh_seed()))
+    }),
+    ("fresh-seeds", || {
+        nextest::run_profile("seeded", Some(fresh_seed()))
+    }),
+    ("conformance", conformance::run_subset),
+    ("vm", vm::run),
+    ("semver", semver::run),
+    ("advisories", dependencies::advisories),
+    ("rustdoc", rustdoc),
+];
+
+fn step_names() -> PossibleValuesParser {
+    PossibleValuesParser::new(GATE.iter().chain(LONG).map(|(name, _)| *name))
+}
+
+pub(crate) fn run(args: &Args) -> Tally {
+    let (mut total, mut table) = (Tally::default(), Vec::new());
+    let start = Instant::now();
+    for (steps, is_gate) in [(GATE, true), (LONG, false)] {
+        for (name, step) in steps {
+            let is_in = |names: &[String]| names.iter().any(|it| it == name);
+            let by_default = args.only.is_empty() && (is_gate || args.long);
+            if !(by_default || is_in(&args.only)) || is_in(&args.skip) {
+                continue;
+            }
+            println!("\n==== {name}");
+            let step_start = Instant::now();
+            let failure = |error| Tally::from_failures(vec![format!("{name}: {error:#}")]);
+            let mut tally = step().unwrap_or_else(failure);
+            if is_gate && args.no_skips {
+                tally.fail_skipped();
+            }
+            let seconds = step_start.elapsed().as_secs();
+            table.push(format!("{name:<12} {seconds:>5} s  {}", tally.counts()));
+            total.add(tally);
+        }
+    }
+    let seconds = start.elapsed().as_secs();
+    println!("\n{}\n{:<12} {seconds:>5} s\n", table.join("\n"), "total");
+    total
+}
+
+fn check(command: &mut Command) -> Result<Tally> {
+    process::run(command).map(|()| Tally::passed())
+}
+
+fn clippy() -> Result<Tally> {
+    let mut tally = clippy_config::run()?;
+    // The second run covers the agent without its Linux host layer, as mete-testing's users build
+    // it. The binary crate would turn that feature on for everyone.
+    for selection in ["--all-targets", "--exclude mete --no-default-features"] {
+        let args = format!("clippy --locked --workspace {selection} -- -D warnings");
+        tally.add(check(&mut cargo(&args))?);
+    }
+    Ok(tally)
+}
+
+fn rustdoc() -> Result<Tally> {
+    check(cargo("doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "any 32 random bits will do"
+)]
+fn fresh_seed() -> u32 {
+    RandomState::new().hash_one(0) as u32
+}

@@ -1,0 +1,63 @@
+//! Reads JUnit reports, which both nextest and Ginkgo write.
+
+use anyhow::Result;
+use roxmltree::{Document, Node};
+
+/// A test case that ran.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Case {
+    pub(crate) suite: String,
+    pub(crate) name: String,
+    /// The start of the failure message, on one line; `None` if it passed.
+    pub(crate) failure: Option<String>,
+    pub(crate) stderr: String,
+}
+
+pub(crate) fn parse(report: &str) -> Result<Vec<Case>> {
+    let document = Document::parse(report)?;
+    let cases = document.descendants();
+    let ran =
+        cases.filter(|node| node.has_tag_name("testcase") && text(*node, "skipped").is_none());
+    let case = |node: Node<'_, '_>| Case {
+        suite: node.attribute("classname").unwrap_or_default().to_owned(),
+        name: node.attribute("name").unwrap_or_default().trim().to_owned(),
+        failure: text(node, "failure").or(text(node, "error")).map(summary),
+        stderr: text(node, "system-err").unwrap_or_default().to_owned(),
+    };
+    Ok(ran.map(case).collect())
+}
+
+/// The text of the child element `tag`, if there is such an element.
+fn text<'a>(node: Node<'a, '_>, tag: &str) -> Option<&'a str> {
+    let child = node.children().find(|child| child.has_tag_name(tag))?;
+    Some(child.text().unwrap_or_default())
+}
+
+fn summary(message: &str) -> String {
+    let words: Vec<&str> = message.split_whitespace().collect();
+    words.join(" ").chars().take(300).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_the_cases_that_ran() {
+        let report = r#"<testsuite>
+<testcase name="[It] a container&#39;s end" status="passed"></testcase>
+<testcase name="[It] other" status="skipped"><skipped/></testcase>
+<testcase name="[It] third"><failure message="">timed out&#xA;  after</failure></testcase>
+<testcase name="crashed"><error/></testcase></testsuite>"#;
+        let cases = parse(report).expect("valid XML");
+        let cases: Vec<_> = (cases.iter())
+            .map(|case| (case.name.as_str(), case.failure.as_deref()))
+            .collect();
+        let expected = [
+            ("[It] a container's end", None),
+            ("[It] third", Some("timed out after")),
+            ("crashed", Some("")),
+        ];
+        assert_eq!(cases, expected);
+    }
+}

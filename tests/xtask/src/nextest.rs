@@ -1,0 +1,101 @@
+//! Runs tests with cargo-nextest, whose profiles are in `.config/nextest.toml`.
+//!
+//! nextest cannot skip a test at run time. A test that lacks something on this host prints a
+//! `SKIPPED` line and returns, and this module counts it as skipped from the JUnit report.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+use crate::junit;
+use crate::process::{self, command, root};
+use crate::setup::Tool;
+use crate::tally::Tally;
+
+/// Always the whole workspace: selecting packages would change features and rebuild dependencies.
+fn nextest(subcommand: &str) -> Result<Command> {
+    let mut nextest = command(Tool::Nextest.install()?.join("bin/cargo-nextest"));
+    nextest.args(["nextest", subcommand, "--locked", "--workspace"]);
+    Ok(nextest)
+}
+
+/// Runs a profile with the given seed, or else with the fixed default.
+pub(crate) fn run_profile(profile: &str, seed: Option<u32>) -> Result<Tally> {
+    let mut nextest = nextest("run")?;
+    if let Some(seed) = seed {
+        println!("to repeat: METE_SEED={seed} PROPTEST_RNG_SEED={seed} cargo xtask test NAME");
+        nextest.envs(["METE_SEED", "PROPTEST_RNG_SEED"].map(|name| (name, seed.to_string())));
+    }
+    run(nextest, profile)
+}
+
+/// `cargo xtask test`.
+pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
+    let mut nextest = nextest("run")?;
+    nextest.args(args);
+    run(nextest, "default")
+}
+
+fn run(mut nextest: Command, profile: &str) -> Result<Tally> {
+    let report = root().join(format!("target/nextest/{profile}/junit.xml"));
+    if report.exists() {
+        std::fs::remove_file(&report)?;
+    }
+    let result = process::run(nextest.env("NEXTEST_PROFILE", profile));
+    let tally = process::read(&report).and_then(|report| tally(&report));
+    match (result, tally) {
+        (Err(_), Ok(tally)) if !tally.failed.is_empty() => Ok(tally),
+        (result, tally) => result.and(tally),
+    }
+}
+
+fn tally(report: &str) -> Result<Tally> {
+    let mut tally = Tally::default();
+    for case in junit::parse(report)? {
+        let name = format!("{} {}", case.suite, case.name);
+        if case.failure.is_some() {
+            tally.failed.push(name);
+        } else if let Some((_, reason)) = case.stderr.lines().find_map(parse_skip) {
+            tally.skipped.push(format!("{name}: {reason}"));
+        } else {
+            tally.passed += 1;
+        }
+    }
+    Ok(tally)
+}
+
+/// The test and the reason in a line from `mete_test_support::skip`.
+pub(crate) fn parse_skip(line: &str) -> Option<(&str, &str)> {
+    line.split_once("SKIPPED ")?.1.split_once(": ")
+}
+
+/// Builds the tests and returns the path of one test binary, such as `mete::e2e`.
+pub(crate) fn test_binary(id: &str) -> Result<PathBuf> {
+    let args = ["--list-type=binaries-only", "--message-format=json"];
+    let list: Value = serde_json::from_str(&process::output(nextest("list")?.args(args))?)?;
+    let path = list["rust-binaries"][id]["binary-path"].as_str();
+    Ok(path.with_context(|| format!("no test binary {id}"))?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_that_reports_a_skip_is_not_counted_as_passed() {
+        let report = r#"<testsuite>
+<testcase classname="c" name="ok"><system-err>noise</system-err></testcase>
+<testcase classname="c" name="m::root"><system-err>SKIPPED m::root: needs root
+SKIPPED m::root: needs runc</system-err></testcase>
+<testcase classname="c" name="bad"><failure/><system-err>SKIPPED bad: x</system-err></testcase>
+</testsuite>"#;
+        let expected = Tally {
+            passed: 1,
+            failed: vec!["c bad".to_owned()],
+            skipped: vec!["c m::root: needs root".to_owned()],
+        };
+        assert_eq!(tally(report).expect("valid XML"), expected);
+    }
+}

@@ -1,0 +1,67 @@
+//! System packages, by their Debian names.
+
+use anyhow::Result;
+
+use crate::process::{command, is_installed, is_root, run};
+use crate::tally::Tally;
+
+/// A program or file, and the package that provides it.
+type Package = (&'static str, &'static str);
+
+const GATE: &[Package] = &[
+    ("busybox", "busybox-static"),
+    ("containerd", "containerd"),
+    ("/usr/lib/cni/ptp", "containernetworking-plugins"),
+    ("git", "git"),
+    ("ip", "iproute2"),
+    ("iptables", "iptables"),
+    ("mpicc.openmpi", "libopenmpi-dev"),
+    ("mpirun.openmpi", "openmpi-bin"),
+    ("npm", "npm"),
+    ("python3", "python3-venv"),
+    ("runc", "runc"),
+    ("shellcheck", "shellcheck"),
+];
+
+const LONG: &[Package] = &[
+    ("cpio", "cpio"),
+    ("dnsmasq", "dnsmasq-base"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("mpicc.mpich", "libmpich-dev"),
+    ("mpirun.mpich", "mpich"),
+    ("nc.openbsd", "netcat-openbsd"),
+    ("nft", "nftables"),
+    ("qemu-system-x86_64", "qemu-system-x86"),
+    ("strace", "strace"),
+];
+
+pub(super) fn install(long: bool) -> Tally {
+    let missing = || -> Vec<&str> {
+        let wanted = GATE.iter().chain(LONG.iter().filter(|_| long));
+        let missing = wanted.filter(|(program, _)| !is_installed(program));
+        missing.map(|(_, package)| *package).collect()
+    };
+    let before = missing();
+    if !before.is_empty()
+        && is_root()
+        && is_installed("apt-get")
+        && let Err(error) = apt_install(&before)
+    {
+        return Tally::from_failures(vec![format!("{error:#}")]);
+    }
+    match missing().join(" ") {
+        none if none.is_empty() => Tally::passed(),
+        names => Tally::skipped(format!("missing packages: sudo apt-get install {names}")),
+    }
+}
+
+fn apt_install(packages: &[&str]) -> Result<()> {
+    println!("installing {}", packages.join(" "));
+    if let Err(error) = run(command("apt-get").args(["update", "-qq"])) {
+        println!("{error:#}; using the old package lists");
+    }
+    run(command("apt-get")
+        .args(["install", "-y", "-qq", "--no-install-recommends"])
+        .args(packages)
+        .env("DEBIAN_FRONTEND", "noninteractive"))
+}

@@ -1,0 +1,194 @@
+//! Tools that come from language registries, at pinned versions. Each is installed in the cache and
+//! linked as `target/tools/NAME`, where the tests look for it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use super::cache;
+use crate::LAST_RELEASE;
+use crate::process::{cargo, command, is_installed, read, root, run};
+
+const NEXTEST: &str = "0.9.132";
+const DENY: &str = "0.19.0";
+const SEMVER_CHECKS: &str = "0.51.0";
+const BUF: &str = "@bufbuild/buf@1.75.0";
+const PYTHON_LINTERS: &str = "ruff==0.17.8 mypy==2.5.0";
+const PYTHON_EXAMPLE: &str = "framework-sdk/examples/python/requirements.txt";
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Tool {
+    Nextest,
+    Deny,
+    SemverChecks,
+    Buf,
+    /// A virtual environment with the linters and the Python example's requirements.
+    Python,
+    /// The programs of the Go module `tests/NAME`, which its file `build` lists.
+    Go(&'static str),
+    /// The last release: its source in `source`, its binary in `bin`.
+    LastRelease,
+}
+
+impl Tool {
+    pub(super) const GATE: &[Self] = &[
+        Self::Nextest,
+        Self::Deny,
+        Self::Buf,
+        Self::Python,
+        Self::Go("containerd"),
+        Self::Go("kubernetes"),
+    ];
+
+    pub(super) const LONG: &[Self] = &[
+        Self::Go("go"),
+        Self::Go("crictl"),
+        Self::Go("conformance"),
+        Self::SemverChecks,
+        Self::LastRelease,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Nextest => "cargo-nextest",
+            Self::Deny => "cargo-deny",
+            Self::SemverChecks => "cargo-semver-checks",
+            Self::Buf => "buf",
+            Self::Python => "python",
+            Self::Go(module) => module,
+            Self::LastRelease => "last-release",
+        }
+    }
+
+    /// The program that installs it.
+    pub(crate) fn installer(self) -> &'static str {
+        match self {
+            Self::Nextest | Self::Deny | Self::SemverChecks => "cargo",
+            Self::Buf => "npm",
+            Self::Python => "python3",
+            Self::Go(_) => "go",
+            Self::LastRelease => "git",
+        }
+    }
+
+    /// Installs the tool unless it is cached, and returns its directory.
+    pub(crate) fn install(self) -> Result<PathBuf> {
+        let (name, inputs) = (self.name(), self.inputs()?);
+        let entry = cache::entry(&cache::directory()?, name, &inputs, |to| match self {
+            Self::Nextest | Self::Deny => conda_or_cargo_install(name, &inputs, to),
+            Self::SemverChecks => cargo_install(name, &inputs, to),
+            Self::Buf => npm_install(BUF, to),
+            Self::Python => pip_install(to),
+            Self::Go(module) => go_build(&root().join("tests").join(module), to),
+            Self::LastRelease => build_last_release(to),
+        })?;
+        let link = root().join("target/tools").join(name);
+        if fs::read_link(&link).ok().as_ref() != Some(&entry) {
+            fs::create_dir_all(root().join("target/tools"))?;
+            let _absent = fs::remove_file(&link);
+            std::os::unix::fs::symlink(&entry, link)?;
+        }
+        Ok(entry)
+    }
+
+    /// What it is built from. A change here installs it again.
+    fn inputs(self) -> Result<String> {
+        Ok(match self {
+            Self::Nextest => NEXTEST.to_owned(),
+            Self::Deny => DENY.to_owned(),
+            Self::SemverChecks => SEMVER_CHECKS.to_owned(),
+            Self::Buf => BUF.to_owned(),
+            Self::Python => read(&root().join(PYTHON_EXAMPLE))? + PYTHON_LINTERS,
+            Self::LastRelease => LAST_RELEASE.to_owned(),
+            Self::Go(module) => {
+                let module = root().join("tests").join(module);
+                let build = read(&module.join("build"))?;
+                let mut inputs = read(&module.join("go.sum"))? + &build;
+                for own in build.lines().filter(|line| line.starts_with("./")) {
+                    inputs += &read(&module.join(own).join("main.go"))?;
+                }
+                inputs
+            }
+        })
+    }
+}
+
+/// Takes conda-forge's build where micromamba is installed, which saves minutes of compiling.
+fn conda_or_cargo_install(name: &str, version: &str, to: &Path) -> Result<()> {
+    let mut conda = command("micromamba");
+    conda.args(["create", "--yes", "--quiet", "--channel=conda-forge"]);
+    conda
+        .arg("--prefix")
+        .arg(to)
+        .arg(format!("{name}={version}"));
+    if is_installed("micromamba") && run(&mut conda).is_ok() {
+        return Ok(());
+    }
+    cargo_install(name, version, to)
+}
+
+/// Unoptimized: these tools run for seconds, and optimizing them takes minutes.
+fn cargo_install(name: &str, version: &str, to: &Path) -> Result<()> {
+    let mut install = cargo(&format!("install --locked --debug {name}@{version}"));
+    run(install
+        .arg("--root")
+        .arg(to)
+        .env("CARGO_PROFILE_DEV_DEBUG", "none"))
+}
+
+fn npm_install(package: &str, to: &Path) -> Result<()> {
+    fs::create_dir_all(to)?;
+    let args = ["install", "--no-audit", "--no-fund", "--ignore-scripts"];
+    run(command("npm")
+        .args(args)
+        .arg(package)
+        .arg("--prefix")
+        .arg(to))
+}
+
+fn pip_install(to: &Path) -> Result<()> {
+    run(command("python3").args(["-m", "venv"]).arg(to))?;
+    run(command(to.join("bin/pip"))
+        .args(["install", "--quiet", "--disable-pip-version-check"])
+        .args(["--requirement", PYTHON_EXAMPLE])
+        .args(PYTHON_LINTERS.split(' ')))
+}
+
+/// Each line of `build` is a flag or a package; `PACKAGE.test` builds that package's test binary.
+fn go_build(module: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to)?;
+    let build = read(&module.join("build"))?;
+    let (flags, packages): (Vec<_>, Vec<_>) = build.lines().partition(|it| it.starts_with('-'));
+    let go = |subcommand: &[&str], packages: &[&str]| {
+        let mut go = command("go");
+        go.args(subcommand).arg("-o").arg(to.join(""));
+        go.args(&flags).args(packages);
+        run(go.env("CGO_ENABLED", "0").current_dir(module))
+    };
+    let programs = packages.iter().filter(|it| !it.ends_with(".test"));
+    go(&["build"], &programs.copied().collect::<Vec<_>>())?;
+    for package in packages.iter().filter_map(|it| it.strip_suffix(".test")) {
+        go(&["test", "-c"], &[package])?;
+    }
+    // Go names a program after its package, and etcd's is `server`.
+    if to.join("server").exists() {
+        fs::rename(to.join("server"), to.join("etcd"))?;
+    }
+    Ok(())
+}
+
+fn build_last_release(to: &Path) -> Result<()> {
+    let source = to.join("source");
+    let clone = ["clone", "--quiet", "--no-checkout", "."];
+    run(command("git").args(clone).arg(&source))?;
+    let checkout = ["checkout", "--quiet", "--detach", LAST_RELEASE];
+    run(command("git").args(checkout).current_dir(&source))?;
+    let target = source.join("target");
+    run(cargo("install --locked --debug --path . --root")
+        .arg(to)
+        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_PROFILE_DEV_DEBUG", "none")
+        .current_dir(&source))?;
+    Ok(fs::remove_dir_all(target)?)
+}

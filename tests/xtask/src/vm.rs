@@ -1,0 +1,69 @@
+//! Runs the agent's runtime tests in the virtual machine of `tests/guest`, which has cgroup v2 only
+//! and two NUMA nodes.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::nextest::{parse_skip, test_binary};
+use crate::process::{command, is_installed, is_root, root};
+use crate::tally::Tally;
+
+pub(crate) fn run() -> Result<Tally> {
+    if !is_root() || !is_installed("qemu-system-x86_64") {
+        return Ok(Tally::skipped("the virtual machine needs root and QEMU"));
+    }
+    let mut guest = command(root().join("tests/guest/run"))
+        .arg(test_binary("mete-agent::integration")?)
+        .args(["--test-threads=2", "runtime::", "containers::"])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut console = Vec::new();
+    for line in BufReader::new(guest.stdout.take().context("no pipe")?).split(b'\n') {
+        let line = String::from_utf8_lossy(&line?).trim_end().to_owned();
+        println!("{line}");
+        console.push(line);
+    }
+    let (status, tally) = (guest.wait()?, tally(&console));
+    ensure!(
+        !tally.failed.is_empty() || status.success() && tally.passed > 0,
+        "the virtual machine did not finish the tests: {status}"
+    );
+    Ok(tally)
+}
+
+/// Counts the results in libtest's output.
+fn tally(console: &[String]) -> Tally {
+    let skips: BTreeMap<_, _> = console.iter().filter_map(|line| parse_skip(line)).collect();
+    let results =
+        (console.iter()).filter_map(|line| line.strip_prefix("test ")?.split_once(" ... "));
+    let mut tally = Tally::default();
+    for (name, result) in results {
+        match (result, skips.get(name)) {
+            ("FAILED", _) => tally.failed.push(format!("vm {name}")),
+            (_, Some(reason)) => tally.skipped.push(format!("vm {name}: {reason}")),
+            (_, None) => tally.passed += 1,
+        }
+    }
+    tally
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_the_results_on_the_console() {
+        let console = [
+            "SKIPPED a::b: no cgroup v1",
+            "test a::b ... ok",
+            "test a::c ... ok",
+            "test a::d ... FAILED",
+            "test result: FAILED. 2 passed; 1 failed",
+        ];
+        let counts = tally(&console.map(str::to_owned)).counts();
+        assert_eq!(counts, "1 passed, 1 failed, 1 skipped");
+    }
+}
