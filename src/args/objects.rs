@@ -314,7 +314,7 @@ pub enum Quota {
 
 const SIMULATE_HELP: &str = "\
 The real master decides, on simulated nodes and in simulated time. What a file looks like is in
-docs/operate/quota-scenarios.md; docs/operate/scenarios has some to begin with.";
+docs/quota-scenarios.md; docs/operate/scenarios has some to begin with.";
 
 const PLAN_HELP: &str = "\
 The leader tries the change on a copy of everything it knows, until nothing moves any more. Nothing

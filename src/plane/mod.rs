@@ -21,6 +21,7 @@ pub mod programs;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use mete_model::Code;
 use uuid::Uuid;
@@ -56,15 +57,21 @@ impl Drop for Home {
     }
 }
 
-/// A port of loopback that is free at this moment.
+/// A free loopback port for a program that binds it later. It is below the kernel's ephemeral
+/// range, so no outgoing connection takes it in between, and this process gets each port once.
 ///
 /// # Errors
 /// There is none.
 pub fn free_port() -> Outcome<u16> {
-    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let port = bound.and_then(|listener| listener.local_addr());
-    let port = port.map_err(|error| CliError::new(Code::File, format!("a free port: {error}")))?;
-    Ok(port.port())
+    const FIRST: u32 = 30_000;
+    const COUNT: u32 = 2_000;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    let start = std::process::id().wrapping_mul(37) % COUNT;
+    (0..COUNT)
+        .map(|_| FIRST + (start + TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT)
+        .filter_map(|port| u16::try_from(port).ok())
+        .find(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
+        .ok_or_else(|| CliError::new(Code::File, "no loopback port is free from 30000 to 31999"))
 }
 
 /// An address of this machine that is not loopback: the API server passes nobody on to that.

@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -380,8 +380,7 @@ fn ports_of_a_task_are_ports_here_for_many_at_once_until_it_ends() {
         return skip("ports of a task: there is no busybox that listens in it");
     }
     let mut site = Site::cluster();
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-    let port = free.expect("a free port").port();
+    let port = crate::support::free_port();
     let keep = "f=$(mktemp); cat > $f; cat $f; rm $f";
     let serve = format!("exec /bin/busybox nc -ll -p {port} -e sh -c '{keep}'");
     let job = running(&site, &[], &serve);

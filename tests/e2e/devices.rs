@@ -38,7 +38,7 @@ struct Story {
 impl Story {
     /// `None`: this machine cannot; that is said.
     fn begin() -> Option<Self> {
-        let program = mete_test_support::kubernetes("sample-device-plugin")?;
+        let program = mete_test_support::tool("go/sample-device-plugin")?;
         let mut site = Site::new();
         if !site.may_mount() {
             mete_test_support::skip(
@@ -188,7 +188,7 @@ fn a_published_plugin_gives_devices_to_tasks_that_outlive_it_and_the_agent() {
     let name = device.rsplit('/').next().expect("a name");
     assert_eq!(given, format!("CDI-{name}"), "by the spec of its driver");
 
-    if let Some(client) = mete_test_support::kubernetes("podresources") {
+    if let Some(client) = mete_test_support::tool("go/podresources") {
         let said = story.resources(&client);
         let pods = said["pods"].as_array().expect("a list");
         assert_eq!(pods.len(), 1, "{said}");
@@ -318,7 +318,7 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
     // Neither opens for a task that was not granted it.
     for node in ["/dev/fuse", "/dev/loop-control"] {
         if File::open(node).is_err() {
-            return mete_test_support::lacks(format!("a device that moves: {node} does not open"));
+            return mete_test_support::skip(format!("a device that moves: {node} does not open"));
         }
         drop(std::fs::remove_file(&link));
         std::os::unix::fs::symlink(node, &link).expect("writable");

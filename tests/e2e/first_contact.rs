@@ -475,7 +475,7 @@ fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
     // Agents of the same name, and nothing shared: each would put its limits over the other's.
     let (theirs, ours) = (groups(first.0), groups(second.0));
     if theirs.is_empty() || ours.is_empty() {
-        mete_test_support::lacks("control groups of two clusters: none can be written");
+        mete_test_support::skip("control groups of two clusters: none can be written");
     }
     assert!(theirs.is_disjoint(&ours), "{theirs:?} {ours:?}");
     one.daemon("dev").stop();

@@ -239,7 +239,7 @@ fn every_element_runs_once_however_often_the_framework_is_killed() {
 #[test]
 fn an_element_is_held_to_its_limits_of_cpu_and_processes() {
     if !rustix::process::geteuid().is_root() {
-        return mete_test_support::lacks("limits of CPU and processes: they need root");
+        return mete_test_support::skip("limits of CPU and processes: they need root");
     }
     let site = Site::cluster();
     let run = |limit, script| site.mete(&["run", limit, "--", "bash", "-c", script]);

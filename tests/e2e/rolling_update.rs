@@ -2,7 +2,7 @@
 //! the framework, the agent, the container runtime, the leading master, or two of them. The update
 //! is completed, each pod runs once, and nothing is left of those that are gone.
 //!
-//! METE_UPDATE_ROUNDS says how many rounds, METE_UPDATE_SEED which ones.
+//! METE_UPDATE_ROUNDS says how many rounds, METE_SEED which ones.
 
 #![expect(
     clippy::indexing_slicing,
@@ -43,14 +43,6 @@ const VICTIMS: [Victim; 4] = [
     Victim::Runtime,
     Victim::Leader,
 ];
-
-fn setting(name: &str) -> Option<u64> {
-    let said = std::env::var(name).ok()?;
-    Some(
-        said.parse()
-            .unwrap_or_else(|_| panic!("{name} is no number: {said}")),
-    )
-}
 
 /// A number below `most` that belongs to a seed and a place (`SplitMix64`).
 fn dice(seed: u64, place: u64, most: u64) -> u64 {
@@ -205,8 +197,8 @@ fn updates_are_completed_whoever_is_killed() {
         return;
     };
     std::fs::create_dir(scene.trio.site.path("begun")).expect("a directory");
-    let rounds = setting("METE_UPDATE_ROUNDS").unwrap_or(SHORT);
-    let seed = setting("METE_UPDATE_SEED").unwrap_or(1);
+    let rounds = mete_test_support::env_number("METE_UPDATE_ROUNDS").unwrap_or(SHORT);
+    let seed = mete_test_support::seed();
     scene.update(0);
     within(BOUND, "the first pods to run", || scene.is_tidy(0));
     for round in 1..=rounds {

@@ -111,7 +111,7 @@ mod tests {
         ] {
             let Ok(listener) = TcpListener::bind(bound) else {
                 assert!(bound.starts_with('['), "every machine has {bound}");
-                mete_test_support::lacks("version 6 of the internet protocol");
+                mete_test_support::skip("version 6 of the internet protocol");
                 continue;
             };
             let port = listener.local_addr().expect("bound").port();

@@ -10,7 +10,7 @@ use mete_agent::discover::part::{
 };
 use mete_agent::discover::separate::{remove_runtime_directory_of, runtime_directory_of};
 use mete_agent::discover::{DiscoverError, Inventory, Roots, discover};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 
 /// A machine in a directory: each file by its path and content.
 struct Tree(tempfile::TempDir);
@@ -307,7 +307,7 @@ fn records_of_runs_are_kept_in_memory_where_there_is_some_and_stay_where_they_ar
     let shared = Path::new("/dev/shm");
     let on_disk = tempfile::tempdir().expect("a temporary directory");
     if !is_in_memory(shared) || is_in_memory(on_disk.path()) {
-        return lacks(TWO_KINDS);
+        return skip(TWO_KINDS);
     }
     let in_memory = tempfile::tempdir_in(shared).expect("a temporary directory");
     let usual = run_directory(in_memory.path(), "a");
@@ -348,7 +348,7 @@ fn a_runtime_directory_of_its_own_is_found_again_from_its_home_and_goes_with_it(
         assert_eq!(runtime_directory_of(one.path()).expect("made"), first);
         assert!(first.is_dir());
     } else {
-        lacks(TWO_KINDS);
+        skip(TWO_KINDS);
     }
     remove_runtime_directory_of(one.path()).expect("removable");
     assert!(!expect_memory || !first.exists());

@@ -95,13 +95,6 @@ fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> 
     }
 }
 
-fn base_seed() -> u64 {
-    std::env::var("METE_SEED")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(1)
-}
-
 #[test]
 fn every_image_after_a_power_cut_holds_all_that_was_promised() {
     let _alone = alone();
@@ -109,7 +102,7 @@ fn every_image_after_a_power_cut_holds_all_that_was_promised() {
     let (recordings, images) = if long { (10, 100) } else { (2, 100) };
     let mut wrong = Vec::new();
     for recording in 0..recordings {
-        let seed = base_seed() * 1_000 + recording;
+        let seed = mete_test_support::seed() * 1_000 + recording;
         let recorded = record(seed, Pace::Restless);
         assert!(
             recorded.known.len() > 150,
@@ -192,7 +185,7 @@ fn judge_unsynced(first: u64) {
             eprintln!("{info}");
         }
     }));
-    let seed = base_seed() * 1_000 + 77;
+    let seed = mete_test_support::seed() * 1_000 + 77;
     let recorded = record(seed, Pace::Steady);
     let sound = recorded.cut(seed * 10_000 + first, Durable::AsIs);
     assert_eq!(sound, Ok(()), "the limits alone make an image wrong");

@@ -40,11 +40,10 @@ async fn a_redirect_is_followed_to_the_leader() {
 #[tokio::test]
 async fn a_master_that_is_not_there_costs_one_try() {
     let mut broker = Broker::start().await;
-    let closed = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("a port");
+    // Bound but not listening: connections are refused, and no other test can take the port.
+    let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+    closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let nobody = closed.local_addr().expect("bound").to_string();
-    drop(closed);
     let mut config = broker.config();
     config.masters.insert(0, nobody);
     let (_session, mut events) = Session::open(config).expect("good");

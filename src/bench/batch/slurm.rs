@@ -11,6 +11,7 @@ use tokio::process::{Child, Command};
 use super::super::float;
 use super::failed;
 use crate::cli::support::error::{CliError, Outcome};
+use crate::plane::free_port;
 
 /// Longest time until its node is there, and until a task ends.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -121,13 +122,6 @@ impl Slurm {
         let said = String::from_utf8_lossy(&answer.stderr).trim().to_owned();
         Err(CliError::new(Code::Internal, format!("{program}: {said}")))
     }
-}
-
-fn free_port() -> Outcome<u16> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0");
-    let address = listener.and_then(|listener| listener.local_addr());
-    let address = address.map_err(|error| failed("a free port", &error))?;
-    Ok(address.port())
 }
 
 fn settings(folder: &Path, host: &str, (control, node): (u16, u16)) -> String {

@@ -3,10 +3,9 @@
 //! submit, cancel and change; everything that must hold is judged from outside, through what any
 //! user can ask.
 //!
-//! METE_CHAOS_ROUNDS says how many rounds (a short form without it), METE_CHAOS_SEED which schedule
-//! (a fixed one and a fresh one without it). Machines of their own are namespaces, which need root
-//! and a kernel that permits them; without, the same goes on loopback behind the relay, and that is
-//! said. That a program for them is not installed is a failure where CI or METE_ALL is set.
+//! `METE_CHAOS_ROUNDS` sets the number of rounds. `METE_CHAOS_SEED` picks one schedule; without it a
+//! fixed schedule and the one of `METE_SEED` run. Machines are network namespaces, which need root;
+//! without them the test runs on loopback behind a relay and counts as skipped.
 
 #![expect(
     clippy::indexing_slicing,
@@ -29,7 +28,7 @@ use cluster::{CALM, Cluster};
 use faults::{Act, Planned, schedule};
 use load::Load;
 use machines::{Machines, Missing};
-use mete_test_support::{lacks, skip};
+use mete_test_support::{env_number, seed, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -42,15 +41,6 @@ const SHORT: [u64; 2] = [4, 3];
 /// Once faults are over, everything is served within this.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// Reading a number that somebody has set.
-fn setting(name: &str) -> Option<u64> {
-    let said = std::env::var(name).ok()?;
-    Some(
-        said.parse()
-            .unwrap_or_else(|_| panic!("{name} is no number: {said}")),
-    )
-}
-
 /// The command that repeats a schedule, said when a story fails.
 struct Repeat {
     seed: u64,
@@ -61,7 +51,7 @@ impl Repeat {
     fn command(&self) -> String {
         format!(
             "METE_CHAOS_SEED={} METE_CHAOS_ROUNDS={} \
-             cargo test --locked -p mete --test chaos faults_of -- --nocapture",
+             cargo xtask test chaos::faults_of --no-capture",
             self.seed, self.rounds
         )
     }
@@ -75,23 +65,15 @@ impl Drop for Repeat {
     }
 }
 
-/// Whether there can be machines of their own. What the kernel refuses cannot be helped; anything
-/// else that keeps them from being is a failure where all must be tested.
+/// Whether each machine can have its own network namespace.
 fn is_apart() -> bool {
     let Err(missing) = Machines::permitted() else {
         return true;
     };
-    let what = format!(
-        "no network namespaces, so no loss of packets and no full disks; the rest goes on \
-         loopback. Why: {missing}"
-    );
-    if matches!(missing, Missing::Refused(_)) {
-        lacks(what);
-    } else {
-        let in_ci = std::env::var("CI").is_ok_and(|ci| !["", "0", "false"].contains(&ci.as_str()));
-        assert!(!in_ci, "machines of their own are needed here: {what}");
-        skip(what);
-    }
+    assert!(!matches!(missing, Missing::Failed(_)), "{missing}");
+    skip(format!(
+        "packet loss and full disks need network namespaces; the rest runs on loopback: {missing}"
+    ));
     false
 }
 
@@ -205,14 +187,12 @@ fn play(seed: u64, rounds: u64, apart: bool) {
 #[test]
 fn faults_of_a_seeded_schedule_lose_and_double_nothing() {
     let apart = is_apart();
-    let fresh = std::time::SystemTime::UNIX_EPOCH.elapsed();
-    let fresh = u64::from(fresh.unwrap_or_default().subsec_nanos());
-    let rounds = setting("METE_CHAOS_ROUNDS");
-    match setting("METE_CHAOS_SEED") {
+    let rounds = env_number("METE_CHAOS_ROUNDS");
+    match env_number("METE_CHAOS_SEED") {
         Some(seed) => play(seed, rounds.unwrap_or(SHORT[0] + SHORT[1]), apart),
         None => {
             play(FIXED_SEED, rounds.unwrap_or(SHORT[0]), apart);
-            play(fresh, rounds.unwrap_or(SHORT[1]), apart);
+            play(seed(), rounds.unwrap_or(SHORT[1]), apart);
         }
     }
 }

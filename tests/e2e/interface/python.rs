@@ -9,7 +9,7 @@ use mete_test_support::skip;
 use crate::support::{Site, holds, until};
 
 /// Made by `cargo xtask setup`.
-const PYTHON: &str = "target/python/bin/python";
+const PYTHON: &str = "target/tools/python/bin/python";
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -165,7 +165,7 @@ fn claim(name: &str, classes: &[&str]) -> Value {
 
 #[test]
 fn pods_get_the_devices_of_their_claims() {
-    let Some(plugin) = mete_test_support::kubernetes("sample-device-plugin") else {
+    let Some(plugin) = mete_test_support::tool("go/sample-device-plugin") else {
         return;
     };
     let Some(mut story) = Story::begin() else {

@@ -1,7 +1,7 @@
 //! The framework with only its own account, as inside a cluster; pods with secrets and pages.
 
-use mete_test_support::lacks;
 use mete_test_support::pages::Pages;
+use mete_test_support::skip;
 use serde_json::json;
 
 use crate::kubernetes::stage::{Stage, container, first, pod};
@@ -172,7 +172,7 @@ fn pods_run_with_no_more_rights_than_the_manifests_give() {
     a_private_image_is_pulled_with_the_secret_of_its_pod(&stage);
     match pages {
         Some(_) => a_volume_is_made_of_the_huge_pages_of_its_pod(&stage),
-        None => lacks("huge pages of 2 MiB that can be set aside"),
+        None => skip("huge pages of 2 MiB that can be set aside"),
     }
     let said = stage.site.daemon("kube").said();
     assert!(!said.contains("forbidden"), "{said}");

@@ -24,7 +24,7 @@ fn each_container_has_its_own_device(stage: &Stage) {
     ));
     let cards = ["a", "b", "side"].map(|name| stage.exec("two", name, "echo $CARDS"));
     assert_eq!(cards, ["0", "1", ""]);
-    if let Some(client) = mete_test_support::kubernetes("podresources") {
+    if let Some(client) = mete_test_support::tool("go/podresources") {
         let socket = stage.site.path("pod-resources/kubelet.sock");
         let said = Command::new(client).arg(socket).output().expect("it runs");
         let said: Value = serde_json::from_slice(&said.stdout).expect("JSON");

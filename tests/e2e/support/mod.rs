@@ -17,12 +17,12 @@ pub(crate) mod trio;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
+pub(crate) use mete_test_support::reserve::port as free_port;
+pub(crate) use mete_test_support::wait::{DEADLINE, holds, until, within};
 use serde_json::Value;
 
 use self::ask::Answer;
@@ -30,9 +30,6 @@ use self::daemon::{Daemon, program_of};
 
 /// The program under test.
 pub(crate) const METE: &str = env!("CARGO_BIN_EXE_mete");
-
-/// Longest wait for any one condition; generous, since two cores may be busy with other tests.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(90);
 
 /// How `mete dev` is started here.
 const DEV: &[&str] = &[
@@ -50,36 +47,6 @@ pub(crate) const DESK: &str = "desk";
 pub(crate) const NOBODY: u32 = 65_534;
 
 static SITES: AtomicU32 = AtomicU32::new(0);
-
-/// Looks until the condition holds; the last reason why it does not is what a failure says.
-pub(crate) fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
-    within(DEADLINE, what, look)
-}
-
-/// The same with another deadline.
-pub(crate) fn within<T>(
-    deadline: Duration,
-    what: &str,
-    mut look: impl FnMut() -> Result<T, String>,
-) -> T {
-    let began = Instant::now();
-    loop {
-        let why = match look() {
-            Ok(found) => return found,
-            Err(why) => why,
-        };
-        assert!(
-            began.elapsed() < deadline,
-            "waited {deadline:?} for {what}; {why}"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// `Ok` when it holds, else what is said.
-pub(crate) fn holds(condition: bool, why: impl FnOnce() -> String) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(why()) }
-}
 
 /// One cluster in one temporary directory.
 #[derive(Debug)]
@@ -447,39 +414,14 @@ impl Drop for Site {
     }
 }
 
-/// A port that nobody uses and that no outgoing connection will be given: below the range that the
-/// kernel takes those from, so that a client that tries a dead master cannot end up being it.
-pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..2_000 {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 12_000 + (std::process::id().wrapping_mul(31).wrapping_add(number)) % 18_000;
-        let port = u16::try_from(port).expect("below 30 000");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-    panic!("no port is free between 12000 and 30000");
-}
-
 /// Small, seeded, good enough to vary times and bytes; the seed is printed when a story fails.
 #[derive(Debug)]
 pub(crate) struct Dice(u64);
 
 impl Dice {
-    /// From METE_SEED, or from the clock.
+    /// From the test seed.
     pub(crate) fn new() -> Self {
-        let seed = std::env::var("METE_SEED")
-            .ok()
-            .and_then(|seed| seed.parse().ok());
-        let seed = seed.unwrap_or_else(|| {
-            let clock = std::time::SystemTime::UNIX_EPOCH
-                .elapsed()
-                .unwrap_or_default();
-            clock.as_secs() ^ u64::from(clock.subsec_nanos()) << 20
-        });
-        eprintln!("seed: METE_SEED={seed}");
-        Self(seed.wrapping_mul(2).wrapping_add(1))
+        Self::of(mete_test_support::seed())
     }
 
     /// From this seed.

@@ -8,12 +8,11 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{built, lacks, skip};
+use crate::{reserve, skip, tool_path};
 
 mod image;
 mod registry;
@@ -46,7 +45,7 @@ impl Release {
     fn program(self, name: &str) -> PathBuf {
         match self {
             Self::Packaged => Path::new("/usr/bin").join(name),
-            Self::Built => built("containerd", name),
+            Self::Built => tool_path("containerd").join(name),
         }
     }
 }
@@ -64,11 +63,11 @@ impl Containerd {
     /// be had; that is said.
     ///
     /// # Panics
-    /// It does not answer in time; or it is missing, with `METE_ALL=1`.
+    /// It does not answer in time.
     #[must_use]
     pub fn start(release: Release, directory: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
-            lacks("containers: containerd needs root");
+            skip("containers: containerd needs root");
             return None;
         }
         for program in [
@@ -354,7 +353,7 @@ conf_dir = "{at}/cni"
         let at = self.directory.display();
         let cni = self.directory.join("cni");
         std::fs::create_dir_all(&cni).expect("writable");
-        let network = free_network();
+        let network = reserve::subnet();
         let text = format!(
             r#"{{"cniVersion":"0.4.0","name":"mete-test","plugins":[{{"type":"ptp","ipam":
                 {{"type":"host-local","dataDir":"{at}/addresses","subnet":"{network}",
@@ -362,18 +361,6 @@ conf_dir = "{at}/cni"
         );
         std::fs::write(cni.join("network.conflist"), text).expect("writable");
     }
-}
-
-/// Addresses for one containerd: probes of a test beside it would else reach its sandboxes.
-fn free_network() -> String {
-    static MADE: AtomicU32 = AtomicU32::new(0);
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let all = (0..1 << 14).map(|_| std::process::id() * 37 + MADE.fetch_add(1, Ordering::Relaxed));
-    // 10.96 and above are for services and islands.
-    let mut all = all.map(|own| (32 + own % 64, own / 64 % 256));
-    let free = all.find(|(b, c)| !routes.contains(&format!("{c:02X}{b:02X}0A\t")));
-    free.map(|(b, c)| format!("10.{b}.{c}.0/24"))
-        .expect("one is free")
 }
 
 impl Containerd {

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use rcgen::{
 };
 
 use crate::island::NAMES;
-use crate::{built, skip};
+use crate::{reserve, tool};
 
 /// For the API server to be ready; two cores may be busy with other tests.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -39,7 +39,7 @@ impl ControlPlane {
     /// `directory`. `None` = the programs are not there; that is said.
     ///
     /// # Panics
-    /// It is not ready in time; or the programs are missing, with `METE_ALL=1`.
+    /// It is not ready in time.
     #[must_use]
     pub fn start(directory: &Path) -> Option<Self> {
         Self::start_at(directory, Ipv4Addr::LOCALHOST.into())
@@ -57,8 +57,8 @@ impl ControlPlane {
             programs,
             directory: directory.to_owned(),
             address,
-            port: free_port(),
-            store: free_port(),
+            port: reserve::port(),
+            store: reserve::port(),
             processes: Vec::new(),
         };
         plane.certify();
@@ -95,7 +95,7 @@ impl ControlPlane {
     pub fn begin_kubelet(&mut self, directory: &Path, socket: &Path, address: IpAddr) {
         let logs = directory.join("logs");
         std::fs::create_dir_all(&logs).expect("writable");
-        let (authority, port) = (self.authority(), free_port());
+        let (authority, port) = (self.authority(), reserve::port());
         let settings = format!(
             r#"{{"apiVersion":"kubelet.config.k8s.io/v1beta1","kind":"KubeletConfiguration",
 "address":"{address}","port":{port},"healthzPort":0,"authentication":{{
@@ -421,20 +421,10 @@ fn last_words(log: &Path) -> String {
     lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
-/// A port that is free at this moment.
-fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("it is bound").port()
-}
-
-/// Where `cargo xtask setup` has put the programs.
-/// The folder of its programs; `None` = they are not there, and that is said.
+/// The folder of the control plane's programs; reports a skip if they are missing.
 #[must_use]
 pub fn programs() -> Option<PathBuf> {
-    let server = built("kubernetes", "kube-apiserver");
-    if server.is_file() {
-        return server.parent().map(Path::to_owned);
-    }
-    skip("beside a control plane of Kubernetes: there is none; cargo xtask setup builds it");
-    None
+    tool("kubernetes/kube-apiserver")?
+        .parent()
+        .map(Path::to_owned)
 }

@@ -1,67 +1,65 @@
-//! What tests want of the machine they run on, and a loud word where it cannot be had.
-//!
-//! A test that passes without having looked is worse than none. With `METE_ALL=1`, as
-//! `cargo xtask ci` sets it, whatever a machine can be set up with must be there.
+//! Helpers shared by the tests of all crates: seeds, skipping, waiting, host-wide reservations,
+//! and real third-party services (containerd, a Kubernetes control plane).
 
 pub mod containers;
 pub mod control_plane;
+mod disks;
 pub mod island;
 pub mod pages;
+pub mod reserve;
 pub mod suite;
 pub mod tree;
+pub mod wait;
 
 use std::fmt::Display;
-use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-/// Says that a part was not tested for want of something that the machine can be set up with.
+pub use disks::{QuotaDisk, SmallDisk};
+
+/// Reports that the calling test, or a part of it, cannot run on this host. `cargo xtask` then
+/// counts the test as skipped instead of passed.
+pub fn skip(reason: impl Display) {
+    let thread = std::thread::current();
+    let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("test"));
+    // Not `eprintln!`: libtest would capture and discard it.
+    drop(std::io::stderr().write_all(line.as_bytes()));
+}
+
+/// The number in an environment variable, if it is set.
 ///
 /// # Panics
-/// With `METE_ALL=1`.
-pub fn skip(what: impl Display) {
-    let all = std::env::var_os("METE_ALL").is_some_and(|all| all != "0");
-    assert!(
-        !all,
-        "METE_ALL is set and this cannot be tested here: {what}"
-    );
-    lacks(what);
-}
-
-/// Says that a part was not tested since this machine or its kernel has no such thing at all.
-pub fn lacks(what: impl Display) {
-    // The runner keeps what a passing test prints to itself; not what it writes there directly.
-    let told = writeln!(std::io::stderr(), "######## NOT TESTED: {what}");
-    drop(told);
-}
-
-/// Where `cargo xtask setup` puts a program that it builds.
-fn built(folder: &str, program: &str) -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    root.join("target").join(folder).join(program)
-}
-
-/// A program of Kubernetes that `cargo xtask setup` builds below this checkout. `None` = it is not
-/// there; that is said.
-///
-/// # Panics
-/// With `METE_ALL=1` on a machine that has Go.
+/// If the value is not a number.
 #[must_use]
-pub fn kubernetes(program: &str) -> Option<PathBuf> {
-    let path = built("go", program);
+pub fn env_number(name: &str) -> Option<u64> {
+    let value = std::env::var(name).ok()?;
+    let number = value.parse();
+    Some(number.unwrap_or_else(|_| panic!("{name} is not a number: {value}")))
+}
+
+/// The seed for randomized tests: `METE_SEED`, or 1. It is printed, so a failure shows it.
+#[must_use]
+pub fn seed() -> u64 {
+    let seed = env_number("METE_SEED").unwrap_or(1);
+    eprintln!("METE_SEED={seed}");
+    seed
+}
+
+/// The path of a file that `cargo xtask setup` installs, such as `kubernetes/kubectl`.
+#[must_use]
+pub fn tool_path(name: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    root.join("target/tools").join(name)
+}
+
+/// Like [`tool_path`], but reports a skip and returns `None` if the file is missing.
+#[must_use]
+pub fn tool(name: &str) -> Option<PathBuf> {
+    let path = tool_path(name);
     if path.is_file() {
         return Some(path);
     }
-    if Command::new("go").arg("version").output().is_ok() {
-        skip(format!(
-            "beside Kubernetes' {program}: cargo xtask setup builds it"
-        ));
-    } else {
-        lacks(format!(
-            "beside Kubernetes' {program}: there is no Go to build it with"
-        ));
-    }
+    skip(format!("{name} is missing: run `cargo xtask setup --long`"));
     None
 }
 
@@ -75,135 +73,4 @@ pub fn has_kernel(major: u32, minor: u32) -> bool {
     let mut numbers = release.split(['.', '-']).map(str::parse::<u32>);
     let mut next = || numbers.next().and_then(Result::ok).expect("a release");
     (next(), next()) >= (major, minor)
-}
-
-/// A file system of its own with little room; unmounted when it is dropped.
-#[derive(Debug)]
-pub struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    /// Mounts one of so many KiB at a directory, which is made if it is not there. `None` = it
-    /// cannot be; that is said.
-    ///
-    /// # Panics
-    /// There can be no such directory.
-    #[must_use]
-    pub fn mount(at: &Path, kib: u32) -> Option<Self> {
-        std::fs::create_dir_all(at).expect("a directory to mount it at");
-        let size = format!("size={kib}k");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "mete-test"])
-            .arg(at)
-            .output();
-        if mounted.is_ok_and(|mounted| mounted.status.success()) {
-            return Some(Self(at.to_owned()));
-        }
-        skip("a full disk: mounting a tmpfs needs root");
-        None
-    }
-
-    /// Where it is.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-
-    /// Takes all but so many bytes of what is free, with a file of this name.
-    ///
-    /// # Panics
-    /// The file cannot be made.
-    pub fn take_all_but(&self, left: u64, name: &str) {
-        let stats = rustix::fs::statvfs(&self.0).expect("it is mounted");
-        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-        let file = File::create(self.0.join(name)).expect("room for an empty file");
-        let taken = free.saturating_sub(left);
-        if taken > 0 {
-            let flags = rustix::fs::FallocateFlags::empty();
-            rustix::fs::fallocate(&file, flags, 0, taken).expect("it is free");
-        }
-    }
-
-    /// Gives back what that file took.
-    ///
-    /// # Panics
-    /// There is none.
-    pub fn give_back(&self, name: &str) {
-        std::fs::remove_file(self.0.join(name)).expect("it was taken");
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Lazily: a process that is only just ending may still hold a file there.
-        let unmounted = Command::new("umount").arg("-l").arg(&self.0).output();
-        drop(unmounted);
-    }
-}
-
-/// A file system of its own on which directories can be limited; unmounted when it is dropped.
-#[derive(Debug)]
-pub struct QuotaDisk(PathBuf);
-
-impl QuotaDisk {
-    /// Mounts one of so many MiB at a directory, which is made if it is not there. `None` = it
-    /// cannot be; that is said.
-    ///
-    /// # Panics
-    /// There can be no such directory.
-    #[must_use]
-    pub fn mount(at: &Path, mib: u64) -> Option<Self> {
-        std::fs::create_dir_all(at).expect("a directory to mount it at");
-        let image = at.with_extension("image");
-        let file = File::create(&image).and_then(|file| file.set_len(mib << 20));
-        file.expect("room for its image");
-        let made = Command::new("mkfs.ext4")
-            .args(["-q", "-O", "quota,project", "-E", "quotatype=prjquota"])
-            .arg(&image)
-            .output();
-        if !made.is_ok_and(|made| made.status.success()) {
-            skip("limits of directories: mkfs.ext4 is not there");
-            return None;
-        }
-        let mount = |options: &str| {
-            let mounted = Command::new("mount")
-                .args(["-o", options])
-                .args([&image, at])
-                .output();
-            mounted.is_ok_and(|mounted| mounted.status.success())
-        };
-        if mount("loop,prjquota") {
-            return Some(Self(at.to_owned()));
-        }
-        if std::fs::File::open("/dev/loop-control").is_ok() {
-            lacks("limits of directories: this kernel has no project quota for ext4");
-        } else {
-            skip("limits of directories: mounting an image needs root");
-        }
-        None
-    }
-}
-
-impl Drop for QuotaDisk {
-    fn drop(&mut self) {
-        let unmounted = Command::new("umount").arg("-l").arg(&self.0).output();
-        drop(unmounted);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_small_disk_is_full_when_all_is_taken_and_has_room_when_that_is_given_back() {
-        let at = std::env::temp_dir().join(format!("mete-test-support-{}", std::process::id()));
-        if let Some(disk) = SmallDisk::mount(&at, 256) {
-            disk.take_all_but(0, "filler");
-            let write = || std::fs::write(at.join("more"), [1; 9_000]);
-            write().expect_err("it is full");
-            disk.give_back("filler");
-            write().expect("there is room");
-        }
-        std::fs::remove_dir(&at).expect("empty again");
-    }
 }

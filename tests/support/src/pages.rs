@@ -1,8 +1,13 @@
 //! Huge pages of the host.
 
-/// More huge pages for a test; as many as before when it is over.
+use crate::reserve::Lock;
+
+/// Grows the host's huge page pool for one test at a time, and restores it on drop.
 #[derive(Debug)]
-pub struct Pages(u64);
+pub struct Pages {
+    before: u64,
+    _lock: Lock,
+}
 
 const POOL: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
 
@@ -17,15 +22,19 @@ impl Pages {
                 .parse::<u64>()
                 .ok()
         };
+        let lock = Lock::acquire("huge-pages");
         let before = read()?;
         std::fs::write(POOL, (before + count).to_string()).ok()?;
-        let pages = Self(before);
+        let pages = Self {
+            before,
+            _lock: lock,
+        };
         (read()? >= before + count).then_some(pages)
     }
 }
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        let _best_effort = std::fs::write(POOL, self.0.to_string());
+        let _best_effort = std::fs::write(POOL, self.before.to_string());
     }
 }

@@ -14,7 +14,7 @@ use mete_proto::convert::{At, Faults, read_resources};
 use mete_proto::node::v1::LedgerRequest;
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use mete_test_support::containers::{Containerd, IMAGE};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 use tokio::task::JoinHandle;
 
 use crate::containers::agent::Agent;
@@ -221,13 +221,9 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
     // One is left for those that share.
     let core = (online.trim() != "0").then_some(1);
     if core.is_none() {
-        lacks("cores to give out: this machine has one CPU");
+        skip("cores to give out: this machine has one CPU");
     }
-    let seed = std::env::var("METE_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or(u64::from(std::process::id()) << 20 | 1);
-    eprintln!("METE_SEED={seed}");
+    let seed = mete_test_support::seed() << 20 | 1;
     both(async |containerd, directory| {
         let home = directory.join("agent");
         let work = home.join("work");

@@ -55,11 +55,7 @@ fn whoever_is_killed_at_any_moment_no_container_is_lost_doubled_or_left() {
     } else {
         8
     };
-    let seed = std::env::var("METE_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or(u64::from(std::process::id()) << 20 | 1);
-    eprintln!("METE_SEED={seed}");
+    let seed = mete_test_support::seed() << 20 | 1;
     both(async |containerd, directory| {
         let (mut dice, mut begun) = (seed, 0);
         std::fs::create_dir(directory.join("work")).expect("writable");

@@ -7,7 +7,7 @@ use mete_agent::device::NodeEdit;
 use mete_agent::isolate::Controller;
 use mete_agent::runtime::{Ending, Runtime, RuntimeEvent, Stop};
 use mete_model::{Bytes, ContainerGroup};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 
 use crate::containers::node::{Node, both, container, wait_for};
 use crate::told::settings_in;
@@ -25,13 +25,13 @@ fn cpus_of(output: &str) -> Vec<&str> {
 #[test]
 fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
     if std::thread::available_parallelism().map_or(1, usize::from) < 2 {
-        lacks("cores of containers: there is one CPU");
+        skip("cores of containers: there is one CPU");
         return;
     }
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         if node.isolation.serves(Controller::Cpuset).is_none() {
-            lacks("cores of containers: no cpusets here");
+            skip("cores of containers: no cpusets here");
             return;
         }
         let forever = format!("{CPUS} while true; do sleep 0.2; {CPUS} done");
@@ -89,7 +89,7 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
 fn a_granted_device_opens_and_another_does_not() {
     let device = Path::new("/dev/fuse");
     if !device.exists() {
-        lacks("devices of containers: there is no /dev/fuse");
+        skip("devices of containers: there is no /dev/fuse");
         return;
     }
     both(async |containerd, directory| {

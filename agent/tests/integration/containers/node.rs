@@ -12,7 +12,7 @@ use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
 use mete_model::container::PullImage;
 use mete_model::{Container, ContainerGroup};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 use tokio::sync::mpsc;
 
 use crate::told::{Told, wait_within, written};
@@ -187,7 +187,7 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
         let isolation = || Isolation::probe("/proc".as_ref(), None, &agent, PartLimits::default());
         let leaving = Leaving(isolation());
         if leaving.0.has_nests().is_err() {
-            lacks("containers: no control groups can be written");
+            skip("containers: no control groups can be written");
             return;
         }
         let at = home.path().join("containerd");

@@ -10,7 +10,7 @@ use mete_agent::runtime::{Ending, Launch, Resize, Runtime, RuntimeEvent, Stop};
 use mete_model::container::{GroupEnd, Mount, Restart, Source, Volume};
 use mete_model::{Bytes, ContainerGroup};
 use mete_test_support::containers::Release;
-use mete_test_support::{QuotaDisk, lacks};
+use mete_test_support::{QuotaDisk, skip};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::containers::node::{Node, both, container, wait_for};
@@ -73,7 +73,7 @@ fn a_container_that_is_killed_begins_anew_on_its_core() {
         for round in 0..rounds {
             let (mut node, _life) = Node::mortal(directory, containerd);
             if node.isolation.serves(Controller::Cpuset).is_none() {
-                return lacks("cores of containers: cpusets");
+                return skip("cores of containers: cpusets");
             }
             let tells = "awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000";
             let mut group = ContainerGroup::single(container("main", tells));
@@ -131,7 +131,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
             || node.isolation.serves(Controller::Cpuset).is_none()
             || !Path::new("/dev/fuse").exists()
         {
-            return lacks("parts of containers: two CPUs, cpusets and /dev/fuse");
+            return skip("parts of containers: two CPUs, cpusets and /dev/fuse");
         }
         let mut group = ContainerGroup::single(container("main", TELLS));
         group.end = GroupEnd::All;
@@ -197,7 +197,7 @@ fn each_container_has_its_own_huge_pages_and_all_of_them_the_disk_of_their_grant
         };
         let mut node = Node::open(directory, containerd);
         if node.isolation.serves(Controller::Hugetlb).is_none() {
-            return lacks("pages of containers: no hugetlb controller here");
+            return skip("pages of containers: no hugetlb controller here");
         }
         let mut main = container(
             "main",

@@ -8,7 +8,7 @@ use mete_agent::runtime::session::{
 use mete_agent::runtime::{RunName, Runtime, Stop};
 use mete_model::container::GroupNetwork;
 use mete_model::{Code, ContainerGroup, Exit};
-use mete_test_support::{has_kernel, lacks};
+use mete_test_support::{has_kernel, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::containers::node::{Node, PATIENCE, both, container, is_running, wait_for};
@@ -143,7 +143,7 @@ fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
             // What it leaves running holds its output open.
             commands.push(("sleep 4242 & sleep 1; exit 8", 0));
         } else {
-            lacks("ends of commands beside containers: the kernel tells them from 6.15 on");
+            skip("ends of commands beside containers: the kernel tells them from 6.15 on");
         }
         for (script, wanted) in commands {
             let mut exec = command(script);

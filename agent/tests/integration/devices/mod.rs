@@ -80,14 +80,7 @@ impl Drop for Node {
 }
 
 async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "waited for {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    mete_test_support::wait::eventually(PATIENCE, what, || async { look() }).await
 }
 
 fn shares(ids: &[&str]) -> Vec<DeviceShare> {

@@ -8,7 +8,7 @@ use mete_agent::discover::cpu::parse_list;
 use mete_agent::isolate::{Controller, Isolation};
 use mete_agent::runtime::records::{RunDirectory, leaf_from_wire};
 use mete_agent::runtime::{Ending, Launch, RunName, Runtime, Stop};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 
 use crate::runtime::node::{Groups, Node, both, wait_for};
 
@@ -21,7 +21,7 @@ const AT_ONCE: Stop = Stop {
 fn two_cpus(isolation: &Isolation) -> bool {
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     if isolation.serves(Controller::Cpuset).is_none() || online.trim() == "0" {
-        lacks(format_args!(
+        skip(format_args!(
             "cpusets and two CPUs; online: {}",
             online.trim()
         ));

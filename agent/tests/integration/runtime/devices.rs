@@ -9,8 +9,8 @@ use mete_agent::isolate::{
 };
 use mete_agent::runtime::records::{RunDirectory, held_from_wire, leaf_from_wire};
 use mete_agent::runtime::{Ending, Runtime, Stop};
-use mete_test_support::lacks;
 use mete_test_support::pages::Pages;
+use mete_test_support::skip;
 
 use crate::runtime::node::{BOOT, Groups, Node, SHIM, agent_name, both, wait_for};
 
@@ -25,7 +25,7 @@ fn device() -> Option<PathBuf> {
     let is_usable = |path: &&str| std::fs::File::open(path).is_ok();
     let found = candidates.into_iter().find(is_usable).map(PathBuf::from);
     if found.is_none() {
-        lacks(format_args!("any of the devices {candidates:?}"));
+        skip(format_args!("any of the devices {candidates:?}"));
     }
     found
 }
@@ -45,7 +45,7 @@ fn are_held(isolation: &Isolation, kind: &str) -> bool {
         .find(|row| row.kind == kind)
         .expect("a row");
     if row.level != EnforcementLevel::Enforced {
-        lacks(format_args!("{kind}: {}", row.fact));
+        skip(format_args!("{kind}: {}", row.fact));
     }
     row.level == EnforcementLevel::Enforced
 }
@@ -109,7 +109,7 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
 #[test]
 fn a_task_has_the_huge_pages_of_its_grant_and_ends_at_the_next_one() {
     let Some(_pages) = Pages::more(8) else {
-        return lacks("huge pages of 2 MiB that can be set aside");
+        return skip("huge pages of 2 MiB that can be set aside");
     };
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);

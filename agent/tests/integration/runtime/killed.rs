@@ -10,7 +10,7 @@ use mete_model::{CpuSet, Exit, TaskPhase};
 use mete_proto::convert::{At, Faults, read_resources};
 use mete_proto::node::v1::LedgerRequest;
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
-use mete_test_support::lacks;
+use mete_test_support::skip;
 use rustix::process::Signal;
 
 use crate::leader::{Leader, Truth, Wanted, until};
@@ -109,16 +109,12 @@ fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() 
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     // One is left for those that share.
     let cores: &[u32] = if online.trim() == "0" {
-        lacks("cores to give out: this machine has one CPU");
+        skip("cores to give out: this machine has one CPU");
         &[]
     } else {
         &[1]
     };
-    let seed = std::env::var("METE_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or(u64::from(std::process::id()) << 20 | 1);
-    eprintln!("METE_SEED={seed}");
+    let seed = mete_test_support::seed() << 20 | 1;
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("work")).expect("writable");
     let tokio = tokio::runtime::Runtime::new().expect("threads");

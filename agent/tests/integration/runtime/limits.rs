@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use mete_agent::isolate::{Controller, LeafName, Limits};
 use mete_agent::runtime::{Ending, OutOfMemory, Runtime, Stop, TaskUser};
-use mete_test_support::{lacks, skip};
+use mete_test_support::skip;
 
 use crate::runtime::node::{Groups, Node, both};
 
@@ -91,7 +91,7 @@ fn a_user_of_its_own_and_limits_of_its_own() {
 fn named_cores_bind_the_task_with_and_without_a_cpuset() {
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     if online.trim() == "0" {
-        return lacks("named cores: this machine has one CPU");
+        return skip("named cores: this machine has one CPU");
     }
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
@@ -117,7 +117,7 @@ fn memory_and_process_limits_bite_and_are_named_at_the_end() {
         let serves = |controller| node.isolation.serves(controller).is_some();
         let (memory, pids) = (serves(Controller::Memory), serves(Controller::Pids));
         if groups == Groups::With && !(memory && pids) {
-            lacks(format_args!(
+            skip(format_args!(
                 "limits: memory controller {memory}, pids controller {pids}"
             ));
         }

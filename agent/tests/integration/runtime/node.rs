@@ -12,7 +12,7 @@ use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::records::RunDirectory;
 use mete_agent::runtime::view::{self, View};
 use mete_agent::runtime::{Ended, Launch, RunName, Runtime};
-use mete_test_support::lacks;
+use mete_test_support::skip;
 
 use crate::told::{Told, wait_within, written};
 
@@ -213,7 +213,7 @@ pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let trial = isolation(groups, &agent_name(directory.path()));
         if groups != Groups::Without && !trial.is_some() {
-            lacks(format_args!(
+            skip(format_args!(
                 "{groups:?}: no such control groups can be written"
             ));
             continue;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mete_agent::runtime::logs::{Begin, LogReader};
 use mete_agent::runtime::{Ended, Events, RunName, RuntimeEvent};
+use mete_test_support::wait::eventually;
 
 /// The events of one runtime, and the ends that were among them.
 pub(crate) struct Told {
@@ -105,9 +106,5 @@ pub(crate) fn written(log: &Path) -> String {
 
 /// Waits for a condition; never longer than `patience`.
 pub(crate) async fn wait_within(patience: Duration, what: &str, condition: impl Fn() -> bool) {
-    let until = Instant::now() + patience;
-    while !condition() {
-        assert!(Instant::now() < until, "waited in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually(patience, what, || async { condition().then_some(()) }).await;
 }

@@ -2,8 +2,6 @@
 //!
 //! `METE_LONG=1` makes ten million calls; `METE_SEED=n` repeats a flood.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use mete_model::{Code, FrameworkId, NodeKey, OfferId, Resources, Span, TaskPhase};
 use mete_state::Caller;
 use mete_state::command::{FrameworkSettings, HeldRun, StoreDelete, StorePut};
@@ -208,23 +206,12 @@ fn odd_event(world: &mut World, odd: Odd) -> Event {
     }
 }
 
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name)
-        .ok()
-        .and_then(|value| value.parse().ok())
-}
-
 #[test]
 fn a_flood_of_odd_calls_is_answered_and_breaks_nothing() {
-    let fresh = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap()
-        .as_secs();
-    let seeds = setting("METE_SEED").map_or(vec![1, fresh], |seed| vec![seed]);
-    let long = setting("METE_LONG").is_some_and(|value| value != 0);
+    let seeds = [2, mete_test_support::seed()];
+    let long = mete_test_support::env_number("METE_LONG").is_some_and(|value| value != 0);
     let calls = if long { 10_000_000 } else { CALLS.0 } / seeds.len() as u64;
     for seed in seeds {
-        eprintln!("{calls} odd calls; these again: METE_SEED={seed}");
         flood(seed, calls);
     }
 }

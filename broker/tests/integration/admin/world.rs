@@ -142,17 +142,7 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     ask: impl Fn() -> F,
 ) -> T {
-    let waited = async {
-        loop {
-            if let Some(found) = ask().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, waited)
-        .await
-        .unwrap_or_else(|_| panic!("waited in vain for {what}"))
+    mete_test_support::wait::eventually(DEADLINE, what, ask).await
 }
 
 /// An agent that starts nothing: it says hello and keeps its stream open.

@@ -53,10 +53,10 @@ fn config(path: PathBuf) -> Config {
     config
 }
 
+/// On a reserved port: masters are restarted at the same address.
 async fn listener() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    (listener, address)
+    let address = format!("127.0.0.1:{}", mete_test_support::reserve::port());
+    (TcpListener::bind(&address).await.unwrap(), address)
 }
 
 impl World {
@@ -226,14 +226,7 @@ impl World {
 }
 
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(begun.elapsed() < DEADLINE, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    mete_test_support::wait::eventually(DEADLINE, what, look).await
 }
 
 fn voters(raft: &admin::GetRaftResponse) -> Vec<u64> {

@@ -1,19 +1,16 @@
-//! What owners are promised, on random clusters: seed after seed, for as long as there is time.
+//! Checks the quota promises on random clusters.
 //!
-//! `METE_SIMULATE_SECONDS` says how long, `METE_QUOTA_SEEDS=10000` how many instead,
-//! `METE_QUOTA_FROM=50000` which is the first, and `METE_QUOTA_SEED=17` shows one of them.
+//! `METE_QUOTA_SEEDS` sets the number of clusters, `METE_QUOTA_FROM` the first seed, and
+//! `METE_QUOTA_SEED` prints the history of one.
 
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use mete_simulator::quota::{Broken, Tried, try_quota};
+use mete_test_support::{env_number, seed};
 
-/// Seeds that are tried however slow the machine is.
-const LEAST: u64 = 20;
-
-/// Seeds that are tried at the most if nobody asks for more.
+/// Clusters to try by default.
 const USUAL: u64 = 200;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
@@ -55,10 +52,6 @@ const ONCE_BROKEN: [u64; 32] = [
 /// The most seeds that a broken rule may live.
 const MOST: u64 = 200;
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
 /// What was broken, for people; `None`: everything was kept.
 fn broken(seed: u64, tried: &Tried) -> Option<String> {
     let found: Vec<String> = tried.violations.iter().map(ToString::to_string).collect();
@@ -72,32 +65,25 @@ fn expect_kept(seed: u64, tried: &Tried) {
 
 #[test]
 fn every_owner_gets_his_own_back_and_nobody_more() {
-    if let Some(seed) = number("METE_QUOTA_SEED") {
+    if let Some(seed) = env_number("METE_QUOTA_SEED") {
         let tried = try_quota(seed, None, true);
         println!("{}", tried.story.join("\n"));
         return expect_kept(seed, &tried);
     }
-    let seconds = number("METE_SIMULATE_SECONDS").unwrap_or(14).div_ceil(4);
-    let (wanted, first) = (number("METE_QUOTA_SEEDS"), number("METE_QUOTA_FROM"));
-    let began = Instant::now();
-    let (mut tried, mut tickets, mut reclaimed, mut bad) = (0, 0, 0, 0);
-    let is_over = |tried: u64| match wanted {
-        Some(wanted) => tried >= wanted,
-        None => {
-            tried >= LEAST && (tried >= USUAL || began.elapsed() > Duration::from_secs(seconds))
-        }
-    };
-    while !is_over(tried) {
-        let seed = first.unwrap_or(0) + tried;
+    let count = env_number("METE_QUOTA_SEEDS").unwrap_or(USUAL);
+    // The default test seed, 1, starts at 0.
+    let first = env_number("METE_QUOTA_FROM").unwrap_or_else(|| (seed() ^ 1) << 16);
+    let (mut tickets, mut reclaimed, mut bad) = (0, 0, 0);
+    for seed in first..first + count {
         let one = try_quota(seed, None, false);
         // One says little about the next: all are told.
         if let Some(broken) = broken(seed, &one) {
             println!("{broken}");
             bad += 1;
         }
-        (tried, tickets, reclaimed) = (tried + 1, tickets + one.tickets, reclaimed + one.reclaimed);
+        (tickets, reclaimed) = (tickets + one.tickets, reclaimed + one.reclaimed);
     }
-    println!("{tried} clusters, {tickets} tickets, {reclaimed} tasks taken back, {bad} broken");
+    println!("{count} clusters, {tickets} tickets, {reclaimed} tasks taken back, {bad} broken");
     assert_eq!(bad, 0, "promises were broken");
     assert!(tickets > 0 && reclaimed > 0, "nothing was ever taken back");
 }

@@ -1,26 +1,18 @@
-//! Sound clusters, seed after seed: nothing may be found. Some seeds are always the same, some are
-//! new in every run; how long is bounded, and `METE_SIMULATE_SECONDS` says how long instead.
-
-#![expect(clippy::print_stdout, reason = "how much was tried, for people")]
-
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+//! Simulates correct clusters, seed after seed; no checker may report a violation.
 
 use mete_simulator::{Options, Report, run};
+use mete_test_support::{env_number, seed};
 
 /// Seeds whose worlds once went wrong, for a fault of the product or of the simulator.
-const ONCE_WRONG: [u64; 9] = [26, 35, 85, 10_349, 40_043, 50_042, 60_213, 61_082, 61_685];
+const ONCE_WRONG: [u64; 11] = [
+    26, 35, 85, 10_349, 12_588, 20_614, 40_043, 50_042, 60_213, 61_082, 61_685,
+];
 
-/// So many seeds are looked at however slow the machine is.
-const LEAST: u64 = 3;
+/// Seeds per range, unless `METE_SIMULATE_SEEDS` sets another number.
+const SEEDS: u64 = 20;
 
 /// Worlds that are looked at for what is seldom.
 const MOST: u64 = 100;
-
-fn share() -> Duration {
-    let asked = std::env::var("METE_SIMULATE_SECONDS").ok();
-    let seconds = asked.and_then(|text| text.parse().ok()).unwrap_or(14_u64);
-    Duration::from_secs(seconds) / 2
-}
 
 fn expect_sound(report: &Report) {
     if report.violations.is_empty() {
@@ -35,32 +27,28 @@ fn expect_sound(report: &Report) {
     );
 }
 
-/// Runs seeds from `first` on until the time is over.
-fn run_from(first: u64) -> u64 {
-    let began = Instant::now();
-    let mut seed = first;
-    while seed < first + LEAST || began.elapsed() < share() {
+fn expect_range_sound(first: u64) {
+    let count = env_number("METE_SIMULATE_SEEDS").unwrap_or(SEEDS);
+    for seed in first..first + count {
         expect_sound(&run(seed, &Options::default()));
-        seed += 1;
     }
-    seed - first
 }
 
 #[test]
-fn the_same_seeds_as_ever_go_well() {
+fn regression_seeds_are_sound() {
     for seed in ONCE_WRONG {
         expect_sound(&run(seed, &Options::default()));
     }
-    let count = run_from(1);
-    println!("seeds 1 to {count} went well");
 }
 
 #[test]
-fn seeds_that_were_never_tried_go_well() {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let first = since.expect("a clock after 1970").as_secs() << 16;
-    let count = run_from(first);
-    println!("{count} seeds from {first} on went well");
+fn the_first_seeds_are_sound() {
+    expect_range_sound(1);
+}
+
+#[test]
+fn seeds_derived_from_the_test_seed_are_sound() {
+    expect_range_sound(seed() << 16);
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! Deliberately broken clusters: each is caught within 200 seeds, or the checkers check nothing.
-//! All of them with `METE_ALL_VARIANTS=1`, as `cargo xtask ci` sets it, a few in any other run.
 
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
@@ -11,16 +10,6 @@ use mete_simulator::{Options, Variant, run};
 
 /// The most seeds that a broken cluster may live.
 const MOST: u64 = 200;
-
-/// Caught by different checkers, each within a few seeds.
-const ALWAYS: [Variant; 6] = [
-    Variant::SendBeforePersist,
-    Variant::DoubleApply,
-    Variant::StartedTwice,
-    Variant::CallsWithoutNumber,
-    Variant::TickBurst,
-    Variant::StreamReordered,
-];
 
 fn caught(variant: Variant) -> Option<(u64, String)> {
     let options = Options {
@@ -57,17 +46,8 @@ fn all_caught(tried: Vec<Variant>) -> Vec<(Variant, Option<(u64, String)>)> {
 
 #[test]
 fn every_broken_cluster_is_caught() {
-    let tried: Vec<Variant> = if std::env::var_os("METE_ALL_VARIANTS").is_some() {
-        let possible = |variant: &Variant| variant.is_possible();
-        Variant::ALL.into_iter().filter(possible).collect()
-    } else {
-        println!(
-            "{} of {} are tried; all with METE_ALL_VARIANTS=1",
-            ALWAYS.len(),
-            Variant::ALL.len()
-        );
-        ALWAYS.to_vec()
-    };
+    let possible = |variant: &Variant| variant.is_possible();
+    let tried: Vec<Variant> = Variant::ALL.into_iter().filter(possible).collect();
     let began = Instant::now();
     // Some are caught by the product's own checks: their panics are wanted.
     let usual = std::panic::take_hook();
