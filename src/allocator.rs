@@ -22,8 +22,8 @@ const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
 static IS_SMALL: LazyLock<bool> =
     LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
 
-/// Masters and agents allocate on many threads and free on others, and have mimalloc for that
-/// (decision 0006). It gives each size pages of its own, which a shim would fault in anew in each
+/// Masters and agents allocate on many threads and free on others, which mimalloc does
+/// cheaply. It gives each size pages of its own, which a shim would fault in anew in each
 /// of its copies; so that has the C library's.
 struct Allocator;
 
@@ -56,7 +56,8 @@ unsafe impl GlobalAlloc for Allocator {
 /// The number of the setting that says after how many milliseconds free memory goes back.
 const PURGE_DELAY: c_int = 15;
 
-/// How long free memory is kept, in milliseconds; decision 0033.
+/// How long free memory is kept, in milliseconds. A busy master frees and reuses the same memory
+/// in every loop iteration; returning it sooner makes the kernel zero fresh pages each time.
 const KEPT: c_long = 60_000;
 
 unsafe extern "C" {

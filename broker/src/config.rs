@@ -106,7 +106,7 @@ pub enum Storage {
     Memory,
 }
 
-/// Times and rates. Defaults are those of the design's table.
+/// Times and rates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// How long an offer stands: 1 to 30 s.

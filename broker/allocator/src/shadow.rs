@@ -3,8 +3,8 @@
 //! What becomes free is taken by small tasks before it is enough for a large one. So the first
 //! claims of a role cast a shadow on agents once they have waited for as long as they bear with:
 //! where they will start, and when, by what those who run there have declared. Until then a round
-//! lets only those in who are not in the way (the rules stand at [`Shadow`]'s fields and in
-//! decision 0045).
+//! lets only those in who are not in the way (see [`Shadow`]'s fields, and "Backfill" in
+//! `docs/internals/allocation.md`).
 //!
 //! A claim that could not start anyway casts none: one that fits nowhere, or whose role has its
 //! part of the cluster, or has reached a limit, with tasks that do not end soon.

@@ -1,7 +1,7 @@
 //! What operators, the command line and the page read: lists, watches, events and reasons.
 //!
 //! Called by the services in [`crate::rpc`]. Rows are never kept: a page is resolved when it is
-//! read, from a copy of the state (decisions 0009 and 0098). What changed
+//! read, from a copy of the state, so that readers hold no lock that the loop needs. What changed
 //! since a revision is known by the [`feed::Feed`], which the loop tells of every applied command;
 //! a watch walks along it. What only a leader knows (offers, presence, reasons) is asked of the
 //! loop, page by page ([`soft`]). Nothing here can change anything.

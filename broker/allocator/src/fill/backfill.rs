@@ -1,4 +1,5 @@
-//! The order of those who pass a claim that has asked for room to be kept (decision 0105).
+//! Backfill order: among claims of equal priority behind a reservation, those that end before it
+//! starts go first.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::Excluded;

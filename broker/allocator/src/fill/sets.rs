@@ -1,5 +1,4 @@
-//! Super-gangs: enough of their sets get their minimum in one turn, or none gets anything
-//! (decision 0113).
+//! Super-gangs: enough of their sets get their minimum in one turn, or none gets anything.
 
 use super::Fill;
 use super::booking::Part;

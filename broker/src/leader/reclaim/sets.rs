@@ -1,5 +1,5 @@
 //! Room for a super-gang: a ticket for each set that it needs, also for one whose room is idle, and
-//! one bundle when all are ready (decision 0113).
+//! one bundle when all are ready.
 
 use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Sets};

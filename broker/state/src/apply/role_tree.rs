@@ -2,7 +2,6 @@
 //!
 //! A device counts in its class and in every class above, so a guarantee of `gpu/a100` needs room
 //! in `gpu` too. Of one role the guarantee of a class covers those below it; several roles add up.
-//! Source: the quota design, b.1 and b.2.
 
 use std::collections::{BTreeMap, BTreeSet};
 

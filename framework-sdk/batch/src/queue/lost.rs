@@ -1,4 +1,4 @@
-//! Gangs that lose a node (decision 0106).
+//! Gangs that lose a node: the whole gang is requeued.
 //!
 //! Members that talk to each other notice it long before the broker does, and fail. The others are
 //! ended then; only when one of those turns out to be lost is it known whose fault it was.

@@ -1,5 +1,5 @@
-//! Arrays whose elements reuse grants: each gets a session of its own, which ends with it (decision
-//! 0110).
+//! Arrays whose elements reuse grants: each gets a session of its own, which ends with it.
+//! Reuse saves the setup of a task per element. It is opt-in because elements then share limits.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;

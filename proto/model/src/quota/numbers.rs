@@ -1,8 +1,6 @@
 //! The numbers that are shown of a role, the same everywhere: what is its own, what it uses, what
 //! it has borrowed, what it has lent. Worked out from those of its siblings and never stored:
 //! nobody has to remember who lent to whom.
-//!
-//! Source: the quota design, b.1.
 
 /// One kind of one role, among its siblings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! What an administrator promises a role: guarantee, reserve, limit, weight, and how it is kept.
 //!
-//! Source: the quota design, b.1. The words are fixed: *guarantee* is owned and comes back within
+//! The words are fixed: *guarantee* is owned and comes back within
 //! the grace; *reserve* is the part of it that is never lent; *limit* is never passed; *weight*
 //! is the part of what is idle on top of all guarantees.
 
