@@ -62,7 +62,7 @@ impl Orders {
     pub(super) fn check_not_overtaken(&self, caller: Caller, state: &State) -> Result<(), Refusal> {
         let order = self.by_framework.get(&caller.framework);
         let proposed = order.and_then(|(_, order)| order.last_proposed());
-        match proposed.max(state.last_call(caller.framework)) {
+        match proposed.max(state.later_call(&caller)) {
             Some(later) if caller.call != 0 && later > caller.call => {
                 let fault = format!(
                     "call {} was not applied and cannot follow call {later}; use a new number",

@@ -11,21 +11,20 @@ use super::print::{is_near, out};
 use crate::args::Cli;
 
 /// Commands that are planned and not there yet, and what there is instead.
-const LATER: [(&str, &str, &str); 6] = [
-    ("ticket", "mete help", "see what there is"),
+const LATER: [(&str, &str, &str); 3] = [
     (
         "ui",
         "mete top",
         "roles, nodes and what waits on one screen",
     ),
     ("history", "mete events", "what happened"),
-    ("drain", "mete help", "see what there is"),
-    ("undrain", "mete help", "see what there is"),
     ("topo", "mete node show NODE", "what a node has"),
 ];
 
 /// Commands under the name that other systems give them.
-const MEANT: [(&str, &str); 3] = [
+const MEANT: [(&str, &str); 5] = [
+    ("drain", "node drain"),
+    ("undrain", "node reactivate"),
     ("quota list", "quota tree"),
     ("quota ls", "quota tree"),
     ("quota get", "quota tree"),

@@ -182,17 +182,6 @@ impl Trio {
         ask(&self.asking, self.listens.get(&master)?, call).ok()
     }
 
-    /// The state of the cluster as a master says it: the present, or what it has.
-    pub(crate) fn status(
-        &self,
-        master: u64,
-        local: bool,
-    ) -> Result<admin::GetStatusResponse, tonic::Status> {
-        let request = admin::GetStatusRequest { local };
-        let call = async |mut admin: AdminServiceClient<Channel>| admin.get_status(request).await;
-        ask(&self.asking, &self.listens[&master], call)
-    }
-
     /// The roles as a master lists them.
     pub(crate) fn roles(&self, master: u64, local: bool) -> Result<Vec<String>, tonic::Status> {
         let request = admin::ListRequest {

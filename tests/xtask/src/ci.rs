@@ -3,7 +3,6 @@
 //! Steps run one at a time, so no build competes with a test that has a deadline. Every step runs
 //! even if an earlier one failed.
 
-use std::hash::{BuildHasher, RandomState};
 use std::process::Command;
 use std::time::Instant;
 
@@ -42,7 +41,7 @@ const GATE: &[Step] = &[
     ("deny", dependencies::policy),
     ("api", protobuf::run),
     ("clippy", clippy),
-    ("tests", || nextest::run_profile("gate", None)),
+    ("tests", nextest::run_gate),
     ("doctests", || {
         check(&mut cargo("test --locked --workspace --doc"))
     }),
@@ -50,12 +49,8 @@ const GATE: &[Step] = &[
 
 const LONG: &[Step] = &[
     ("setup-long", || setup::run(true)),
-    ("long-tests", || {
-        nextest::run_profile("long", Some(fresh_seed()))
-    }),
-    ("fresh-seeds", || {
-        nextest::run_profile("seeded", Some(fresh_seed()))
-    }),
+    ("long-tests", nextest::run_long),
+    ("fresh-seeds", nextest::run_gate_with_fresh_seed),
     ("conformance", conformance::run_subset),
     ("vm", vm::run),
     ("semver", semver::run),
@@ -111,12 +106,4 @@ fn clippy() -> Result<Tally> {
 
 fn rustdoc() -> Result<Tally> {
     check(cargo("doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))
-}
-
-#[expect(
-    clippy::cast_possible_truncation,
-    reason = "any 32 random bits will do"
-)]
-fn fresh_seed() -> u32 {
-    RandomState::new().hash_one(0) as u32
 }

@@ -3,6 +3,7 @@
 //! nextest cannot skip a test at run time. A test that lacks something on this host prints a
 //! `SKIPPED` line and returns, and this module counts it as skipped from the JUnit report.
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -21,14 +22,30 @@ fn nextest(subcommand: &str) -> Result<Command> {
     Ok(nextest)
 }
 
-/// Runs a profile with the given seed, or else with the fixed default.
-pub(crate) fn run_profile(profile: &str, seed: Option<u32>) -> Result<Tally> {
+/// The gate's tests, with the fixed default seed.
+pub(crate) fn run_gate() -> Result<Tally> {
+    run(nextest("run")?, "gate")
+}
+
+/// The tests that the gate leaves out, with a fresh seed.
+pub(crate) fn run_long() -> Result<Tally> {
+    let mut nextest = with_fresh_seed()?;
+    nextest.args(["--ignore-default-filter", "--filterset=not default()"]);
+    run(nextest, "long")
+}
+
+/// The gate's tests again, with a fresh seed.
+pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
+    run(with_fresh_seed()?, "gate")
+}
+
+fn with_fresh_seed() -> Result<Command> {
+    // Tests derive ranges of seeds by shifting this one, so it must be small.
+    let seed = (RandomState::new().hash_one(0) >> 32).to_string();
+    println!("to repeat: METE_SEED={seed} PROPTEST_RNG_SEED={seed} cargo xtask test NAME");
     let mut nextest = nextest("run")?;
-    if let Some(seed) = seed {
-        println!("to repeat: METE_SEED={seed} PROPTEST_RNG_SEED={seed} cargo xtask test NAME");
-        nextest.envs(["METE_SEED", "PROPTEST_RNG_SEED"].map(|name| (name, seed.to_string())));
-    }
-    run(nextest, profile)
+    nextest.envs(["METE_SEED", "PROPTEST_RNG_SEED"].map(|name| (name, &seed)));
+    Ok(nextest)
 }
 
 /// `cargo xtask test`.

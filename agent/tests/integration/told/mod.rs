@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mete_agent::runtime::logs::{Begin, LogReader};
 use mete_agent::runtime::{Ended, Events, RunName, RuntimeEvent};

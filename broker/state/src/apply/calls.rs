@@ -96,11 +96,12 @@ impl State {
         Ok(first.map(|first| (first.revision, first.verdict)))
     }
 
-    /// The highest call number of a framework's current process whose verdict is stored.
+    /// The number of an applied call of the same process that is higher than the caller's.
     #[must_use]
-    pub fn last_call(&self, framework: mete_model::FrameworkId) -> Option<u64> {
-        let calls = self.calls.get(&framework)?;
-        calls.verdicts.keys().next_back().copied()
+    pub fn later_call(&self, caller: &Caller) -> Option<u64> {
+        let verdicts = &self.calls.get(&caller.framework)?.verdicts;
+        let mut later = verdicts.range_from(Bound::Excluded(&caller.call));
+        later.next().map(|(call, _)| *call)
     }
 }
 

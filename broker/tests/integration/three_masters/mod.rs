@@ -5,7 +5,7 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mete_broker::config::{Config, Storage};
 use mete_broker::error::RunError;

@@ -404,18 +404,6 @@ impl Broker {
             .expect("the server runs")
     }
 
-    /// The next call of this kind; acknowledgements before it are answered.
-    pub(crate) async fn call_past_acknowledgements(&mut self) -> Call {
-        loop {
-            match self.call().await {
-                Call::Acknowledge(_, reply) => {
-                    let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
-                }
-                call => return call,
-            }
-        }
-    }
-
     /// Takes no call for as long as it takes another one to come through.
     pub(crate) fn no_call(&mut self) {
         if let Ok(call) = self.calls.try_recv() {

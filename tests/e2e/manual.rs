@@ -1,5 +1,4 @@
-//! The administrators' page on the quota: its worked example is typed, and what it shows is
-//! printed.
+//! Runs the commands in the manual's `console` blocks and compares their output with the page.
 
 use std::path::Path;
 
@@ -20,7 +19,7 @@ fn typed(page: &str) -> Vec<Typed> {
             is_inside = line == "```console";
         } else if let Some(command) = line.strip_prefix("$ mete ").filter(|_| is_inside) {
             all.push(Typed {
-                command: command.split_whitespace().map(str::to_owned).collect(),
+                command: shlex::split(command).expect("balanced quotes"),
                 shown: Vec::new(),
             });
         } else if let Some(last) = all.last_mut().filter(|_| is_inside) {
@@ -86,9 +85,12 @@ fn only_looks(command: &[String]) -> bool {
 }
 
 #[test]
+fn the_quick_start_works_as_shown() {
+    follow("docs/quick-start.md", &Site::dev(&["--nodes", "1"]));
+}
+
+#[test]
 fn the_worked_example_of_the_quota_is_as_the_page_shows_it() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/quota.md");
-    let page = std::fs::read_to_string(page).expect("the page");
     let site = Site::dev(&[
         "--nodes",
         "0",
@@ -99,7 +101,12 @@ fn the_worked_example_of_the_quota_is_as_the_page_shows_it() {
         "--role",
         "chemistry",
     ]);
-    let all = typed(&page);
+    follow("docs/quota.md", &site);
+}
+
+fn follow(page: &str, site: &Site) {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
+    let all = typed(&std::fs::read_to_string(page).expect("the page"));
     assert!(all.len() >= 10, "the page has {} commands", all.len());
     let mut plan = String::new();
     for Typed { command, shown } in all {
