@@ -11,6 +11,8 @@ use clap::{Args, Parser, Subcommand};
 
 pub mod batch;
 pub mod bench;
+#[cfg(test)]
+mod compatibility;
 pub mod daemon;
 pub mod globals;
 pub mod moments;

@@ -10,6 +10,7 @@ mod at_tasks;
 mod backup;
 mod cases;
 mod chaos;
+mod compatibility;
 mod conformance;
 mod containers;
 mod devices;

@@ -1,0 +1,35 @@
+//! Checks that the current binary works for the users of every earlier release.
+//!
+//! Each `v*` directory holds what one release stored and accepted; `record.py` explains how to add
+//! one. Never edit a release's files to make a test pass. Commands and flags (`commands.json`) are
+//! checked by a unit test in `src/args/compatibility.rs`.
+
+mod interface;
+mod stored;
+
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+
+use crate::support::reap::entries;
+
+/// The fixture directories, one for each release.
+fn releases() -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/compatibility");
+    let mut releases = entries(&root);
+    releases.retain(|path| path.join("commands.json").exists());
+    assert!(!releases.is_empty(), "no fixtures in {}", root.display());
+    releases
+}
+
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> T {
+    serde_json::from_str(&read(path)).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn arg(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}

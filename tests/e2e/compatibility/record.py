@@ -1,0 +1,398 @@
+#!/usr/bin/env python3
+"""Records the compatibility fixtures of a release.
+
+    record.py BINARY DIRECTORY
+
+For a new release, copy the newest v* directory, add the new keys to its input files (jobs/,
+settings/, scenario.toml, client.toml) and the new hidden aliases to ALIASES below, and run this
+with the released binary. It writes state.tar.gz, commands.json, settings.json, codes.txt and
+schema.json. Never change the directory of an earlier release.
+
+Needs unshare, ip, tar and libfaketime. Everything runs in private namespaces, so the fixtures hold
+neither the host's name nor its boot ID, and no process outlives the script. The clock is set to
+2100: a master's clock never goes back, so no retention period or failover timeout in the fixtures
+expires before then.
+"""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+ROOT = Path("/tmp/mete-v1")
+MASTER = "127.0.0.1:40200"
+FAKE_NOW = 4_102_444_800
+ENV = {"PATH": "/usr/bin:/bin", "HOME": str(ROOT), "USER": "tester", "TZ": "UTC"}
+
+# Help does not show these.
+ALIASES = {"--licence": "--license", "batch set --dependency": "--after"}
+
+# Help shows these on every command, but only some commands accept them.
+RESTRICTED = ("--check", "--watch", "--local", "--dry-run")
+
+# Sample values by value name. The first one that the binary accepts is recorded.
+SAMPLES = {
+    r"N|NUMBER|SEED|SECS|LIST|CPUS": ["2", "3", "1", "100"],
+    r"SPAN|TIME|REV\|SPAN": ["90s"],
+    r"ADDR|HOST:PORT.*": [MASTER],
+    r"SIZE": ["1GiB"],
+    r"SIZE=N": ["2MiB=4"],
+    r"SET": ["0-1"],
+    r"CPUS,MEMORY": ["0.5,1GiB"],
+    r"KIND": ["cpu"],
+    r"KIND=AMOUNT": ["cpu=8"],
+    r"WHAT=AMOUNT": ["cpus=0-1"],
+    r"NAME=SOFT:HARD": ["core=0:unlimited"],
+    r"CLASS=BAND": ["urgent=production"],
+    r"N\[:MODEL\]": ["2:a100"],
+    r".*=.*": ["gpu=2"],
+    r"DIR.*|FILE.*|PATH|SOCKET": ["/absent"],
+    r"ID": ["11111111-2222-4333-8444-555555555555"],
+    r"MASTER": ["m2"],
+    r"PLAN": ["p-1-1"],
+    r"OFFER": ["o-1-1"],
+    r"TICKET": ["t-1"],
+    r"PHASE|STATE": ["running"],
+    r"SPEC": ["afterok:x-1"],
+    r"SIGNAL": ["USR1"],
+    r"SIGNAL@SPAN": ["USR1@60s"],
+    r"WHEN": ["now+2h"],
+    r"URL": [f"http://{MASTER}"],
+    r"\[LOCAL:\]REMOTE": ["9000:8080"],
+    r".*": ["x"],
+}
+SPECIAL_SAMPLES = {"--array": "0-9:2", "node list --state": "ready"}
+
+# Possible values that help mentions only in prose.
+CHOICES = {
+    "BAND": ["spill", "batch", "production", "system"],
+    "POLICY": ["never", "guarantee", "fair"],
+    "LEVEL": ["core", "cache", "numa", "socket"],
+    "LEVEL[?]": ["core", "cache", "numa", "socket", "numa?"],
+    "WHICH": ["newest", "oldest"],
+    "own|host": ["own", "host"],
+}
+
+# The daemons' settings, here and in the tests. Nodes stay in their stored state for an hour.
+CONFIGS = {
+    "master.toml": '[liveness]\nsilence = "60m"\n[raft]\nsnapshot_entries = 1000\ntail_entries = 0',
+    "batch.toml": '[framework]\nroles = ["batch", "research/vision"]',
+    "agent.toml": '[node]\nshare = "0.5,256MiB"\n[devices]\nplugins = "off"\n'
+    '[tasks]\nview = "host"\ncontainers = "off"',
+}
+
+
+def run(line: str) -> subprocess.CompletedProcess[str]:
+    args = [str(ROOT / "mete"), *shlex.split(line)]
+    return subprocess.run(
+        args, env=ENV, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
+
+
+def mete(line: str) -> str:
+    result = run(line)
+    if result.returncode != 0:
+        sys.exit(f"mete {line}: {result.stderr}")
+    return result.stdout
+
+
+def items(line: str) -> Any:
+    return json.loads(mete(f"{line} -o json"))["items"]
+
+
+def start(line: str) -> subprocess.Popen[bytes]:
+    with open("daemons.log", "ab") as log:
+        return subprocess.Popen([str(ROOT / "mete"), *shlex.split(line)], env=ENV, stderr=log)
+
+
+def stop(*daemons: subprocess.Popen[bytes]) -> None:
+    for daemon in daemons:
+        daemon.terminate()
+        daemon.wait()
+
+
+def until(what: str, condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out waiting for {what}\n{Path('daemons.log').read_text()}")
+        time.sleep(0.05)
+
+
+def until_output(line: str, text: str = "") -> None:
+    until(line, lambda: (result := run(line)).returncode == 0 and text in result.stdout)
+
+
+def write_json(path: Path, value: object) -> None:
+    path.write_text(json.dumps(value, indent=1) + "\n")
+
+
+def samples(name: str, help_text: str) -> list[str]:
+    """Returns all possible values of an argument, or else candidates for one sample."""
+    if listed := re.search(r"\[possible\s+values:([^]]*)", help_text):
+        return listed[1].replace(",", " ").split()
+    return (
+        re.findall(r"^ +- ([\w-]+)", help_text, re.MULTILINE)
+        or CHOICES.get(name)
+        or next(values for pattern, values in SAMPLES.items() if re.fullmatch(pattern, name))
+    )
+
+
+def parses(line: str) -> bool:
+    return run(f"{line} --help").returncode == 0
+
+
+def flag_forms(path: str, heading: str, help_text: str) -> list[str]:
+    """Returns the spellings of one flag that the binary accepts."""
+    flags = re.findall(r"(?<!\S)--?[\w-]+", heading)
+    long = flags[-1]
+    flags += [ALIASES[key] for key in (long, f"{path} {long}") if key in ALIASES]
+    names = re.findall(r"<([^>]+)>", heading)
+    if special := SPECIAL_SAMPLES.get(f"{path} {long}", SPECIAL_SAMPLES.get(long)):
+        values = [f"={special}"]
+    elif len(names) > 1:
+        values = ["".join(f" {samples(name, '')[0]}" for name in names)]
+    else:
+        values = [f"={value}" for name in names for value in samples(name, help_text)]
+        values = [value for value in values if parses(f"{path} {long}{value}")]
+        if values and values[0][1:].isdigit():
+            del values[1:]
+    if not names or re.search(r"\[=?<", heading):
+        values.append("")
+    if not values:
+        sys.exit(f"add a value for {path} {heading} to SAMPLES")
+    forms = [re.sub(r"^(-\w)=", r"\1 ", flag + value) for flag in flags for value in values]
+    repeated = f"{forms[0]} {forms[0]}"
+    return [*forms, repeated] if parses(f"{path} {repeated}") else forms
+
+
+def describe(path: str) -> dict[str, dict[str, list[str]]]:
+    """Lists the operands and flags of every command at or below `path`."""
+    text = mete(f"{path} --help")
+    if section := re.search(r"^Commands:\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL):
+        children = re.findall(r"^  (\S+)", section[1], re.MULTILINE)
+        nested = [describe(f"{path} {child}".strip()) for child in children]
+        return {name: command for group in nested for name, command in group.items()}
+    entry = r"^ {2,6}([-<[].*?)(?: {2}|$)(.*(?:\n(?: {8}.*)?$)*)"
+    entries = dict(re.findall(entry, text, re.MULTILINE))
+    usage = text.split(f"Usage: mete {path}")[1].splitlines()[0].replace("[OPTIONS]", "")
+    required, complete = "", [""]
+    for word in re.findall(r"\[-- <CMD>\]?\S*|<[^>]+>\S*|\S+", usage):
+        name = re.sub(r"^[<[](?:-- <)?|(?:>?\.\.\.\]|[]>](?:\.\.\.)?)$", "", word)
+        values = [word] if word.startswith("-") else samples(name, entries.get(word, ""))
+        if word.startswith("[--"):
+            values = ["-- x"]
+        if not word.startswith("["):
+            required += f" {values[0]}"
+        if "..." in word:
+            values = [f"{value} x" if value.endswith("x") else value for value in values]
+        complete = [f"{before} {value}" for before in complete for value in values]
+    flags = []
+    for heading, help_text in entries.items():
+        if heading.startswith("-") and "--help" not in heading:
+            flags += flag_forms(path, heading, help_text)
+
+    def is_accepted(form: str) -> bool:
+        # The unknown context stops the command before it contacts a cluster.
+        return not form.startswith(RESTRICTED) or (
+            "does nothing here" not in run(f"{path} --context=absent {form} {complete[0]}").stderr
+        )
+
+    if path == "task kill":
+        required = "x"
+    elif path == "quota plan":
+        required = "--remove x"
+    operands = sorted({line.strip() for line in [required, *complete]})
+    return {path: {"operands": operands, "flags": list(filter(is_accepted, flags))}}
+
+
+def record_interface(out: Path) -> None:
+    commands = describe("")
+    lists = [command["flags"] for command in commands.values()]
+    common = [flag for flag in lists[0] if all(flag in flags for flags in lists)]
+    for flags in lists:
+        flags[:] = [flag for flag in flags if flag not in common]
+    write_json(out / "commands.json", {"global": common, "commands": commands})
+    (out / "schema.json").write_text(mete("help schema"))
+    (out / "codes.txt").write_text(mete("help codes -o name"))
+
+    settings: dict[str, dict[str, str]] = {}
+    unset, covered = set(), set()
+    for file in sorted(out.glob("settings/*.toml")):
+        daemon = file.name.split(".")[0]
+        settings[file.name] = {}
+        for row in items(f"config show {daemon} --config {file}"):
+            if file.name in row["origin"]:
+                settings[file.name][row["name"]] = row["value"]
+                covered.add((daemon, row["name"]))
+            elif row["origin"] in ("default", "not set"):
+                unset.add((daemon, row["name"]))
+    if unset - covered:
+        sys.exit(f"add these keys to settings/: {sorted(unset - covered)}")
+    write_json(out / "settings.json", settings)
+
+
+def start_master() -> subprocess.Popen[bytes]:
+    master = start(f"master start --config master.toml --state-dir master --listen {MASTER}")
+    until_output("status")
+    return master
+
+
+def start_batch() -> subprocess.Popen[bytes]:
+    batch = start("batch start --config batch.toml --listen 127.0.0.1:40201")
+    until_output("batch list")
+    return batch
+
+
+def start_agent(number: int, flags: str = "") -> subprocess.Popen[bytes]:
+    return start(
+        f"agent start --config agent.toml --name n{number} --state-dir n{number}"
+        f" --run-dir {ROOT}/run{number} --listen 127.0.0.1:{40210 + number}"
+        f" --label rack=r{number} {flags}"
+    )
+
+
+def submit(name: str, flags: str = "", script: str = "true") -> str:
+    line = f"submit --name {name} --chdir / --cpus 0.1 {flags} -- sh -c {shlex.quote(script)}"
+    return mete(line).strip()
+
+
+def populate(out: Path) -> None:
+    """Runs a cluster and leaves its directories and a backup."""
+    mete("master init --state-dir master")
+    master = start_master()
+    until_output("quota set batch")
+    mete("quota set / --overcommit --count matlab=4")
+    mete("quota set service --weight 2 --max-band production")
+    mete("quota set research --guarantee cpu=0.3,mem=64MiB --reserve cpu=0.1 --limit cpu=100")
+    mete(
+        "quota set research/vision --guarantee cpu=0.2 --limit gpu=8 --weight 1.5 --tier 1"
+        " --grace 45s --min-runtime 2m --reclaim fair --strict-owner --movable"
+        " --limit-delay 3m --starve-after 4m --reserve-depth 2"
+    )
+    agent = start_agent(1)
+    others = [
+        start_agent(2, "--label taint/maintenance=disk --device gpu/a100=GPU-1"),
+        start_agent(3),
+        start_agent(4),
+    ]
+    for number in range(1, 5):
+        until_output(f"node show n{number} --check")
+    stop(others.pop())
+    mete("node rm n4 --yes")
+    mete("node drain n3 --yes")
+    mete("node deactivate n2 --reason 'disk replacement'")
+    batch = start_batch()
+    service = start("service start --name web --cpus 0.1 --memory 16MiB -- sleep 3600")
+    until_output("task list --framework web --state running -o name", "web")
+    ended = [
+        submit("ok", "--role research/vision"),
+        submit("failed", "--retries 1", "exit 3"),
+        submit("array", "--array 0-3", "exit $((METE_INDEX == 2))"),
+    ]
+    for job in ended:
+        run(f"batch wait {job}")
+    held = submit("held", "--hold --env GREETING=hello", 'echo "$GREETING from $METE_JOB"')
+
+    # Force a snapshot, so that everything below is only in the log.
+    snapshots = set(Path("master").glob("snap-*"))
+    while set(Path("master").glob("snap-*")) == snapshots:
+        mete("framework set web --suppress")
+        mete("framework set web --revive")
+    mete("quota set research --limit cpu=200")
+    submit("dependent", f"--after {held}:ok")
+    submit("pending", "--constraint rack=r2 --tolerate maintenance --gpus 1:a100")
+    mete(f"batch cancel {submit('cancelled', '--hold')}")
+    mete("batch session start session --chdir / --max 2 -- cat")
+    for file in sorted(out.glob("jobs/*")):
+        mete(f"submit {file}")
+
+    # This task ends while its agent is down. The next agent records the exit but has no master.
+    script = f"until [ -e {ROOT}/exit ]; do sleep 0.1; done; echo stored output; exit 7"
+    job = submit("offline", "", script)
+    mete(f"batch wait {job} --for running")
+    stop(batch, service)
+    until(
+        "frameworks to leave",
+        lambda: "connected" not in {row["state"] for row in items("framework list")},
+    )
+    mete("admin snapshot save backup")
+    # SIGKILL leaves the newest entries in the write-ahead log only.
+    master.kill()
+    master.wait()
+    stop(agent, *others)
+    Path("exit").touch()
+    until("the task to exit", lambda: any(Path("run1").glob("**/exit*")))
+    agent = start_agent(1)
+    until_output("agent show --address 127.0.0.1:40211 -o json", '"FAILED"')
+    stop(agent)
+
+
+def record_state(out: Path) -> None:
+    ENV["METE_MASTER"] = MASTER
+    ENV["LD_PRELOAD"] = str(next(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1")))
+    ENV["FAKETIME"] = f"+{FAKE_NOW - int(time.time())}"
+    ENV["FAKETIME_DONT_FAKE_MONOTONIC"] = "1"
+    for name, text in CONFIGS.items():
+        Path(name).write_text(text + "\n")
+    populate(out)
+    # The master recreates its 64 MiB of reserved space.
+    Path("master/RESERVE").unlink()
+    tar = ["tar", "--owner=0", "--group=0", "--numeric-owner", "--sort=name", "-rf", "state.tar"]
+    subprocess.run([*tar, "master", "n1", "backup", *CONFIGS], check=True)
+
+    # The expected answers are those of the release itself after a restart.
+    master = start_master()
+    queries = ["quota tree", "quota history", "node list", "framework list", "task list"]
+    queries += ["admin snapshot inspect backup"]
+    queries += [f"quota show {role['name']}" for role in items("quota tree")]
+    queries += [f"framework show {row['name']}" for row in items("framework list")]
+    answers = {query: items(query) for query in queries}
+    for node in answers["node list"]:
+        if node["state"] == "recovering":
+            del node["state_since"]  # The time of this restart.
+    write_json(Path("master.json"), answers)
+    batch = start_batch()
+    queries = ["batch list -A", "batch history -A", "batch session list"]
+    jobs = {job["name"] for query in queries for job in items(query)}
+    queries += [f"batch show {job}" for job in sorted(jobs)]
+    write_json(Path("batch.json"), {query: items(query) for query in queries})
+    stop(batch, master)
+    subprocess.run([*tar, "master.json", "batch.json"], check=True)
+    subprocess.run(["gzip", "-9n", "state.tar"], check=True)
+    shutil.copy("state.tar.gz", out)
+
+
+def main() -> None:
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    if os.getpid() != 1:
+        namespaces = ["--map-root-user", "--mount", "--uts", "--net", "--pid", "--mount-proc"]
+        os.execvp("unshare", ["unshare", *namespaces, "--kill-child", sys.executable, *sys.argv])
+    binary, out = (Path(arg).resolve() for arg in sys.argv[1:])
+    ROOT.mkdir(exist_ok=True)
+    setup = f"""
+        mount -t tmpfs tmpfs {ROOT}
+        mount -t tmpfs tmpfs /sys/fs/cgroup
+        cd {ROOT}
+        ln -s {shlex.quote(str(binary))} mete
+        echo 11111111-1111-4111-8111-111111111111 > boot_id
+        mount --bind boot_id /proc/sys/kernel/random/boot_id
+        hostname example
+        ip link set lo up
+    """
+    subprocess.run(["sh", "-ec", setup], check=True)
+    os.chdir(ROOT)
+    record_interface(out)
+    record_state(out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,215 @@
+//! Opens the master directory, backup and agent directory that a release wrote.
+//!
+//! The fixtures are dated 2100, so nothing in them expires, and have a boot ID that no host has.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+
+use mete_test_support::reserve::Lock;
+use serde_json::Value;
+
+use super::{arg, read_json, releases};
+use crate::support::reap::entries;
+use crate::support::{Site, free_port, holds, until};
+
+/// Path suffixes of values that are not stored: generated prose and the allocator's decisions.
+const DERIVED: &[&str] = &[
+    ".waits",
+    ".changes",
+    ".numbers.target",
+    ".claim_list.reason",
+    ".claim_list.reason_detail",
+];
+
+/// Path suffixes of values that differ between two submissions of the same job file.
+const PER_SUBMISSION: &[&str] = &[
+    ".job",
+    ".name",
+    ".submitted",
+    ".in_session",
+    ".waits",
+    ".HOME",
+    ".PATH",
+    ".SLURM_SUBMIT_DIR",
+];
+
+/// Lists the values of `old` that `new` lacks or has changed. `new` may have more keys.
+fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -> Vec<String> {
+    let is_ignored = ignored.iter().any(|suffix| path.ends_with(suffix));
+    match (old, new) {
+        (_, None) => vec![format!("{path} is missing")],
+        (_, Some(new)) if is_ignored || old == new => Vec::new(),
+        (Value::Object(old), Some(Value::Object(new))) => old
+            .iter()
+            .flat_map(|(key, old)| {
+                differences(&format!("{path}.{key}"), old, new.get(key), ignored)
+            })
+            .collect(),
+        (Value::Array(old), Some(Value::Array(new))) if old.len() == new.len() => old
+            .iter()
+            .zip(new)
+            .flat_map(|(old, new)| differences(path, old, Some(new), ignored))
+            .collect(),
+        (_, Some(new)) => vec![format!("{path} was {old} and is {new}")],
+    }
+}
+
+/// The release's output items, by the command that printed them.
+fn answers(site: &Site, file: &str) -> BTreeMap<String, Value> {
+    read_json(&site.path("work").join(file))
+}
+
+fn assert_answers(site: &Site, file: &str, ignored: &[&str]) {
+    for (query, old) in answers(site, file) {
+        let args: Vec<&str> = query.split(' ').collect();
+        until(&format!("`mete {query}` to match {file}"), || {
+            let found = differences(args[0], &old, site.json(&args).0.get("items"), ignored);
+            holds(found.is_empty(), || found.join("\n"))
+        });
+    }
+}
+
+/// Unpacks a release's state into the working directory of a new site.
+fn unpack(release: &Path) -> Site {
+    let site = Site::new();
+    let status = Command::new("tar")
+        .args(["--extract", "--touch", "--no-same-owner", "--file"])
+        .arg(release.join("state.tar.gz"))
+        .current_dir(site.path("work"))
+        .status();
+    assert!(status.expect("tar starts").success());
+    site
+}
+
+fn spawn(site: &mut Site, daemon: &str, flags: &[&str]) {
+    let config = format!("{daemon}.toml");
+    site.spawn(
+        daemon,
+        &[&[daemon, "start", "--config", &config], flags].concat(),
+    );
+}
+
+fn start_master(site: &mut Site, directory: &str) {
+    let address = format!("127.0.0.1:{}", free_port());
+    site.set_address(&address);
+    let flags = ["--state-dir", directory, "--listen", &address];
+    spawn(site, "master", &flags);
+    site.wait_for_master();
+}
+
+fn start_batch(site: &mut Site) {
+    let address = format!("127.0.0.1:{}", free_port());
+    spawn(site, "batch", &["--listen", &address]);
+    // Until then the master has the recorded address, whose port may belong to another test.
+    until("the batch framework to connect", || {
+        site.daemon("batch").alive()?;
+        let shown = site.json(&["framework", "show", "batch"]);
+        holds(shown.one()["service_address"] == address, || {
+            shown.0.to_string()
+        })
+    });
+    site.wait_for_batch();
+}
+
+/// Starts a master and the batch framework on a release's master directory.
+fn reopen(release: &Path) -> Site {
+    let mut site = unpack(release);
+    start_master(&mut site, "master");
+    start_batch(&mut site);
+    site
+}
+
+#[test]
+fn master_directory_opens_whole() {
+    for release in releases() {
+        let mut site = unpack(&release);
+        start_master(&mut site, "master");
+        assert_answers(&site, "master.json", DERIVED);
+        start_batch(&mut site);
+        assert_answers(&site, "batch.json", DERIVED);
+    }
+}
+
+#[test]
+fn backup_restores_whole() {
+    for release in releases() {
+        let mut site = unpack(&release);
+        let restore = "admin snapshot restore backup --state-dir restored --force";
+        site.mete(&restore.split(' ').collect::<Vec<_>>()).done();
+        start_master(&mut site, "restored");
+        // A restore fences the old framework processes and restarts their failover timeouts.
+        let reset = [
+            "framework.incarnation",
+            "framework.state",
+            "framework.state_since",
+        ];
+        assert_answers(&site, "master.json", &[DERIVED, &reset].concat());
+        start_batch(&mut site);
+        assert_answers(&site, "batch.json", DERIVED);
+    }
+}
+
+#[test]
+fn held_job_and_its_dependent_run_after_release() {
+    for release in releases() {
+        let mut site = reopen(&release);
+        site.start_agent("new", &["--config", "agent.toml"]);
+        site.mete(&["batch", "release", "held-4"]).done();
+        site.mete(&["batch", "wait", "held-4", "dependent-5"])
+            .done();
+        assert_eq!(site.mete(&["logs", "held-4"]).done(), "hello from held-4");
+    }
+}
+
+#[test]
+fn agent_keeps_its_identity_and_delivers_recorded_statuses() {
+    // The agent's cgroups are named after its ID, which is the same in every run of this test.
+    let _lock = Lock::acquire("compatibility-agent");
+    for release in releases() {
+        let mut site = reopen(&release);
+        let (state, run) = (site.arg("work/n1"), site.arg("run"));
+        let flags = ["--name", "n1", "--listen", "127.0.0.1:0"];
+        let directories = ["--state-dir", &state, "--run-dir", &run];
+        spawn(&mut site, "agent", &[flags, directories].concat());
+        let node = until("the node to be ready", || {
+            site.daemon("agent").alive()?;
+            let node = site.json(&["node", "show", "n1"]).one().clone();
+            holds(node["state"] == "ready", || node.to_string()).map(|()| node)
+        });
+        let old = &answers(&site, "master.json")["node list"][0];
+        assert_eq!(node["agent_id"], old["agent_id"]);
+
+        // Only the agent's checkpoint has this exit code.
+        let ended = site.mete(&["batch", "wait", "offline"]);
+        assert_eq!(ended.code, 7, "{ended}");
+        let log = site.mete(&["task", "logs", "offline"]).done();
+        assert_eq!(log, "stored output");
+        until("the task that was running to be reported", || {
+            let tasks = site.json(&["task", "list", "--framework", "web"]);
+            holds(tasks.one()["reason"] == "NODE_REBOOTED", || {
+                tasks.0.to_string()
+            })
+        });
+    }
+}
+
+#[test]
+fn job_files_produce_the_same_jobs() {
+    for release in releases() {
+        let site = reopen(&release);
+        let answers = answers(&site, "batch.json");
+        let files = entries(&release.join("jobs"));
+        assert!(!files.is_empty());
+        for file in files {
+            let job = site.mete(&["submit", arg(&file)]).done();
+            let name = |id: &str| id.trim_end_matches(char::is_numeric).to_owned();
+            let query = name(&format!("batch show {job}"));
+            let old = answers.iter().find(|(old, _)| name(old) == query);
+            let (_, old) = old.expect("the release submitted this file");
+            let new = site.json(&["batch", "show", &job]);
+            let found = differences(&job, old, new.0.get("items"), PER_SUBMISSION);
+            assert!(found.is_empty(), "{found:#?}");
+        }
+    }
+}
