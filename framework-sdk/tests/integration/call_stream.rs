@@ -1,10 +1,5 @@
 //! Calls of a session share a stream, and go alone where there is none.
 
-#![expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test names what it expects"
-)]
-
 use crate::scripted::*;
 use mete_sdk::Session;
 

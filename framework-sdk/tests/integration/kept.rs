@@ -1,10 +1,5 @@
 //! Layer 1: what is kept and repeated until the broker has it, and what a reconnect asks for.
 
-#![expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test names what it expects"
-)]
-
 use std::time::Duration;
 
 use crate::scripted::*;

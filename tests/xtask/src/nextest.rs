@@ -31,12 +31,19 @@ pub(crate) fn run_gate() -> Result<Tally> {
 pub(crate) fn run_long() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
     nextest.args(["--ignore-default-filter", "--filterset=not default()"]);
+    nextest.env(
+        "METE_EARLIER",
+        Tool::LastRelease.install()?.join("bin/mete"),
+    );
     run(nextest, "long")
 }
 
-/// The gate's tests again, with a fresh seed.
+/// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
 pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
-    run(with_fresh_seed()?, "gate")
+    let mut nextest = with_fresh_seed()?;
+    nextest.arg("--filterset=not binary_id(mete::e2e)");
+    nextest.envs([("METE_SIMULATE_SEEDS", "100"), ("METE_QUOTA_SEEDS", "200")]);
+    run(nextest, "gate")
 }
 
 fn with_fresh_seed() -> Result<Command> {
@@ -59,6 +66,11 @@ fn run(mut nextest: Command, profile: &str) -> Result<Tally> {
     let report = root().join(format!("target/nextest/{profile}/junit.xml"));
     if report.exists() {
         std::fs::remove_file(&report)?;
+    }
+    // Two slots per core: a test that computes takes both, and one that mostly waits takes one.
+    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        let slots = std::thread::available_parallelism()?.get() * 2;
+        nextest.env("NEXTEST_TEST_THREADS", slots.to_string());
     }
     let result = process::run(nextest.env("NEXTEST_PROFILE", profile));
     let tally = process::read(&report).and_then(|report| tally(&report));

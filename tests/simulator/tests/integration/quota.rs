@@ -11,7 +11,7 @@ use mete_simulator::quota::{Broken, Tried, try_quota};
 use mete_test_support::{env_number, seed};
 
 /// Clusters to try by default.
-const USUAL: u64 = 200;
+const USUAL: u64 = 40;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
 const ONCE_BROKEN: [u64; 32] = [

@@ -9,7 +9,7 @@ const ONCE_WRONG: [u64; 11] = [
 ];
 
 /// Seeds per range, unless `METE_SIMULATE_SEEDS` sets another number.
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 12;
 
 /// Worlds that are looked at for what is seldom.
 const MOST: u64 = 100;

@@ -1,5 +1,10 @@
 //! Steps of random sequences: small numbers, and the command that they mean in a state.
 
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each function handles one family of steps"
+)]
+
 use mete_model::{ClaimTerms, RunId, Span, Terms};
 use mete_state::command::{AddMaster, Launch, SetMaster, StoreDelete, StorePut, Subscribe};
 use mete_state::{Caller, Command, Seat, State};
