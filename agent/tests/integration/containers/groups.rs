@@ -147,8 +147,8 @@ fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
 fn a_stop_is_a_request_first_and_force_in_time() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        let polite = "trap 'exit 6' TERM; while true; do sleep 0.05; done";
-        let deaf = "trap '' TERM; while true; do sleep 0.05; done";
+        let polite = "trap 'exit 6' TERM; echo up; while true; do sleep 0.05; done";
+        let deaf = "trap '' TERM; echo up; while true; do sleep 0.05; done";
         for (task, script, grace_ms, ending, forced) in [
             ("polite", polite, 20_000, Ending::Code(6), false),
             ("deaf", deaf, 500, Ending::Code(137), true),
@@ -158,8 +158,7 @@ fn a_stop_is_a_request_first_and_force_in_time() {
             let run = launch.run.clone();
             node.runtime.prepare(launch);
             node.started(&run).await;
-            // So that the trap is set.
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
             node.runtime.stop(
                 &run,
                 Stop {
