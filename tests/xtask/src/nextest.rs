@@ -29,13 +29,16 @@ pub(crate) fn run_gate() -> Result<Tally> {
 
 /// The tests that the gate leaves out, with a fresh seed.
 pub(crate) fn run_long() -> Result<Tally> {
+    let config: toml::Table = process::read(&root().join(".config/nextest.toml"))?.parse()?;
+    let gate = config["profile"]["gate"]["default-filter"].as_str();
+    let gate = gate.context("the gate has no filter")?;
     let mut nextest = with_fresh_seed()?;
-    nextest.args(["--ignore-default-filter", "--filterset=not default()"]);
+    nextest.arg(format!("--filterset=not ({gate})"));
     nextest.env(
         "METE_EARLIER",
         Tool::LastRelease.install()?.join("bin/mete"),
     );
-    run(nextest, "long")
+    run(nextest, "default")
 }
 
 /// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
