@@ -11,13 +11,27 @@ use crate::nextest::{parse_skip, test_binary};
 use crate::process::{command, is_installed, is_root, root};
 use crate::tally::Tally;
 
+/// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
+/// slow for all of the agent's tests.
+const TESTS: [&str; 8] = [
+    "containers::limits::",
+    "containers::parts::",
+    "runtime::adoption::",
+    "runtime::cores::",
+    "runtime::devices::",
+    "runtime::disk::",
+    "runtime::limits::",
+    "runtime::view::",
+];
+
 pub(crate) fn run() -> Result<Tally> {
     if !is_root() || !is_installed("qemu-system-x86_64") {
         return Ok(Tally::skipped("the virtual machine needs root and QEMU"));
     }
     let mut guest = command(root().join("tests/guest/run"))
         .arg(test_binary("mete-agent::integration")?)
-        .args(["--test-threads=2", "runtime::", "containers::"])
+        .arg("--test-threads=2")
+        .args(TESTS)
         .stdout(Stdio::piped())
         .spawn()?;
     let mut console = Vec::new();
