@@ -1,4 +1,4 @@
-//! Runs the agent's runtime tests in the virtual machine of `tests/guest`, which has cgroup v2 only
+//! Runs the agent's isolation tests in the virtual machine of `tests/guest`, which has cgroup v2 only
 //! and two NUMA nodes.
 
 use std::collections::BTreeMap;
@@ -30,6 +30,9 @@ pub(crate) fn run() -> Result<Tally> {
     }
     let mut guest = command(root().join("tests/guest/run"))
         .arg(test_binary("mete-agent::integration")?)
+        .env("METE_CGROUP_V2_ONLY", "1")
+        // Its time bound is for real hardware.
+        .args(["--skip", "a_start_costs_little_over_a_bare_one"])
         .arg("--test-threads=2")
         .args(TESTS)
         .stdout(Stdio::piped())

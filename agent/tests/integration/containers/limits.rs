@@ -175,8 +175,8 @@ fn an_agent_that_comes_back_changes_no_limit_of_containers() {
 fn who_passes_the_memory_of_the_group_or_its_own_is_told_so() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        // The shell holds what it reads.
-        let greedy = "x=$(head -c 100000000 /dev/zero | tr '\\0' x); echo ${#x}";
+        // dd fills a buffer of the block size.
+        let greedy = "exec dd if=/dev/zero of=/dev/null bs=100000000 count=1";
         let mut own = container("main", greedy);
         own.memory = Bytes(32 << 20);
         let mut group = node.launch("group", ContainerGroup::single(container("main", greedy)));

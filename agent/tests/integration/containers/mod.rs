@@ -1,7 +1,7 @@
 //! Tasks that are containers, with a real containerd of two releases: exact ends, groups, limits,
 //! sessions, and whatever is killed at any moment.
 //!
-//! What the host lacks is said loudly and does not count as tested.
+//! What the host lacks is reported as a skip.
 
 mod agent;
 mod everything;

@@ -1,7 +1,7 @@
 //! The `process` runtime with real processes: exact ends, gates, kills, adoption, isolation.
 //!
 //! Every story that can runs twice: with the control groups of this host and without any. What the
-//! host lacks is said loudly and does not count as tested.
+//! host lacks is reported as a skip.
 //!
 //! Here: how a run begins and ends. Beside it: agents that come back or are killed, cores, devices
 //! and limits, what a run sees, sessions with it, and what an outsider does to break it.

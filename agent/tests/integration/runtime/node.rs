@@ -210,6 +210,10 @@ pub(crate) fn signal(pid: u32, signal: rustix::process::Signal) {
 /// Runs a story with and without control groups.
 pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
     for groups in [Groups::With, Groups::OnlyV1, Groups::Without] {
+        // The virtual machine disables cgroup v1 on purpose.
+        if groups == Groups::OnlyV1 && std::env::var_os("METE_CGROUP_V2_ONLY").is_some() {
+            continue;
+        }
         let directory = tempfile::tempdir().expect("a temporary directory");
         let trial = isolation(groups, &agent_name(directory.path()));
         if groups != Groups::Without && !trial.is_some() {
