@@ -22,11 +22,11 @@ pub(crate) struct Args {
     /// Fail if anything in the gate is skipped
     #[arg(long, alias = "all")]
     no_skips: bool,
-    /// Run only these steps
+    /// Run only these steps, separated by commas
     #[arg(long, value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
     only: Vec<String>,
-    /// Leave out these steps
-    #[arg(long, value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
+    /// Leave out these steps, separated by commas
+    #[arg(long, conflicts_with = "only", value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
     skip: Vec<String>,
 }
 

@@ -64,27 +64,30 @@ pub(crate) fn run() -> Result<Tally> {
     for file in source_files()? {
         scripts.add(&file, &std::fs::read(root().join(&file))?);
     }
-    let python_linters = [
-        ("ruff", "check --no-cache", &scripts.python),
-        (
-            "mypy",
-            "--strict --cache-dir=target/mypy",
-            &scripts.python_source,
-        ),
-    ];
-    for (linter, args, files) in python_linters {
-        if !files.is_empty() {
-            let linter = Tool::Python.install()?.join("bin").join(linter);
-            process::run(command(linter).args(args.split(' ')).args(files))?;
+    let mut tally = Tally::default();
+    let mut lint = |linter: PathBuf, args: &str, files: &[PathBuf]| {
+        let error = process::run(command(linter).args(args.split(' ')).args(files)).err();
+        let failure = error.map(|error| format!("{error:#}"));
+        tally.add(Tally::from_failures(failure.into_iter().collect()));
+    };
+    let has_shellcheck = is_installed("shellcheck");
+    if has_shellcheck && !scripts.shell.is_empty() {
+        lint("shellcheck".into(), "--", &scripts.shell);
+    }
+    if !is_installed(Tool::Python.installer()) {
+        tally.add(Tally::skipped("ruff and mypy need Python"));
+    } else if !scripts.python.is_empty() {
+        let bin = Tool::Python.install()?.join("bin");
+        lint(bin.join("ruff"), "check --no-cache", &scripts.python);
+        // One at a time: mypy refuses two modules of the same name.
+        for file in scripts.python_source.chunks(1) {
+            lint(bin.join("mypy"), "--strict --cache-dir=target/mypy", file);
         }
     }
-    if !scripts.shell.is_empty() {
-        if !is_installed("shellcheck") {
-            return Ok(Tally::skipped("shellcheck is not installed"));
-        }
-        process::run(command("shellcheck").args(&scripts.shell))?;
+    if !has_shellcheck {
+        tally.add(Tally::skipped("shellcheck is not installed"));
     }
-    Ok(Tally::passed())
+    Ok(tally)
 }
 
 #[cfg(test)]
