@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{RolePatch, RootPatch, TicketId};
+use mete_model::quota::{ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath, RunId, Size, Span,
     TaskSpec,
@@ -202,6 +202,8 @@ pub enum OperatorAction {
         roles: BTreeMap<RolePath, Option<RolePatch>>,
         /// What changes at the root.
         root: RootPatch,
+        /// Changes of `insist` and percentages.
+        extras: ExtrasChange,
         /// Refused when the tree has changed after this revision.
         basis: Option<u64>,
     },

@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mete_model::quota::{Charge, RolePatch, RootPatch};
+use mete_model::quota::{Charge, ExtrasChange, RolePatch, RootPatch};
 use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1 as wire;
 use mete_state::{ChangeRoles, Rejection};
@@ -42,6 +42,8 @@ pub struct Change {
     pub roles: BTreeMap<RolePath, Option<RolePatch>>,
     /// What changes at the root.
     pub root: RootPatch,
+    /// Changes of `insist` and percentages.
+    pub extras: ExtrasChange,
 }
 
 /// `p-41-7`: of a leader's term, so that it never means another leader's plan.
@@ -159,9 +161,18 @@ impl Plans {
             let (_, outlook) = self.work_out(change, Some(plan.revision)).await?;
             more(&plan.takes, &takes(&outlook.leaves))?;
         }
-        let Change { roles, root } = plan.change;
+        let Change {
+            roles,
+            root,
+            extras,
+        } = plan.change;
         let basis = Some(plan.revision);
-        let action = OperatorAction::ChangeRoles { roles, root, basis };
+        let action = OperatorAction::ChangeRoles {
+            roles,
+            root,
+            extras,
+            basis,
+        };
         Ok((action, plan.edits))
     }
 
@@ -201,6 +212,7 @@ impl Plans {
         let change = ChangeRoles {
             roles: change.roles,
             root: change.root,
+            extras: change.extras,
             basis,
             actor: String::new(),
         };

@@ -10,7 +10,7 @@ use mete_model::Code;
 use mete_model::quota::{Charge, Kind};
 use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::convert::write_root_quota;
+use mete_proto::convert::write_root_settings;
 use mete_state::State;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -158,7 +158,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
                 path: ROOT.to_owned(),
                 used: Some(amounts(state.used_in_all())),
                 offered: Some(amounts(&offered)),
-                root: Some(write_root_quota(state.root_quota())),
+                root: Some(write_root_settings(state.root_quota(), state.root_extras())),
                 numbers: rows(&of_all(state, targets, &capacity)),
                 ..wire::Role::default()
             }

@@ -193,7 +193,10 @@ pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
     wire::Role {
         path: role.path.as_str().to_owned(),
         weight_milli: role.quota.weight_milli,
-        quota: Some(mete_proto::convert::write_role_quota(&role.quota)),
+        quota: Some(mete_proto::convert::write_role_settings(
+            &role.quota,
+            &role.extras,
+        )),
         used: Some(amounts(&state.used_by_role(&role.path))),
         offered: None,
         frameworks: names

@@ -1,11 +1,11 @@
 //! Commands to log entries and back.
 
-use mete_model::quota::{RootPatch, TicketId};
+use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_inventory, read_role, read_role_change, read_root_patch, read_run,
-    read_size, write_claim, write_inventory, write_phase, write_role_change, write_root_patch,
-    write_run, write_size,
+    At, Faults, read_claim, read_extras_change, read_inventory, read_role, read_role_change,
+    read_root_patch, read_run, read_size, write_claim, write_inventory, write_phase, write_run,
+    write_size, write_tree_change,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -527,12 +527,10 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
 }
 
 fn put_change_roles(change: &ChangeRoles) -> stored::StoredChangeRoles {
-    let roles = change.roles.iter();
+    let (roles, root) = write_tree_change(&change.roles, &change.root, &change.extras);
     stored::StoredChangeRoles {
-        roles: roles
-            .map(|(path, patch)| write_role_change(path, patch.as_ref()))
-            .collect(),
-        root: (change.root != RootPatch::default()).then(|| write_root_patch(&change.root)),
+        roles,
+        root: (root != wire::RootQuota::default()).then_some(root),
         basis: change.basis,
         actor: change.actor.clone(),
     }
@@ -542,6 +540,7 @@ fn read_change_roles(
     change: stored::StoredChangeRoles,
     faults: &mut Faults,
 ) -> Option<ChangeRoles> {
+    let extras = read_extras_change(&change.roles, change.root.as_ref(), faults)?;
     let roles = each(
         change.roles,
         At::root("roles"),
@@ -555,6 +554,7 @@ fn read_change_roles(
     Some(ChangeRoles {
         roles: roles.into_iter().collect(),
         root: read_root_patch(root, At::root("root"), faults)?,
+        extras,
         basis: change.basis,
         actor: change.actor,
     })

@@ -7,7 +7,8 @@ use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::{GrantId, RunId, TaskId, TaskSpec, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_claim_id, read_inventory, read_resources, read_role,
-    read_role_patch, read_root_patch, read_run, read_size, read_spec, read_terms,
+    read_role_extras, read_role_patch, read_root_extras, read_root_patch, read_run, read_size,
+    read_spec, read_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -91,6 +92,7 @@ fn read_part(
                 Some(restored) => Some(read_restored(&restored, at.field("restored"), faults)?),
                 None => None,
             },
+            root_extras: read_root_extras(meta.root.as_ref(), at.field("root"), faults)?,
             root: match meta.root {
                 Some(root) => read_root_patch(root, at.field("root"), faults)?
                     .applied_to(&RootQuota::default()),
@@ -108,6 +110,7 @@ fn read_part(
         }),
         Stored::Role(role) => Part::Role(Role {
             path: read_role(&role.path, at.field("path"), faults)?,
+            extras: read_role_extras(role.quota.as_ref(), at.field("quota"), faults)?,
             quota: read_quota(role.weight_milli, role.quota, at.field("quota"), faults)?,
             created: Timestamp(role.created_ms),
             revision: role.revision,

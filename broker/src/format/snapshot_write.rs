@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use mete_model::TaskSpec;
-use mete_model::quota::{RoleQuota, RootQuota};
+use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
 use mete_proto::convert::{
-    write_claim, write_inventory, write_phase, write_resources, write_role_quota, write_root_quota,
-    write_run, write_size, write_spec, write_terms,
+    write_claim, write_inventory, write_phase, write_resources, write_role_settings,
+    write_root_settings, write_run, write_size, write_spec, write_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -38,7 +38,7 @@ pub(super) fn put_part(
             last_master: meta.last_master,
             tree_changed: meta.tree_changed,
             last_ticket: meta.last_ticket.0,
-            root: (meta.root != RootQuota::default()).then(|| write_root_quota(&meta.root)),
+            root: put_root(&meta.root, &meta.root_extras),
             level: meta.level,
             restored: meta.restored.as_ref().map(put_restored),
         }),
@@ -56,7 +56,7 @@ pub(super) fn put_part(
             weight_milli: role.quota.weight_milli,
             created_ms: role.created.0,
             revision: role.revision,
-            quota: put_quota(&role.quota),
+            quota: put_quota(&role.quota, &role.extras),
         }),
         Part::Agent(agent) => Stored::Agent(put_agent(agent)),
         Part::Framework(framework) => Stored::Framework(put_framework(framework)),
@@ -74,12 +74,18 @@ pub(super) fn put_part(
 }
 
 /// Nothing for a role that has a weight only: it is stored as in the first releases.
-fn put_quota(quota: &RoleQuota) -> Option<wire::RoleQuota> {
+fn put_quota(quota: &RoleQuota, extras: &RoleExtras) -> Option<wire::RoleQuota> {
     let plain = RoleQuota {
         weight_milli: quota.weight_milli,
         ..RoleQuota::default()
     };
-    (*quota != plain).then(|| write_role_quota(quota))
+    let is_set = *quota != plain || *extras != RoleExtras::default();
+    is_set.then(|| write_role_settings(quota, extras))
+}
+
+fn put_root(root: &RootQuota, extras: &RoleExtras) -> Option<wire::RootQuota> {
+    let is_set = *root != RootQuota::default() || *extras != RoleExtras::default();
+    is_set.then(|| write_root_settings(root, extras))
 }
 
 fn put_restored(restored: &Restored) -> stored::SnapshotRestored {

@@ -111,6 +111,7 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
     let is_alone = change.roles.len() == 1
         && *patch == weight
         && change.root == RootPatch::default()
+        && change.extras.is_empty()
         && change.basis.is_none();
     is_alone.then(|| (path.clone(), patch.weight_milli))
 }
@@ -130,10 +131,16 @@ pub(super) fn operator_command(
             weight_milli,
             actor,
         },
-        OperatorAction::ChangeRoles { roles, root, basis } => {
+        OperatorAction::ChangeRoles {
+            roles,
+            root,
+            extras,
+            basis,
+        } => {
             let change = mete_state::ChangeRoles {
                 roles,
                 root,
+                extras,
                 basis,
                 actor,
             };

@@ -9,8 +9,8 @@ use mete_model::{Code, OfferId, Span};
 use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
-    At, Faults, read_amount, read_role, read_role_change, read_roles, read_root_patch,
-    read_run_ref, read_text, whole, write_run,
+    At, Faults, read_amount, read_extras_change, read_role, read_role_change, read_roles,
+    read_root_patch, read_run_ref, read_text, whole, write_run,
 };
 use mete_proto::types::v1::{RoleChange, RootQuota, Verdict as WireVerdict};
 use mete_state::{ItemVerdict, Verdict};
@@ -115,6 +115,7 @@ fn verdicts(items: Vec<ItemVerdict>) -> Vec<WireVerdict> {
 /// What is to change of the role tree.
 fn read_change(roles: Vec<RoleChange>, root: Option<RootQuota>) -> Result<plans::Change, Status> {
     let read = whole(|faults| {
+        let extras = read_extras_change(&roles, root.as_ref(), faults);
         let mut read = BTreeMap::new();
         for (index, change) in roles.into_iter().enumerate() {
             let list = At::root("roles");
@@ -128,7 +129,11 @@ fn read_change(roles: Vec<RoleChange>, root: Option<RootQuota>) -> Result<plans:
             read.insert(change.path, change.patch);
         }
         let root = read_root_patch(root.unwrap_or_default(), At::root("root"), faults)?;
-        Some(plans::Change { roles: read, root })
+        Some(plans::Change {
+            roles: read,
+            root,
+            extras: extras?,
+        })
     });
     read.map_err(invalid)
 }
@@ -256,9 +261,18 @@ impl AdminService for Admin {
         request: Request<wire::ChangeRolesRequest>,
     ) -> Result<Response<wire::ChangeRolesResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let plans::Change { roles, root } = read_change(request.roles, request.root)?;
+        let plans::Change {
+            roles,
+            root,
+            extras,
+        } = read_change(request.roles, request.root)?;
         let basis = request.basis;
-        let action = OperatorAction::ChangeRoles { roles, root, basis };
+        let action = OperatorAction::ChangeRoles {
+            roles,
+            root,
+            extras,
+            basis,
+        };
         let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
         let created = matches!(verdict, Verdict::RoleSet { created: true });
         Ok(Response::new(wire::ChangeRolesResponse {

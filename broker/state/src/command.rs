@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::quota::{Cause, RolePatch, RootPatch, TicketId};
+use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
     Size, Span, Status, TaskPhase, TaskSpec, Timestamp,
@@ -315,6 +315,8 @@ pub struct ChangeRoles {
     pub roles: BTreeMap<RolePath, Option<RolePatch>>,
     /// What changes at the root.
     pub root: RootPatch,
+    /// Changes of `insist` and percentages.
+    pub extras: ExtrasChange,
     /// Refused with `CONFLICT` when the tree has changed after this log index: a plan that was made
     /// for another tree says nothing. `None` = whatever has changed.
     pub basis: Option<u64>,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mete_model::quota::{RoleQuota, RootQuota};
+use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
 use mete_model::{RolePath, Timestamp};
 
 use crate::limits::{KINDS_IN_EDITS, ROLE_EDITS};
@@ -20,6 +20,8 @@ pub struct RoleEdit {
     pub actor: String,
     /// What was changed.
     pub what: Edited,
+    /// The extras of the role or root, before and after.
+    pub extras: (RoleExtras, RoleExtras),
 }
 
 /// What is set, before and after a change.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::quota::{Band, Charge};
+use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{
     AgentId, ClaimId, Counters, DeviceShare, FrameworkId, Resources, RolePath, RunId, TaskPhase,
 };
@@ -64,6 +64,9 @@ pub(crate) struct Ledger {
     /// Each role and each of its ancestors; a parent's sum holds its children's.
     roles: CowMap<Box<str>, Charge>,
     all: Charge,
+    /// The sum of all agents' totals. It is wide so that it never saturates, which would make it
+    /// depend on the order of changes.
+    capacity: BTreeMap<Kind, u128>,
     /// How many runs there are of each band.
     bands: BTreeMap<Band, usize>,
     /// Live tasks by agent, of claims whose tasks mind one another's places.
@@ -118,6 +121,16 @@ impl Stage {
 impl Ledger {
     /// The agent has so much now; grants stay.
     pub(crate) fn set_total(&mut self, agent: AgentId, total: &Resources) {
+        let before = self.holdings(agent).map(|it| Charge::of(&it.total));
+        for (kind, amount) in before.unwrap_or_default().iter() {
+            let sum = self.capacity.entry(kind.clone()).or_default();
+            *sum = sum.saturating_sub(amount.into());
+        }
+        for (kind, amount) in Charge::of(total).iter() {
+            let sum = self.capacity.entry(kind.clone()).or_default();
+            *sum = sum.saturating_add(amount.into());
+        }
+        self.capacity.retain(|_, sum| *sum > 0);
         self.agents.change(agent, |holdings| {
             let holdings = Arc::make_mut(holdings);
             holdings.total = total.clone();
@@ -125,8 +138,15 @@ impl Ledger {
         });
     }
 
+    /// How much of a kind the agents have that are not gone, including unreachable ones.
+    pub(crate) fn capacity(&self, kind: &Kind) -> u64 {
+        let sum = self.capacity.get(kind).copied().unwrap_or(0);
+        u64::try_from(sum).unwrap_or(u64::MAX)
+    }
+
     /// The agent's record is dropped; nothing may be granted on it.
     pub(crate) fn drop_agent(&mut self, agent: AgentId) {
+        self.set_total(agent, &Resources::default());
         self.agents.remove(&agent);
     }
 

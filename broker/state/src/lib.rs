@@ -45,7 +45,10 @@ mod tickets;
 
 /// The highest level that this release knows. A behaviour that differs from an earlier release's is
 /// keyed to a level above that release's, so that two releases never apply one command differently.
-pub const LEVEL: u32 = 1;
+pub const LEVEL: u32 = 2;
+
+/// The level that roles need for `insist` and percentages.
+pub const EXTRAS_LEVEL: u32 = 2;
 
 pub use command::{AgentCondition, Caller, ChangeRoles, Command, OpenTicket, PlacePlan, Stamped};
 pub use deactivation::{Activity, Deactivation};

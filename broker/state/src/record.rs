@@ -6,7 +6,7 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use mete_model::quota::{RoleQuota, RootQuota, TicketId};
+use mete_model::quota::{RoleExtras, RoleQuota, RootQuota, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, NodeKey, Resources, RolePath,
     RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp, task::KILL_GRACE,
@@ -38,6 +38,8 @@ pub struct Meta {
     pub last_ticket: TicketId,
     /// What is set at the root of the role tree.
     pub root: RootQuota,
+    /// The root's `insist`.
+    pub root_extras: RoleExtras,
     /// Log index of the last change of the role tree; 0 = not since quotas are known.
     pub tree_changed: u64,
 }
@@ -71,6 +73,9 @@ impl Hash for Meta {
         }
         if self.root != RootQuota::default() {
             self.root.hash(hash);
+        }
+        if self.root_extras != RoleExtras::default() {
+            self.root_extras.hash(hash);
         }
         if self.tree_changed != 0 {
             self.tree_changed.hash(hash);
@@ -177,8 +182,10 @@ pub struct Framework {
 pub struct Role {
     /// Its place in the tree.
     pub path: RolePath,
-    /// What it is promised.
+    /// What it is promised, with percentages resolved to amounts.
     pub quota: RoleQuota,
+    /// Its `insist` and percentages.
+    pub extras: RoleExtras,
     /// When it was made.
     pub created: Timestamp,
     /// Of the last change.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::quota::{Band, Charge, RootQuota};
+use mete_model::quota::{Band, Charge, RoleExtras, RootQuota};
 use mete_model::{
     AgentId, ClaimId, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId, Status,
     Timestamp,
@@ -591,6 +591,25 @@ impl State {
     #[must_use]
     pub fn root_quota(&self) -> &RootQuota {
         &self.meta.root
+    }
+
+    /// The root's `insist`.
+    #[must_use]
+    pub fn root_extras(&self) -> &RoleExtras {
+        &self.meta.root_extras
+    }
+
+    /// Whether the role insists on its guarantee. The nearest of the role, its ancestors and the
+    /// root that sets `insist` decides.
+    #[must_use]
+    pub fn insists(&self, role: &RolePath) -> bool {
+        let path = role.as_str();
+        let ancestors = path
+            .rmatch_indices('/')
+            .filter_map(|(end, _)| path.get(..end));
+        let own = |path| self.role(&RolePath::new(path).ok()?)?.extras.insist.own();
+        let nearest = std::iter::once(path).chain(ancestors).find_map(own);
+        nearest.or(self.meta.root_extras.insist.own()) == Some(true)
     }
 
     /// What a role and all roles below it hold.

@@ -13,7 +13,8 @@ pub mod claim;
 mod container;
 mod counters;
 pub mod device;
-pub mod faults;
+pub mod extras;
+mod faults;
 pub mod ids;
 pub mod inventory;
 pub mod offer;
@@ -31,6 +32,10 @@ pub mod topology;
 pub use claim::{read_claim, read_claims, write_claim};
 pub use container::{read_group, write_container, write_group};
 pub use device::{read_device, read_share, read_want, write_device, write_share, write_want};
+pub use extras::{
+    read_extras_change, read_role_extras, read_root_extras, write_role_settings,
+    write_root_settings, write_tree_change,
+};
 pub use faults::{At, Fault, Faults, MOST_FAULTS, whole};
 pub use ids::{
     check_framework_name, read_agent, read_claim_id, read_framework, read_offer_id, read_role,

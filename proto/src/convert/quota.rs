@@ -104,6 +104,7 @@ pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
         limit_delay_ms: span(patch.limit_delay),
         starve_after_ms: span(patch.starve_after),
         reserve_depth: patch.reserve_depth,
+        ..wire::RoleQuota::default()
     }
 }
 
@@ -131,6 +132,7 @@ pub fn write_root_patch(patch: &RootPatch) -> wire::RootQuota {
     wire::RootQuota {
         overcommit: patch.overcommit,
         counted: write_amounts(&patch.counted),
+        ..wire::RootQuota::default()
     }
 }
 
@@ -143,14 +145,14 @@ pub fn write_root_quota(root: &RootQuota) -> wire::RootQuota {
     })
 }
 
-fn set(amounts: &Amounts) -> AmountsPatch {
+pub(super) fn set(amounts: &Amounts) -> AmountsPatch {
     let kinds = amounts.iter();
     kinds
         .map(|(kind, amount)| (kind.clone(), Some(*amount)))
         .collect()
 }
 
-fn read_amounts(
+pub(super) fn read_amounts(
     amounts: Vec<wire::Amount>,
     at: At<'_>,
     faults: &mut Faults,
@@ -187,7 +189,7 @@ fn read_amounts(
     (read.len() == count).then_some(read)
 }
 
-fn write_amounts(amounts: &AmountsPatch) -> Vec<wire::Amount> {
+pub(super) fn write_amounts(amounts: &AmountsPatch) -> Vec<wire::Amount> {
     let write = |(kind, amount): (&Kind, &Option<u64>)| wire::Amount {
         kind: kind.to_string(),
         amount: *amount,

@@ -197,6 +197,7 @@ impl World {
                     .map(|(name, count)| (Kind::Counted(name.clone()), Some(count)))
                     .collect(),
             },
+            extras: Default::default(),
             basis: None,
         })
     }

@@ -48,9 +48,12 @@ pub(super) fn plan(state: &State, outlook: &Outlook) -> wire::RolePlan {
 
 fn edits(outlook: &Outlook) -> Vec<wire::RoleEdit> {
     let root = outlook.root.as_ref();
-    let root = root.map(|(before, after)| of_root(before, after));
+    let root = root.map(|(before, after)| of_root((&before.0, &before.1), (&after.0, &after.1)));
     let roles = outlook.edits.iter();
-    let roles = roles.map(|(path, (before, after))| of_role(path, before.as_ref(), after.as_ref()));
+    let roles = roles.map(|(path, (before, after))| {
+        let [before, after] = [before, after].map(|it| it.as_ref().map(|it| (&it.0, &it.1)));
+        of_role(path, before, after)
+    });
     root.into_iter().chain(roles).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Cause, RoleQuota, RootQuota};
+use mete_model::quota::{Cause, RoleExtras, RoleQuota, RootQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Span};
 use mete_state::{Claimant, Run};
 
@@ -12,8 +12,14 @@ use crate::leader::reasons::Record;
 
 type ClaimKey = (FrameworkId, ClaimId);
 
+/// All settings of a role.
+type RoleSettings = (RoleQuota, RoleExtras);
+
+/// All settings of the root.
+type RootSettings = (RootQuota, RoleExtras);
+
 /// What is set of a role before and after a change; `None` = there is no such role.
-pub type Edit = (Option<RoleQuota>, Option<RoleQuota>);
+pub type Edit = (Option<RoleSettings>, Option<RoleSettings>);
 
 /// What a change of the quota would come to.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +29,7 @@ pub struct Outlook {
     /// What changes of each role.
     pub edits: BTreeMap<RolePath, Edit>,
     /// What is set at the root before and after, if that changes.
-    pub root: Option<(RootQuota, RootQuota)>,
+    pub root: Option<(RootSettings, RootSettings)>,
     /// Tasks that find a place because of it: by claim, and where.
     pub starts: BTreeMap<ClaimKey, BTreeMap<AgentId, u32>>,
     /// Runs that have to make room because of it.
@@ -65,8 +71,8 @@ pub struct Leaving {
 #[derive(Debug)]
 pub(super) struct Mark {
     index: u64,
-    roles: BTreeMap<RolePath, RoleQuota>,
-    root: RootQuota,
+    roles: BTreeMap<RolePath, RoleSettings>,
+    root: RootSettings,
     waiting: BTreeMap<ClaimKey, u32>,
     numbers: ByRole,
 }
@@ -78,22 +84,30 @@ impl Rehearsal {
         Mark {
             index: self.index,
             roles: self.quotas(),
-            root: self.state.root_quota().clone(),
+            root: self.root_settings(),
             waiting: waiting.collect(),
             numbers: numbers(&self.state, self.term.view()),
         }
     }
 
-    fn quotas(&self) -> BTreeMap<RolePath, RoleQuota> {
+    fn quotas(&self) -> BTreeMap<RolePath, RoleSettings> {
         let roles = self.state.roles();
-        let roles = roles.map(|role| (role.path.clone(), role.quota.clone()));
+        let roles =
+            roles.map(|role| (role.path.clone(), (role.quota.clone(), role.extras.clone())));
         roles.collect()
+    }
+
+    fn root_settings(&self) -> RootSettings {
+        (
+            self.state.root_quota().clone(),
+            self.state.root_extras().clone(),
+        )
     }
 
     /// What is different since then.
     pub(super) fn since(&self, mark: Mark, is_whole: bool) -> Outlook {
-        let root = self.state.root_quota();
-        let root = (*root != mark.root).then(|| (mark.root, root.clone()));
+        let root = self.root_settings();
+        let root = (root != mark.root).then_some((mark.root, root));
         let mut outlook = Outlook {
             revision: self.began,
             edits: edits(mark.roles, self.quotas()),
@@ -141,8 +155,8 @@ impl Rehearsal {
 
 /// Roles that are not as they were.
 fn edits(
-    before: BTreeMap<RolePath, RoleQuota>,
-    mut after: BTreeMap<RolePath, RoleQuota>,
+    before: BTreeMap<RolePath, RoleSettings>,
+    mut after: BTreeMap<RolePath, RoleSettings>,
 ) -> BTreeMap<RolePath, Edit> {
     let mut edits: BTreeMap<RolePath, Edit> = BTreeMap::new();
     for (path, before) in before {

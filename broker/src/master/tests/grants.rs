@@ -78,6 +78,7 @@ fn set(world: &mut World, name: &str, patch: RolePatch) {
     let action = OperatorAction::ChangeRoles {
         roles: BTreeMap::from([(role(name), Some(patch))]),
         root: RootPatch::default(),
+        extras: Default::default(),
         basis: None,
     };
     let request = Request::Operator {

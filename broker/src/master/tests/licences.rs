@@ -51,6 +51,7 @@ fn world(count: u64, owned: u64) -> World {
             counted: BTreeMap::from([(kind(), Some(count))]),
             ..RootPatch::default()
         },
+        extras: Default::default(),
         basis: None,
     };
     let request = Request::Operator {

@@ -66,6 +66,7 @@ impl Cluster {
             action: OperatorAction::ChangeRoles {
                 roles,
                 root: RootPatch::default(),
+                extras: Default::default(),
                 basis: None,
             },
             dry_run: false,

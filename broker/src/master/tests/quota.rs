@@ -20,6 +20,7 @@ impl World {
         let action = OperatorAction::ChangeRoles {
             roles: BTreeMap::from([(role(name), Some(patch))]),
             root: RootPatch::default(),
+            extras: Default::default(),
             basis: None,
         };
         self.ask(Request::Operator {

@@ -291,6 +291,9 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
     let since = before
         .filter(|_| was_ready)
         .map_or(turn.at, |agent| agent.since);
+    let is_resized = before.is_none_or(|agent| {
+        agent.condition == AgentCondition::Gone || agent.inventory.total != admit.inventory.total
+    });
     let admitted = before.map_or(turn.at, |agent| agent.admitted);
     let activity = before.map_or_else(Default::default, |agent| agent.activity.clone());
     let draining = before.map_or_else(Default::default, |agent| agent.draining.clone());
@@ -302,6 +305,9 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
     state.by_key.insert(admit.node_key, id);
     state.by_node.insert(admit.node_name.clone(), id);
     state.ledger.set_total(id, &admit.inventory.total);
+    if is_resized {
+        super::percent::refresh(state, turn);
+    }
     state.agents.insert(
         id,
         Agent {
@@ -440,6 +446,7 @@ impl Plan for Remove {
         }
         // Its capacity counts no more.
         state.ledger.set_total(id, &Resources::default());
+        super::percent::refresh(state, turn);
         for framework in frameworks {
             turn.owe(Effect::TellAgent {
                 framework,

@@ -15,6 +15,7 @@ pub(crate) mod gates;
 pub(crate) mod kill;
 pub(crate) mod launch;
 pub(crate) mod masters;
+mod percent;
 pub(crate) mod replace;
 pub(crate) mod resize;
 pub(crate) mod role_tree;

@@ -8,42 +8,48 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Amounts, Charge, CountedName, Kind, RoleQuota, RootQuota};
 use mete_model::{ClassPath, Code, RolePath};
 
+use super::percent::{self, Tree};
 use super::validate::Faults;
 use crate::command::AgentCondition;
 use crate::rejection::Rejection;
 use crate::state::State;
 
-/// Checks the tree as it would be with these roles changed and removed.
+/// Checks the tree as it would be after a change of the roles in `changed`. `of_nodes` has the kinds
+/// with a percentage of the nodes' capacity.
 ///
 /// # Errors
 /// `INVALID` with the role, the kind and both numbers.
-pub(crate) fn check(
+pub(super) fn check<'a>(
     state: &State,
-    puts: &BTreeMap<&RolePath, RoleQuota>,
-    removes: &[RolePath],
-    root: Option<&RootQuota>,
+    (mut tree, of_nodes): (Tree<'_>, BTreeSet<Kind>),
+    changed: impl Iterator<Item = (&'a RolePath, &'a RoleQuota)>,
+    root: &RootQuota,
 ) -> Result<(), Rejection> {
-    let mut quotas: BTreeMap<&str, &RoleQuota> = state
-        .roles
-        .iter()
-        .map(|(path, role)| (path.as_str(), &role.quota))
-        .collect();
-    for path in removes {
-        quotas.remove(path.as_str());
+    percent::check(&tree, root)?;
+    // Without nodes, a percentage of their capacity has no amount to compare yet.
+    if !of_nodes.is_empty() && !has_nodes(state) {
+        for (quota, _) in tree.values_mut() {
+            let quota = quota.to_mut();
+            for amounts in [&mut quota.guarantee, &mut quota.reserve, &mut quota.limit] {
+                amounts.retain(|kind, _| !of_nodes.contains(kind));
+            }
+        }
     }
-    for (path, quota) in puts {
-        quotas.insert(path.as_str(), quota);
-    }
+    let quotas = tree.iter().map(|(path, (quota, _))| (*path, &**quota));
     let mut faults = Faults::default();
-    let top = guaranteed(&quotas, &mut faults);
-    let root = root.unwrap_or(&state.meta.root);
+    let top = guaranteed(&quotas.collect(), &mut faults);
     if !root.overcommit && !top.is_empty() {
         fits(state, root, &top, &mut faults);
     }
-    for (path, quota) in puts {
-        misnamed(state, root, (path, quota), &mut faults);
+    for role in changed {
+        misnamed(state, root, role, &mut faults);
     }
     faults.result()
+}
+
+fn has_nodes(state: &State) -> bool {
+    let mut agents = state.agents.values();
+    agents.any(|agent| agent.condition != AgentCondition::Gone)
 }
 
 /// A class of devices that no agent has, where something counted is called the same: a limit on it
@@ -166,21 +172,12 @@ fn with_classes(amounts: &Amounts) -> Amounts {
 
 /// What is guaranteed in all is there. A cluster without agents has no size yet: nothing to say.
 fn fits(state: &State, root: &RootQuota, top: &Amounts, faults: &mut Faults) {
-    let mut agents = state
-        .agents
-        .values()
-        .filter(|agent| agent.condition != AgentCondition::Gone)
-        .peekable();
-    let sized = agents.peek().is_some();
-    let mut capacity = Charge::default();
-    for agent in agents {
-        capacity.add(&Charge::of(&agent.inventory.total));
-    }
+    let sized = has_nodes(state);
     for (kind, guaranteed) in top {
         let has = if matches!(kind, Kind::Counted(_)) {
             root.counted.get(kind).copied().unwrap_or(0)
         } else if sized {
-            capacity.get(kind)
+            state.ledger.capacity(kind)
         } else {
             continue;
         };

@@ -2,13 +2,16 @@
 //!
 //! A change is judged by the tree as it would be ([`super::role_tree`]), whole or not at all.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
-use mete_model::quota::{RolePatch, RoleQuota, RootQuota};
+use mete_model::quota::{
+    HUNDRED_PERCENT, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
+};
 use mete_model::{Code, RolePath, Span};
 
 use super::validate::Faults;
-use super::{Plan, Turn, masters, preview_of, role_tree};
+use super::{Plan, Turn, masters, percent, preview_of, role_tree};
+use crate::EXTRAS_LEVEL;
 use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
 use crate::effect::{Change, Verdict};
@@ -29,9 +32,9 @@ const NAMED: usize = 3;
 /// Changes of the tree that pass: only what differs from what is.
 #[derive(Debug)]
 pub(crate) struct Changing {
-    puts: Vec<(RolePath, RoleQuota)>,
+    puts: Vec<(RolePath, RoleQuota, RoleExtras)>,
     removes: Vec<RolePath>,
-    root: Option<RootQuota>,
+    root: Option<(RootQuota, RoleExtras)>,
     actor: String,
     verdict: Verdict,
 }
@@ -55,15 +58,21 @@ pub(crate) fn set(
     room_for(state, usize::from(present.is_none()))?;
     let quota = patch.applied_to(&present.cloned().unwrap_or_default());
     let differs = present != Some(&quota);
+    let put = || (path.clone(), quota, extras_of(state, path));
     Ok(Changing {
         verdict: Verdict::RoleSet {
             created: present.is_none(),
         },
-        puts: differs.then(|| (path.clone(), quota)).into_iter().collect(),
+        puts: differs.then(put).into_iter().collect(),
         removes: Vec::new(),
         root: None,
         actor: actor.to_owned(),
     })
+}
+
+fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
+    let role = state.roles.get(path);
+    role.map(|role| role.extras.clone()).unwrap_or_default()
 }
 
 /// Quotas and tickets mean something only where every master knows them.
@@ -74,6 +83,9 @@ pub(super) fn known_to_all(state: &State) -> Result<(), Rejection> {
 /// Several roles and the root.
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
     known_to_all(state)?;
+    if !change.extras.is_empty() {
+        masters::all_know(state, EXTRAS_LEVEL, "insist and percentages")?;
+    }
     valid(change)?;
     if let Some(basis) = change.basis
         && state.meta.tree_changed > basis
@@ -87,7 +99,7 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
         ));
     }
     let mut removes = Vec::new();
-    let mut puts: BTreeMap<&RolePath, RoleQuota> = BTreeMap::new();
+    let mut named = Vec::new();
     let mut created: usize = 0;
     for (path, patch) in &change.roles {
         let present = state.roles.get(path).map(|role| &role.quota);
@@ -98,19 +110,37 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
         };
         created = created.saturating_add(usize::from(present.is_none()));
         let quota = patch.applied_to(&present.cloned().unwrap_or_default());
-        if present != Some(&quota) {
-            puts.insert(path, quota);
-        }
+        let extras = change.extras.roles.get(path).cloned().unwrap_or_default();
+        named.push((
+            path,
+            quota,
+            extras.applied_to(&extras_of(state, path), patch),
+        ));
     }
     room_for(state, created)?;
     let root = change.root.applied_to(&state.meta.root);
-    let root = (root != state.meta.root).then_some(root);
-    role_tree::check(state, &puts, &removes, root.as_ref())?;
+    let mut tree = percent::tree(state);
+    for path in &removes {
+        tree.remove(path.as_str());
+    }
+    for (path, quota, extras) in &named {
+        tree.insert(path.as_str(), (Cow::Borrowed(quota), &extras.percent));
+    }
+    let of_nodes = percent::resolve(&mut tree, state, &root);
+    let puts = named.iter().filter_map(|(path, _, extras)| {
+        let quota = &*tree.get(path.as_str())?.0;
+        let present = state.roles.get(*path).map(|it| (&it.quota, &it.extras));
+        (present != Some((quota, extras))).then(|| ((*path).clone(), quota.clone(), extras.clone()))
+    });
+    let puts: Vec<_> = puts.collect();
+    let changed = puts.iter().map(|(path, quota, _)| (path, quota));
+    role_tree::check(state, (tree, of_nodes), changed, &root)?;
+    let mut root_extras = state.meta.root_extras.clone();
+    root_extras.insist = change.extras.root_insist.unwrap_or(root_extras.insist);
+    let differs = root != state.meta.root || root_extras != state.meta.root_extras;
+    let root = differs.then_some((root, root_extras));
     Ok(Changing {
-        puts: puts
-            .into_iter()
-            .map(|(path, quota)| (path.clone(), quota))
-            .collect(),
+        puts,
         removes,
         root,
         actor: change.actor.clone(),
@@ -130,6 +160,9 @@ fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
             numbers(&format!("{path}: "), patch, &mut faults);
         }
     }
+    for (path, extras) in &change.extras.roles {
+        percentages(path, &extras.percent, &mut faults);
+    }
     faults.list("root.counted", change.root.counted.len(), KINDS_OF_A_ROLE);
     for kind in change.root.counted.keys() {
         if !matches!(kind, mete_model::quota::Kind::Counted(_)) {
@@ -138,6 +171,20 @@ fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
         }
     }
     faults.result()
+}
+
+fn percentages(role: &RolePath, percent: &Percentages, faults: &mut Faults) {
+    for (name, amounts) in [
+        ("guarantee", &percent.guarantee),
+        ("reserve", &percent.reserve),
+        ("limit", &percent.limit),
+    ] {
+        let field = format!("{role}: {name}_percent");
+        faults.list(&field, amounts.len(), KINDS_OF_A_ROLE);
+        for (kind, _) in amounts.iter().filter(|(_, it)| **it > HUNDRED_PERCENT) {
+            faults.add(format!("{field}.{kind}"), "is above 100%");
+        }
+    }
 }
 
 /// Bounds of everything that is given of one role.
@@ -208,11 +255,12 @@ impl Plan for Changing {
             state.meta.tree_changed = turn.revision;
             self.note(state, turn);
         }
-        for (path, quota) in self.puts {
+        for (path, quota, extras) in self.puts {
             let present = state.roles.get(&path);
             let role = Role {
                 path: path.clone(),
                 quota,
+                extras,
                 created: present.map_or(turn.at, |role| role.created),
                 revision: turn.revision,
             };
@@ -224,11 +272,12 @@ impl Plan for Changing {
             turn.changed(Change::Role(path));
         }
         if let Some(root) = self.root {
-            state.meta.root = root;
+            (state.meta.root, state.meta.root_extras) = root;
             for ticket in state.tickets_with_counted().collect::<Vec<_>>() {
                 turn.changed(Change::Ticket(ticket));
             }
         }
+        percent::refresh(state, turn);
         self.verdict
     }
 }
@@ -237,27 +286,32 @@ impl Changing {
     /// Remembers who changes what.
     fn note(&self, state: &mut State, turn: &Turn) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
-        let puts = self
-            .puts
-            .iter()
-            .map(|(path, after)| (path, Some(after.clone())));
-        let removes = self.removes.iter().map(|path| (path, None));
-        let roles = puts.chain(removes).map(|(path, after)| Edited::Role {
-            path: path.clone(),
-            before: quota(path),
-            after,
+        let puts = self.puts.iter();
+        let puts = puts.map(|(path, after, extras)| (path, Some(after.clone()), extras.clone()));
+        let removes = self.removes.iter();
+        let removes = removes.map(|path| (path, None, RoleExtras::default()));
+        let roles = puts.chain(removes).map(|(path, after, extras)| {
+            let what = Edited::Role {
+                path: path.clone(),
+                before: quota(path),
+                after,
+            };
+            (what, (extras_of(state, path), extras))
         });
-        let root = self.root.iter().map(|after| Edited::Root {
-            before: state.meta.root.clone(),
-            after: after.clone(),
+        let root = self.root.iter().map(|(after, extras)| {
+            let what = Edited::Root {
+                before: state.meta.root.clone(),
+                after: after.clone(),
+            };
+            (what, (state.meta.root_extras.clone(), extras.clone()))
         });
-        let all: Vec<Edited> = root.chain(roles).collect();
-        for what in all {
+        for (what, extras) in root.chain(roles).collect::<Vec<_>>() {
             state.edits.put(RoleEdit {
                 revision: turn.revision,
                 at: turn.at,
                 actor: self.actor.clone(),
                 what,
+                extras,
             });
         }
     }

@@ -78,6 +78,7 @@ impl State {
             self.by_node.remove(&agent.node_name);
         }
         self.ledger.drop_agent(id);
+        super::percent::refresh(self, turn);
         self.refresh_agent(id);
         turn.changed(Change::Agent(id));
     }

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 mod directory;
+mod extras;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -364,6 +365,7 @@ fn change_roles(dice: &mut Dice) -> ChangeRoles {
             overcommit: dice.maybe(Dice::yes),
             counted: [("count/licence".parse().unwrap(), Some(dice.upto(99)))].into(),
         },
+        extras: Default::default(),
         basis: dice.maybe(Dice::roll),
         actor: dice.text(),
     }
@@ -487,6 +489,7 @@ fn parts(dice: &mut Dice) -> Vec<Part> {
             level: dice.small(0, 90),
             restored: dice.maybe(restored),
             root: RootQuota::default(),
+            root_extras: Default::default(),
             tree_changed: 0,
             last_ticket: TicketId::default(),
         }),
@@ -505,6 +508,7 @@ fn parts(dice: &mut Dice) -> Vec<Part> {
                 weight_milli: dice.small(0, 9000),
                 ..RoleQuota::default()
             },
+            extras: Default::default(),
             created: time(dice),
             revision: dice.roll(),
         }),
@@ -655,6 +659,7 @@ fn role_edits(dice: &mut Dice) -> impl Iterator<Item = RoleEdit> {
         at: time(dice),
         actor: dice.text(),
         what,
+        extras: Default::default(),
     });
     edits.into_iter()
 }
@@ -879,6 +884,10 @@ fn old_stored_bytes_mean_what_they_meant() {
         add("snapshot", "first", &bytes, &meaning_of_parts(&bytes));
         let bytes = written(&parts(&mut Dice::new(2)));
         add("snapshot", "second", &bytes, &meaning_of_parts(&bytes));
+        let bytes = encode_command(&extras::command());
+        add("log", "extras", &bytes, &meaning_of_commands(&bytes));
+        let bytes = written(&extras::records());
+        add("snapshot", "extras", &bytes, &meaning_of_parts(&bytes));
     }
     let mut found = 0;
     for (kind, meaning) in [

@@ -1,11 +1,13 @@
 //! Arithmetic of shares: what a grant is charged, per kind, and what a role is promised.
 
 pub mod charge;
+pub mod extras;
 pub mod numbers;
 pub mod role;
 pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};
+pub use extras::{ExtrasChange, ExtrasPatch, HUNDRED_PERCENT, Insist, Percentages, RoleExtras};
 pub use role::{
     Amounts, AmountsPatch, Band, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota,
 };

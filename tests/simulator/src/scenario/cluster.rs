@@ -11,6 +11,7 @@ use mete_broker::output::Output;
 use mete_broker::replica::{self, Encoding};
 use mete_broker::request::{OperatorAction, Refusal, Reply, Request};
 use mete_broker::store::{MemoryDisk, MemoryStore};
+use mete_model::quota::ExtrasChange;
 use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
 use tokio::sync::oneshot;
 
@@ -323,6 +324,19 @@ impl Cluster {
                 self.operate(OperatorAction::ChangeRoles {
                     roles: roles.collect(),
                     root: root.clone(),
+                    extras: ExtrasChange::default(),
+                    basis: None,
+                });
+            }
+            Deed::RolesWithExtras {
+                roles,
+                root,
+                extras,
+            } => {
+                self.operate(OperatorAction::ChangeRoles {
+                    roles: roles.clone(),
+                    root: root.clone(),
+                    extras: extras.clone(),
                     basis: None,
                 });
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{RolePatch, RootPatch};
+use mete_model::quota::{ExtrasChange, RolePatch, RootPatch};
 use mete_model::{Claim, ClaimId, Inventory, RolePath, Span};
 
 /// A cluster and its history.
@@ -46,6 +46,15 @@ pub enum Deed {
         roles: BTreeMap<RolePath, Option<Box<RolePatch>>>,
         /// What is set for the cluster as a whole.
         root: RootPatch,
+    },
+    /// Like `Roles`, and also changes `insist` and percentages.
+    RolesWithExtras {
+        /// `None` = removed.
+        roles: BTreeMap<RolePath, Option<RolePatch>>,
+        /// What is set for the cluster as a whole.
+        root: RootPatch,
+        /// The extras of the root and of roles that `roles` names.
+        extras: ExtrasChange,
     },
     /// Work is declared, or changed.
     Claim(Box<Work>),

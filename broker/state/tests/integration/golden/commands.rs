@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{CountedName, RolePatch, RootPatch};
+use mete_model::quota::{CountedName, ExtrasChange, ExtrasPatch, Insist, RolePatch, RootPatch};
 use mete_model::{AgentId, Counters, RunId, Span, Timestamp};
 use mete_state::command::{AdmitAgent, HeldRun, OpenTicket, PlacePlan, Subscribe};
 use mete_state::{ChangeRoles, Claimant, Command, Said, Seat};
@@ -12,7 +12,8 @@ use crate::support::{agent_id, claim_id, framework_id, machine, node_key, role, 
 
 /// The words are roles, and `guarantee=cpu/5000`, `reserve=…`, `limit=…` (`/-` unsets), `weight`
 /// and `tier` are set for each of them; `remove=a` removes one, `counted` and `overcommit` are the
-/// root's.
+/// root's. `guarantee_percent=cpu/25000` and so on set percentages; `insist` and `root_insist` are
+/// `on`, `off` or `inherit`.
 pub(crate) fn change_roles(args: &Args) -> Command {
     let amounts = |key: &str| {
         let given = args.all(key).map(|text| {
@@ -30,6 +31,19 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         max_band: args.get("band").map(band_of),
         ..RolePatch::default()
     };
+    let percent = |key: &str| mete_model::quota::role::changed(&BTreeMap::new(), &amounts(key));
+    let insist = |key: &str| {
+        args.get(key).map(|text| match text {
+            "on" => Insist::On,
+            "off" => Insist::Off,
+            _ => Insist::Inherit,
+        })
+    };
+    let mut extras = ExtrasPatch::default();
+    extras.insist = insist("insist");
+    extras.percent.guarantee = percent("guarantee_percent");
+    extras.percent.reserve = percent("reserve_percent");
+    extras.percent.limit = percent("limit_percent");
     let puts = args
         .words
         .iter()
@@ -40,6 +54,14 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         root: RootPatch {
             overcommit: args.get("overcommit").map(|text| text == "true"),
             counted: amounts("counted"),
+        },
+        extras: ExtrasChange {
+            roles: args
+                .words
+                .iter()
+                .map(|path| (role(path), extras.clone()))
+                .collect(),
+            root_insist: insist("root_insist"),
         },
         basis: args.get("basis").map(|text| text.parse().unwrap()),
         actor: "ops".to_owned(),

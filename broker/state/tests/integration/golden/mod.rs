@@ -502,6 +502,24 @@ impl Script {
                     .collect();
                 format!("used {}", used.join(" "))
             }
+            "insists" => {
+                let paths = args
+                    .rest()
+                    .map(|path| format!("{path} {}", state.insists(&role(path))));
+                paths.collect::<Vec<_>>().join(", ")
+            }
+            "quotas" => {
+                let lines = state.roles().map(|role| {
+                    let quota = &role.quota;
+                    let (guarantee, reserve, limit) =
+                        (&quota.guarantee, &quota.reserve, &quota.limit);
+                    format!(
+                        "{} guarantee {guarantee:?} reserve {reserve:?} limit {limit:?}",
+                        role.path
+                    )
+                });
+                lines.collect::<Vec<_>>().join("\n")
+            }
             "claim" => match state.claim(framework_id(named(1)), &claim_id(&args.words[2])) {
                 None => "none".to_owned(),
                 Some(record) => format!(
