@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::RolePath;
-use mete_model::quota::Kind;
+use mete_model::quota::{Charge, Kind};
+use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::RoleNumbers;
 use mete_state::State;
 
+use super::edits::ROOT;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::{Numbers, numbers_by};
 
@@ -24,7 +25,58 @@ pub(super) fn of_roles(
     let wanted = all
         .into_iter()
         .filter(|(path, _)| wanted.contains(path.as_str()));
-    wanted.map(|(path, kinds)| (path, rows(&kinds))).collect()
+    let limited = waiting_under_limits(state, leader);
+    let wanted = wanted.map(|(path, mut kinds)| {
+        raise_waiting(&mut kinds, limited.get(path.as_str()));
+        (path, rows(&kinds))
+    });
+    wanted.collect()
+}
+
+/// All waiting work in each subtree, the root's included, in which a limit holds back some claim.
+/// The targets leave out demand above a limit, so they understate it there.
+pub(super) fn waiting_under_limits<'a>(
+    state: &'a State,
+    leader: &'a LeaderTerm,
+) -> BTreeMap<&'a str, Charge> {
+    let claims = |wanted: fn(Code) -> bool| {
+        let records = leader.reasons().iter().filter(move |it| wanted(it.reason));
+        records.filter_map(|it| state.claim(it.framework, &it.claim))
+    };
+    let limited = claims(|code| code == Code::QuotaLimit);
+    let limited = limited.flat_map(|record| record.claim.role.with_ancestors().chain([ROOT]));
+    let mut waiting: BTreeMap<&str, Charge> = limited.map(|it| (it, Charge::default())).collect();
+    if waiting.is_empty() {
+        return waiting;
+    }
+    let could_run = |code| {
+        ![
+            Code::Infeasible,
+            Code::FrameworkAway,
+            Code::NoAgents,
+            Code::Offered,
+        ]
+        .contains(&code)
+    };
+    for record in claims(could_run) {
+        let (task, tasks) = (Charge::of_shape(&record.claim.shape), record.remaining());
+        let all = task
+            .iter()
+            .map(|(kind, it)| (kind.clone(), it.saturating_mul(tasks.into())));
+        let all: Charge = all.collect();
+        for path in record.claim.role.with_ancestors().chain([ROOT]) {
+            waiting.entry(path).and_modify(|sum| sum.add(&all));
+        }
+    }
+    waiting
+}
+
+/// Raises `waiting` to what [`waiting_under_limits`] found for the role.
+pub(super) fn raise_waiting(kinds: &mut BTreeMap<Kind, Numbers>, waiting: Option<&Charge>) {
+    for (kind, amount) in waiting.into_iter().flat_map(Charge::iter) {
+        let numbers = kinds.entry(kind.clone()).or_default();
+        numbers.waiting = numbers.waiting.max(amount);
+    }
 }
 
 /// One row for each kind.

@@ -16,7 +16,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::edits::{ROOT, is_at_or_below};
-use super::numbers::rows;
+use super::numbers::{raise_waiting, rows, waiting_under_limits};
 use super::rows::amounts;
 use super::{Feed, Problem, views};
 use crate::handle::Handle;
@@ -154,12 +154,14 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
             for (_, charge) in leader.book().offered_by_role() {
                 offered.add(charge);
             }
+            let mut kinds = of_all(state, targets, &capacity);
+            raise_waiting(&mut kinds, waiting_under_limits(state, leader).get(ROOT));
             wire::Role {
                 path: ROOT.to_owned(),
                 used: Some(amounts(state.used_in_all())),
                 offered: Some(amounts(&offered)),
                 root: Some(write_root_settings(state.root_quota(), state.root_extras())),
-                numbers: rows(&of_all(state, targets, &capacity)),
+                numbers: rows(&kinds),
                 ..wire::Role::default()
             }
         }))
