@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::ValueHint::{DirPath, FilePath};
 use clap::{Args, Subcommand, ValueEnum};
 use mete_model::Span;
-use mete_model::quota::{Band, Kind, ReclaimPolicy};
+use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy};
 
 use super::batch::Reading;
 use super::sessions;
-use super::values::{self, Since};
+use super::values::{self, QuotaEntry, Since};
 use crate::cli::support::names;
 
 /// What a `why` is about.
@@ -272,7 +272,7 @@ pub enum Quota {
     /// Roles: what each owns, uses, has borrowed and lent, and waits for
     Tree {
         /// Only this kind, such as cpu, mem or gpu
-        #[arg(long, value_name = "KIND")]
+        #[arg(long, value_name = "KIND", value_parser = values::quota_kind)]
         resource: Option<Kind>,
     },
     /// One role, and what waits in it
@@ -290,9 +290,15 @@ pub enum Quota {
     /// Make the changes of a plan in one step, if it still holds
     Apply {
         /// The plan, such as p-3-17
-        #[arg(long, value_name = "PLAN")]
-        plan: String,
+        #[arg(long, value_name = "PLAN", required_unless_present = "file")]
+        plan: Option<String>,
+        /// Plan a roles file and apply it at once
+        #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath,
+              conflicts_with = "plan")]
+        file: Option<PathBuf>,
     },
+    /// Print all roles and the root's settings as a file for `plan -f` and `apply -f`
+    Export,
     /// Who changed what, the newest first
     ///
     /// The last 1 000 changes are kept, a change of several roles once for each.
@@ -326,7 +332,8 @@ changes. --check: 0 = nothing would change, 10 = something would, 8 = it is not 
 
 const SET_HELP: &str = "\
 Amounts: cpu=8, mem=16GiB, disk=1TiB, gpu=4, gpu/a100=2, xcpu=8 (pinned CPUs), count/NAME=10;
-KIND=none unsets one. Several with commas.
+KIND=none unsets one. Several with commas. cpu=25% is a part of the parent's guarantee or limit, or
+of the cluster if no ancestor sets one; in --reserve, of the role's own guarantee.
 
   mete quota set ml --guarantee cpu=50,gpu=8 --limit cpu=100
   mete quota set ml/vision --weight 2 --grace 1m
@@ -392,16 +399,16 @@ pub struct RoleFlags {
     pub weight: Option<u32>,
     /// Owned: what is lent of it comes back within the grace
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_amount)]
-    pub guarantee: Vec<(Kind, Option<u64>)>,
+          value_parser = values::quota_entry)]
+    pub guarantee: Vec<QuotaEntry>,
     /// The part of the guarantee that is never lent
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_amount)]
-    pub reserve: Vec<(Kind, Option<u64>)>,
+          value_parser = values::quota_entry)]
+    pub reserve: Vec<QuotaEntry>,
     /// Never passed
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_amount)]
-    pub limit: Vec<(Kind, Option<u64>)>,
+          value_parser = values::quota_entry)]
+    pub limit: Vec<QuotaEntry>,
     /// Higher tiers fill first from what is idle
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     pub tier: Option<i32>,
@@ -420,6 +427,11 @@ pub struct RoleFlags {
     /// Never push the role below its guarantee, not even for a lump
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub strict_owner: Option<bool>,
+    /// To reclaim its guarantee, preempt a whole task or gang that only partly borrows: true, false,
+    /// or inherit from the parent
+    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true",
+          value_parser = values::insist)]
+    pub insist: Option<Insist>,
     /// Its tasks may be ended to begin again elsewhere, where that makes room for a larger one
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub movable: Option<bool>,

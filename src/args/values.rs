@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_agent::discover::part::{LEAST_CPU_MILLI, LEAST_MEMORY_BYTES};
 use mete_model::quantity::LARGEST;
-use mete_model::quota::{Band, CountedName, Kind, ReclaimPolicy};
+use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Insist, Kind, ReclaimPolicy};
 use mete_model::text::BadText;
 use mete_model::{Bytes, MilliCpu, Span};
 use mete_proto::types::v1::Mount;
@@ -285,12 +285,83 @@ pub fn weight(text: &str) -> Result<u32, String> {
     u32::try_from(milli).map_err(|_| bad())
 }
 
+/// A resource kind. Plurals, capitals and `ram` mean the built-in kind; `dev/NAME` is always a
+/// device class.
+pub fn quota_kind(text: &str) -> Result<Kind, String> {
+    let (head, model) = text.split_at(text.find('/').unwrap_or(text.len()));
+    let head = match (head.to_ascii_lowercase().as_str(), model) {
+        ("cpu" | "cpus" | "vcpu" | "vcpus", "") => "cpu",
+        ("mem" | "memory" | "ram", "") => "mem",
+        ("disk" | "disks", "") => "disk",
+        ("xcpu" | "xcpus", "") => "xcpu",
+        ("gpu" | "gpus", _) => "gpu",
+        _ => head,
+    };
+    let kind = format!("{head}{model}").parse();
+    kind.map_err(|bad: BadText| bad.to_string())
+}
+
+/// What a guarantee, reserve or limit of one kind is set to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaValue {
+    /// `none`.
+    Unset,
+    /// In the kind's unit.
+    Amount(u64),
+    /// In thousandths of a percent.
+    Percent(u64),
+}
+
+/// One `KIND=AMOUNT` of a guarantee, reserve or limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuotaEntry {
+    /// The kind that is meant.
+    pub kind: Kind,
+    /// The kind as the API reads the same spelling: for `cpus`, a device class.
+    pub literal: Kind,
+    /// What it is set to.
+    pub value: QuotaValue,
+}
+
+/// Like [`quota_amount`], or a percentage: `cpu=25%`.
+pub fn quota_entry(text: &str) -> Result<QuotaEntry, String> {
+    let (name, amount) = text.split_once('=').unwrap_or((text, ""));
+    let (kind, value) = if let Some(number) = amount.strip_suffix('%') {
+        let milli = number.trim_end().parse().map(|MilliCpu(milli)| milli).ok();
+        let milli = milli.filter(|milli| *milli <= HUNDRED_PERCENT && !number.contains('m'));
+        let milli = milli.ok_or("a percentage is from 0% to 100%, with at most three decimals")?;
+        (quota_kind(name)?, QuotaValue::Percent(milli))
+    } else {
+        let (kind, amount) = quota_amount(text)?;
+        (kind, amount.map_or(QuotaValue::Unset, QuotaValue::Amount))
+    };
+    let literal = name.parse().unwrap_or_else(|_| kind.clone());
+    Ok(QuotaEntry {
+        kind,
+        literal,
+        value,
+    })
+}
+
+/// `true`, `false` or `inherit`.
+pub fn insist(text: &str) -> Result<Insist, String> {
+    match text {
+        "true" => Ok(Insist::On),
+        "false" => Ok(Insist::Off),
+        "inherit" | "none" => Ok(Insist::Inherit),
+        _ => Err("it is true, false or inherit".to_owned()),
+    }
+}
+
 /// An amount of a kind, or `none` to unset it: `cpu=8`, `mem=16GiB`, `gpu/a100=2`, `xcpu=4`.
 pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
     let form = "it has the form KIND=AMOUNT, such as cpu=8, mem=16GiB, gpu=4, gpu/a100=2, \
                 count/licence=10, or KIND=none";
     let (kind, amount) = text.split_once('=').ok_or(form)?;
-    let kind: Kind = kind.parse().map_err(|bad: BadText| bad.to_string())?;
+    let kind = quota_kind(kind)?;
+    if amount.ends_with('%') {
+        return Err("a percentage is not allowed here; give an amount".to_owned());
+    }
     if amount == "none" {
         return Ok((kind, None));
     }

@@ -370,7 +370,7 @@ mod tests {
         framework:list,show,set,rm offer:list,show,rescind \
         ticket:list,show,cancel \
         task:list,show,kill,logs,exec,attach,port-forward,cp \
-        quota:tree,show,set,plan,apply,history,rm,simulate \
+        quota:tree,show,set,plan,apply,export,history,rm,simulate \
         admin:raft,member,snapshot,upgrade,debug \
         bench:launches,allocator,commit,failover,node,replay,snapshot \
         context:list,use,set,show,rm config:default,show,validate completion man help version";

@@ -1,16 +1,21 @@
 //! `mete quota`: who owns, borrows and lends what; changes of that, planned or made at once.
 
 pub mod bar;
+pub mod change;
 mod edits;
+mod export;
 mod history;
 mod plan;
 mod show;
 pub mod tree;
+pub mod warnings;
 
-use mete_model::quota::{Kind as Counted, RolePatch, RootPatch};
-use mete_model::{Code, MilliCpu};
-use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, RemoveRoleRequest};
-use mete_proto::convert::{write_role_patch, write_root_patch};
+use std::collections::BTreeMap;
+
+use mete_model::quota::Kind as Counted;
+use mete_model::{Code, MilliCpu, RolePath};
+use mete_proto::admin::v1::object::Object as Content;
+use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, Object, RemoveRoleRequest, Role};
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
@@ -19,7 +24,8 @@ use super::support::confirm::confirm_protected;
 use super::support::error::{CliError, Outcome};
 use super::support::print::print_one;
 use super::support::watch;
-use crate::args::objects::{Quota as Command, QuotaSet, RoleFlags};
+use crate::args::objects::{Quota as Command, QuotaSet};
+use change::Change;
 
 /// Does what was asked.
 ///
@@ -35,10 +41,44 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
         Command::History(flags) => history::history(client, flags).await,
         Command::Set(change) => set(client, *change).await,
         Command::Plan(wanted) => plan::plan(client, *wanted).await,
-        Command::Apply { plan } => plan::apply(client, &plan).await,
+        Command::Apply {
+            file: Some(file), ..
+        } => plan::apply_file(client, &file).await,
+        Command::Apply { plan, .. } => plan::apply(client, &plan.unwrap_or_default()).await,
+        Command::Export => export::export(client).await,
         Command::Rm { role } => remove(client, role).await,
         // Done without a cluster, before there is a client.
         Command::Simulate { file } => crate::offline::quota::simulate(&file, &client.style),
+    }
+}
+
+fn role_of(object: Object) -> Option<Role> {
+    let Content::Role(role) = object.object? else {
+        return None;
+    };
+    Some(role)
+}
+
+/// The revision, and the settings of all roles by path.
+async fn list_roles(client: &Client) -> Outcome<(u64, BTreeMap<String, types::RoleQuota>)> {
+    let (revision, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
+    let roles = objects.into_iter().filter_map(role_of);
+    let roles = roles.map(|role| (role.path, role.quota.unwrap_or_default()));
+    Ok((revision, roles.collect()))
+}
+
+/// The root's row, which only the leader has.
+async fn root_row(client: &Client) -> Outcome<Role> {
+    let (_, object) = client.cluster.get(Kind::Role, tree::ROOT).await?;
+    Ok(role_of(object).unwrap_or_default())
+}
+
+/// `None` if the setting is inherited.
+fn insist_of(insist: types::Insist) -> Option<bool> {
+    match insist {
+        types::Insist::Unspecified | types::Insist::Inherit => None,
+        types::Insist::On => Some(true),
+        types::Insist::Off => Some(false),
     }
 }
 
@@ -79,13 +119,26 @@ fn facts_of(quota: &types::RoleQuota) -> Value {
         "limit_delay_ms": quota.limit_delay_ms,
         "starve_after_ms": quota.starve_after_ms,
         "reserve_depth": quota.reserve_depth,
+        "insist": insist_of(quota.insist()),
+        "guarantee_percent_milli": amounts_of(&quota.guarantee_percent),
+        "reserve_percent_milli": amounts_of(&quota.reserve_percent),
+        "limit_percent_milli": amounts_of(&quota.limit_percent),
     })
 }
 
-fn promised(amounts: &[types::Amount]) -> String {
+/// `8 cpu`, or `25% (8 cpu)` if it is set as a percentage.
+fn with_percent(amount: String, percent: Option<u64>) -> String {
+    match percent {
+        Some(milli) => format!("{}% ({amount})", MilliCpu(milli)),
+        None => amount,
+    }
+}
+
+fn promised((amounts, percent): (&[types::Amount], &[types::Amount])) -> String {
     let shown = amounts.iter().filter_map(|amount| {
         let kind = amount.kind.parse::<Counted>().ok()?;
-        Some(kind.amount(amount.amount?))
+        let percent = change::amount_of(percent, &amount.kind);
+        Some(with_percent(kind.amount(amount.amount?), percent))
     });
     let shown: Vec<String> = shown.collect();
     if shown.is_empty() {
@@ -95,55 +148,18 @@ fn promised(amounts: &[types::Amount]) -> String {
     }
 }
 
-/// The change that the flags ask for.
-///
-/// # Errors
-/// Flags of the root with a role, or of a role with the root.
-pub fn change_of(path: &str, change: &RoleFlags) -> Result<(RolePatch, RootPatch), CliError> {
-    let patch = RolePatch {
-        guarantee: change.guarantee.iter().cloned().collect(),
-        reserve: change.reserve.iter().cloned().collect(),
-        limit: change.limit.iter().cloned().collect(),
-        weight_milli: change.weight,
-        tier: change.tier,
-        grace: change.grace,
-        min_runtime: change.min_runtime,
-        reclaim: change.reclaim,
-        max_band: change.max_band,
-        strict_owner: change.strict_owner,
-        movable: change.movable,
-        limit_delay: change.limit_delay,
-        starve_after: change.starve_after,
-        reserve_depth: change.reserve_depth,
-    };
-    let root = RootPatch {
-        overcommit: change.overcommit,
-        counted: change.count.iter().cloned().collect(),
-    };
-    let is_root = path == "/";
-    if is_root && patch != RolePatch::default() {
-        let sentence = "the root has --overcommit and --count only; the rest is set for roles";
-        return Err(CliError::new(Code::Usage, sentence));
-    }
-    if !is_root && root != RootPatch::default() {
-        let sentence = "--overcommit and --count are set at the root: mete quota set / …";
-        return Err(CliError::new(Code::Usage, sentence));
-    }
-    Ok((patch, root))
-}
-
 async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let QuotaSet { role: path, flags } = change;
-    let (patch, root) = change_of(&path, &flags)?;
+    if path != tree::ROOT {
+        RolePath::new(&path).map_err(|bad| CliError::new(Code::Invalid, bad.to_string()))?;
+    }
+    let mut change = Change::default();
+    change.add_flags(&path, &flags)?;
+    let (roles, root) = change.request(client).await?;
     let weight = flags.weight;
-    let role = types::RoleChange {
-        path: path.clone(),
-        quota: Some(write_role_patch(&patch)),
-        remove: false,
-    };
     let request = ChangeRolesRequest {
-        roles: if path == "/" { Vec::new() } else { vec![role] },
-        root: Some(write_root_patch(&root)),
+        roles,
+        root,
         basis: None,
         dry_run: client.globals.dry_run,
     };

@@ -26,6 +26,7 @@ mod kubernetes;
 mod manual;
 mod mpi;
 mod quota_scenarios;
+mod quota_settings;
 mod rolling_update;
 mod settings;
 mod survives;

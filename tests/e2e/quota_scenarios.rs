@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use crate::support::Site;
+use crate::support::ask::Answer;
 
 fn scenarios() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/scenarios")
@@ -45,4 +46,84 @@ fn every_mistake_of_a_scenario_is_named_with_its_place_and_what_would_be_right()
     refused.says("line 9, column 6: at: ");
     refused.says("line 10, column 10: finish: there is no claim 'trian'; did you mean 'train'?");
     refused.says("line 12, column 10: target: it is a table of amounts");
+}
+
+fn simulate(text: &str, flags: &[&str]) -> Answer {
+    let site = Site::new();
+    let path = site.arg("scenario.toml");
+    std::fs::write(&path, text).expect("written");
+    site.mete(&[&["quota", "simulate", &path], flags].concat())
+}
+
+#[test]
+fn roles_take_percentages_insist_and_other_spellings_of_kinds() {
+    let answer = simulate(
+        r#"
+        root = { insist = true }
+        nodes.n = { cpus = 16 }
+        roles.a = { limit = { cpus = 4 }, insist = "inherit" }
+        roles.b = { limit = { CPU = "25%", cpuz = 1 }, insist = false }
+        claims.a = { role = "a", count = 10, cpus = 1 }
+        claims.b = { role = "b", count = 10, cpus = 1 }
+        expect = { running = { a = 4, b = 4 } }
+        [[then]]
+        at = "5s"
+        nodes.more = { cpus = 16 }
+        [[then]]
+        at = "10s"
+        expect = { running = { a = 4, b = 8 } }
+        "#,
+        &[],
+    );
+    answer.says("role b: the limit of dev/cpuz").done();
+}
+
+#[test]
+fn claims_honor_taints_constraints_and_spread() {
+    let text = r#"
+        nodes.a = { count = 2, cpus = 8, labels = { rack = "a" } }
+        nodes.b = { cpus = 8, labels = { rack = "b" } }
+        nodes.t = { cpus = 8, labels = { rack = "t" }, taints = ["owner=x"] }
+        roles.r = {}
+        claims.spread = { role = "r", count = 4, cpus = 1, spread = "rack:1" }
+        claims.barred = { role = "r", cpus = 1, constraint = "rack=t" }
+        claims.let_in = { role = "r", cpus = 1, constraint = ["rack=t"], tolerate = "owner" }
+        claims.apart = { role = "r", count = 3, min = 3, cpus = 5, together = "rack" }
+        [[then]]
+        at = "5s"
+        expect = { running = { spread = 2, barred = 0, let_in = 1, apart = 0 } }
+    "#;
+    simulate(text, &[]).done();
+    let refused = simulate(&text.replace("rack:1", "rack:0"), &[]);
+    refused.refused(2, "USAGE").says("spread");
+}
+
+#[test]
+fn oversized_clusters_are_refused_with_the_limit() {
+    for (node, limit) in [
+        ("gpus = 1000000000", "per node exceed the limit of 4096"),
+        ("gpus = 4000, count = 9999", "exceed the limit of 500000"),
+    ] {
+        let refused = simulate(&format!("nodes.n = {{ {node} }}"), &[]);
+        refused.refused(2, "USAGE").says(limit);
+    }
+}
+
+#[test]
+fn a_table_of_many_roles_needs_little_memory() {
+    let roles: String = (0..2000).map(|it| format!("[roles.r{it}]\n")).collect();
+    let site = Site::new();
+    let path = site.arg("roles.toml");
+    std::fs::write(&path, roles + "[[then]]\nat = \"1s\"\n").expect("written");
+    let output = std::process::Command::new("sh")
+        .args(["-c", "ulimit -d 2000000 && exec \"$@\"", "sh"])
+        .args([env!("CARGO_BIN_EXE_mete"), "quota", "simulate", &path])
+        .args(["--filter", "t=1"])
+        .output()
+        .expect("sh runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout).lines().count(),
+        2001
+    );
 }

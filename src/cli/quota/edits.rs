@@ -6,7 +6,8 @@ use mete_proto::admin::v1::RoleEdit;
 use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
-use super::facts_of;
+use super::change::{Setting, amount_of};
+use super::{facts_of, insist_of, with_percent};
 use crate::cli::support::words;
 
 /// A changed role as facts.
@@ -42,14 +43,19 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
         changes.push("made".to_owned());
         &usual
     });
-    changes.extend(amounts("guarantee", &before.guarantee, &after.guarantee));
-    changes.extend(amounts("reserve", &before.reserve, &after.reserve));
-    changes.extend(amounts("limit", &before.limit, &after.limit));
+    for setting in Setting::ALL {
+        changes.extend(amounts(
+            setting.name(),
+            setting.of(before),
+            setting.of(after),
+        ));
+    }
     let weight = |quota: &types::RoleQuota| {
         let weight = quota.weight_milli.map(u64::from);
         weight.map_or_else(String::new, |weight| MilliCpu(weight).to_string())
     };
     changes.extend(arrow("weight", weight(before), weight(after)));
+    changes.extend(insist(before.insist(), after.insist()));
     if edit.before.is_some() {
         changes.extend(others(before, after));
     }
@@ -98,34 +104,47 @@ fn of_root(edit: &RoleEdit) -> Vec<String> {
     };
     let mut changes: Vec<String> = Vec::new();
     changes.extend(arrow("overcommit", may(&before), may(&after)));
-    changes.extend(amounts("count", &before.counted, &after.counted));
+    changes.extend(amounts(
+        "count",
+        (&before.counted, &[]),
+        (&after.counted, &[]),
+    ));
+    changes.extend(insist(before.insist(), after.insist()));
     changes
+}
+
+fn insist(before: types::Insist, after: types::Insist) -> Option<String> {
+    let shown = |it| insist_of(it).map_or_else(|| "inherit".to_owned(), |it| it.to_string());
+    arrow("insist", shown(before), shown(after))
 }
 
 fn arrow(what: &str, before: String, after: String) -> Option<String> {
     (before != after).then(|| format!("{what} {before} -> {after}"))
 }
 
+/// The amounts and the percentages of one setting.
+type Amounts<'a> = (&'a [types::Amount], &'a [types::Amount]);
+
 /// A change for each kind of which the amount is another one.
-fn amounts(what: &str, before: &[types::Amount], after: &[types::Amount]) -> Vec<String> {
-    let of = |amounts: &[types::Amount], kind: &str| {
-        let found = amounts.iter().find(|amount| amount.kind == kind);
-        found.and_then(|amount| amount.amount)
-    };
+fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
     let mut kinds: Vec<&str> = before
+        .0
         .iter()
-        .chain(after)
+        .chain(after.0)
         .map(|amount| amount.kind.as_str())
         .collect();
     kinds.sort_unstable();
     kinds.dedup();
     let changes = kinds.into_iter().filter_map(|kind| {
-        let shown = |amount: Option<u64>| match (amount, kind.parse::<Counted>()) {
-            (Some(amount), Ok(counted)) => counted.amount(amount),
-            (Some(amount), Err(_)) => format!("{amount} {kind}"),
-            (None, _) => "unset".to_owned(),
+        let shown = |(amounts, percent): Amounts<'_>| {
+            let amount = match (amount_of(amounts, kind), kind.parse::<Counted>()) {
+                (Some(amount), Ok(counted)) => counted.amount(amount),
+                (Some(amount), Err(_)) => format!("{amount} {kind}"),
+                (None, _) => "unset".to_owned(),
+            };
+            with_percent(amount, amount_of(percent, kind))
         };
-        arrow(what, shown(of(before, kind)), shown(of(after, kind)))
+        arrow(what, shown(before), shown(after))
     });
     changes.collect()
 }

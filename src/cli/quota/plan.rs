@@ -3,6 +3,7 @@
 mod wanted;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use mete_model::Code;
 use mete_proto::admin::v1::{
@@ -54,6 +55,20 @@ async fn ask(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
         async move { admin(channel).plan_roles(request).await }
     });
     Ok(answer.await?.plan.unwrap_or_default())
+}
+
+/// Plans a roles file and applies that plan.
+///
+/// # Errors
+/// What is wrong with the file; as [`apply`].
+pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
+    let (roles, root) = crate::offline::quota::roles(file)?.request(client).await?;
+    let request = PlanRolesRequest {
+        roles,
+        root,
+        ..PlanRolesRequest::default()
+    };
+    apply(client, &ask(client, request).await?.id).await
 }
 
 /// Makes the changes of a plan. One that does not hold any more is planned again and shown.

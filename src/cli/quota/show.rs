@@ -8,8 +8,9 @@ use mete_proto::admin::v1::{Filter, GetRoleHistoryRequest, Kind, Object, Role, R
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
+use super::change::Setting;
 use super::tree::{ROOT, facts, row};
-use super::{edits, facts_of, promised};
+use super::{edits, facts_of, insist_of, promised, role_of, root_row, warnings};
 use crate::cli::framework;
 use crate::cli::support::client::{Client, admin};
 use crate::cli::support::error::{CliError, Outcome};
@@ -48,13 +49,13 @@ fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
 /// # Errors
 /// `NOT_FOUND`, `AMBIGUOUS`; the refusal.
 pub(super) async fn show(client: &Client, path: &str) -> Outcome {
-    let (revision, role) = if path == ROOT {
+    let (revision, objects) = if path == ROOT {
         let (revision, object) = client.cluster.get(Kind::Role, ROOT).await?;
-        (revision, pick(vec![object], ROOT)?)
+        (revision, vec![object])
     } else {
-        let (revision, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
-        (revision, pick(objects, path)?)
+        client.cluster.list(Kind::Role, Filter::default()).await?
     };
+    let role = pick(objects.clone(), path)?;
     if let Some(behind) = client.cluster.behind() {
         note(&format!("warning: {behind}"));
     }
@@ -64,7 +65,14 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     let mut text = if path == ROOT {
         root(&role)
     } else {
-        sheet(&role, &quota)
+        let root = if client.globals.local {
+            None
+        } else {
+            root_row(client).await.ok()
+        };
+        let known = root.as_ref().map(warnings::kinds);
+        warnings::print(warnings::of_role(&role.path, &quota, known.as_ref()));
+        sheet(&role, &quota, insist(&role.path, objects, root))
     };
     if let Some(changed) = last_change(client, &role.path).await {
         text += &changed;
@@ -91,8 +99,23 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     print_checked(&client.style, "Role", Some(revision), item, &text, &amiss)
 }
 
+/// The effective `insist` and where it comes from; empty if nothing sets it.
+fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
+    let set = roles.into_iter().filter_map(role_of).filter_map(|role| {
+        let rest = path.strip_prefix(&role.path)?;
+        let insist = insist_of(role.quota?.insist())?;
+        (rest.is_empty() || rest.starts_with('/')).then_some((role.path, insist))
+    });
+    let of_root = || Some((ROOT.to_owned(), insist_of(root?.root?.insist())?));
+    match set.max_by_key(|(from, _)| from.len()).or_else(of_root) {
+        Some((from, insist)) if from == path => insist.to_string(),
+        Some((from, insist)) => format!("{insist} (inherited from {from})"),
+        None => String::new(),
+    }
+}
+
 /// What is set for a role.
-fn sheet(role: &Role, quota: &types::RoleQuota) -> String {
+fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     let span = |ms: Option<u64>| words::span(ms.unwrap_or(0));
     let facts = facts_of(quota);
     let word = |name: &str| facts[name].as_str().unwrap_or_default().to_owned();
@@ -104,15 +127,16 @@ fn sheet(role: &Role, quota: &types::RoleQuota) -> String {
     let tickets = role.tickets.iter().map(|ticket| ticket.id.as_str());
     words::sheet(&[
         ("role", role.path.clone()),
-        ("guarantee", promised(&quota.guarantee)),
-        ("reserve", promised(&quota.reserve)),
-        ("limit", promised(&quota.limit)),
+        ("guarantee", promised(Setting::Guarantee.of(quota))),
+        ("reserve", promised(Setting::Reserve.of(quota))),
+        ("limit", promised(Setting::Limit.of(quota))),
         ("weight", MilliCpu(u64::from(role.weight_milli)).to_string()),
         ("tier", quota.tier.unwrap_or(0).to_string()),
         ("grace", span(quota.grace_ms)),
         ("reclaim", word("reclaim")),
         ("highest band", word("max_band")),
         ("strict owner", strict.to_owned()),
+        ("insist", insist),
         ("offered", words::amounts(&role.offered)),
         ("waiting", format!("{} tasks", role.waiting)),
         ("tickets", tickets.collect::<Vec<&str>>().join(", ")),
@@ -129,7 +153,13 @@ fn root(role: &Role) -> String {
     };
     words::sheet(&[
         ("root", overcommit.to_owned()),
-        ("counted", promised(&root.counted)),
+        ("counted", promised((&root.counted, &[]))),
+        (
+            "insist",
+            insist_of(root.insist())
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+        ),
         ("offered", words::amounts(&role.offered)),
     ])
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
-use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Object, Role, RoleNumbers};
 use mete_proto::types::v1 as types;
 use serde_json::{Map, Value, json};
 
-use super::{amounts_of, facts_of, promised};
+use super::change::Setting;
+use super::{amounts_of, facts_of, insist_of, promised, role_of, warnings};
 use crate::cli::support::print::{Listing, Row};
 use crate::cli::support::words;
 
@@ -22,19 +22,21 @@ const LENDERS: usize = 3;
 /// Roles as a tree by their paths.
 #[must_use]
 pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> Listing {
-    let roles = objects.into_iter().filter_map(|object| {
-        let Content::Role(role) = object.object? else {
-            return None;
-        };
-        Some(role)
-    });
-    let mut roles: Vec<Role> = roles.collect();
+    let mut roles: Vec<Role> = objects.into_iter().filter_map(role_of).collect();
     roles.sort_by_cached_key(|role| {
         let parts = role.path.split('/').map(str::to_owned);
         (role.path != ROOT, parts.collect::<Vec<String>>())
     });
     let names = names(&roles);
     let unknown = resource.and_then(|wanted| unknown(wanted, &roles));
+    let known = roles
+        .first()
+        .filter(|it| it.path == ROOT)
+        .map(warnings::kinds);
+    let quotas = roles
+        .iter()
+        .filter_map(|it| Some((&it.path, it.quota.as_ref()?)));
+    let suspect = quotas.flat_map(|(path, quota)| warnings::of_role(path, quota, known.as_ref()));
     let rows = roles.iter().zip(names);
     let rows = rows.map(|(role, name)| row((role, name), &roles, resource));
     Listing {
@@ -61,7 +63,7 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         narrow: 8,
         rows: rows.collect(),
         footer: String::new(),
-        warnings: unknown.into_iter().collect(),
+        warnings: unknown.into_iter().chain(suspect).collect(),
     }
 }
 
@@ -155,7 +157,7 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
             cell(|numbers| Some(numbers.waiting)),
             said(role, all, resource),
             cell(|numbers| Some(numbers.target)),
-            promised(&quota.reserve),
+            promised(Setting::Reserve.of(&quota)),
             MilliCpu(u64::from(role.weight_milli)).to_string(),
             quota.tier.unwrap_or(0).to_string(),
             cell(|numbers| Some(numbers.demand)),
@@ -201,6 +203,7 @@ pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
         "tickets": tickets.collect::<Vec<Value>>(),
         "overcommit": root.overcommit,
         "counted": amounts_of(&root.counted),
+        "root_insist": insist_of(root.insist()),
     })
 }
 
@@ -301,6 +304,8 @@ fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use mete_proto::admin::v1::object::Object as Content;
+
     use super::*;
     use crate::cli::support::print::Style;
 

@@ -106,7 +106,7 @@ fn nature(command: &Command) -> Nature {
         Command::Node(Node::Topo(look)) if look.node.is_some() => Nature::Shown,
         Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => Nature::Judged,
         Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => Nature::Weighed,
-        Command::Quota(Quota::History(_))
+        Command::Quota(Quota::History(_) | Quota::Export)
         | Command::Ticket(Ticket::List { .. } | Ticket::Show { .. })
         | Command::Offer(Offer::List(_) | Offer::History(_) | Offer::Show { .. })
         | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => Nature::Shown,

@@ -143,14 +143,15 @@ const OBJECTS: &[(&str, &str)] = &[
         "role",
         "name:text path:text weight_milli:int used:resources offered:resources frameworks:text[] \
          waiting:int quota:role_quota numbers:role_numbers[] tickets:role_ticket[] \
-         overcommit:bool? counted:counts",
+         overcommit:bool? counted:counts root_insist:bool?",
     ),
     ("role_ticket", "id:text deadline:time? tasks:int"),
     (
         "role_quota",
         "guarantee:counts reserve:counts limit:counts weight_milli:int? tier:int? grace_ms:int? \
          min_runtime_ms:int? reclaim:text? max_band:text? strict_owner:bool? movable:bool? \
-         limit_delay_ms:int? starve_after_ms:int? reserve_depth:int?",
+         limit_delay_ms:int? starve_after_ms:int? reserve_depth:int? insist:bool? \
+         guarantee_percent_milli:counts reserve_percent_milli:counts limit_percent_milli:counts",
     ),
     (
         "role_numbers",
@@ -191,6 +192,7 @@ const OBJECTS: &[(&str, &str)] = &[
         "role_changed",
         "name:text revision:int at:time? actor:text? @role_edit",
     ),
+    ("quota_export", "name:text toml:text"),
     ("quota_applied", "name:text edits:role_edit[] dry_run:bool"),
     (
         "quota_step",

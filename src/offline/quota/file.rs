@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::{AmountsPatch, Kind, RolePatch, RootPatch};
+use mete_model::quota::{AmountsPatch, Kind};
 use mete_model::{ClaimId, RolePath, Span};
 use mete_simulator::scenario::{Deed, Moment, Scenario};
 use toml::Spanned;
@@ -13,7 +13,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::wanted::{self, Wanted};
 use super::{node, work};
-use crate::args::values;
+use crate::args::values::{self, QuotaValue};
+use crate::cli::quota::change::{Change, RoleChange, Setting};
 use crate::cli::support::text_file::{Mistakes, plain};
 
 /// The only schema there is.
@@ -31,7 +32,7 @@ const MOMENT: [&str; 16] = [
     "withdraw", "stop", "lose", "return", "remove", "expect",
 ];
 
-const ROLE: [&str; 15] = [
+const ROLE: [&str; 16] = [
     "guarantee",
     "reserve",
     "limit",
@@ -42,6 +43,7 @@ const ROLE: [&str; 15] = [
     "reclaim",
     "max_band",
     "strict_owner",
+    "insist",
     "movable",
     "limit_delay",
     "starve_after",
@@ -79,25 +81,22 @@ pub(super) fn read(text: &str) -> Result<File, Vec<String>> {
     }
 }
 
-/// Roles as they shall be, and what shall be set at the root.
-pub type Tree = (BTreeMap<RolePath, Option<Box<RolePatch>>>, RootPatch);
-
 /// Reads a file that has roles and nothing else.
 ///
 /// # Errors
 /// As [`read`].
-pub(super) fn read_tree(text: &str) -> Result<Tree, Vec<String>> {
+pub(super) fn read_tree(text: &str) -> Result<Change, Vec<String>> {
     let mut reader = Reader::of(text);
     let document = reader.mistakes.document();
-    let mut tree = Tree::default();
+    let mut tree = Change::default();
     reader.keys(
         &document,
         &["about", "roles", "root"],
         |reader, key, value| {
             match key {
                 "about" => reader.file.about = plain(value.get_ref())?,
-                "roles" => reader.roles(value, &mut tree.0)?,
-                "root" => tree.1 = root(value)?,
+                "roles" => reader.roles(value, &mut tree)?,
+                "root" => root(value, &mut tree)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -121,6 +120,8 @@ pub(super) struct Reader<'a> {
     /// By the name in the file: the names of the nodes.
     nodes: BTreeMap<String, Vec<String>>,
     claims: BTreeSet<ClaimId>,
+    /// Of all nodes so far.
+    pub(super) totals: node::Totals,
 }
 
 impl<'a> Reader<'a> {
@@ -132,6 +133,7 @@ impl<'a> Reader<'a> {
             roles: BTreeSet::new(),
             nodes: BTreeMap::new(),
             claims: BTreeSet::new(),
+            totals: node::Totals::default(),
         }
     }
 }
@@ -216,7 +218,7 @@ impl Reader<'_> {
                     at = time(value)?;
                     reader.in_time(at)?;
                 }
-                ("root", _) => deeds.root = root(value)?,
+                ("root", _) => root(value, &mut deeds.roles)?,
                 ("claims", _) => work::read_all(reader, value, &mut deeds.claims)?,
                 ("finish", _) => reader.finish(value, &mut deeds.others)?,
                 ("withdraw", _) => {
@@ -253,7 +255,7 @@ impl Reader<'_> {
         })
     }
 
-    fn roles(&mut self, value: &Value<'_>, roles: &mut Roles) -> Result<(), String> {
+    fn roles(&mut self, value: &Value<'_>, change: &mut Change) -> Result<(), String> {
         for (name, value) in in_order(named(value, "roles")?) {
             let path = match RolePath::new(name) {
                 Ok(path) => path,
@@ -272,46 +274,50 @@ impl Reader<'_> {
             } else {
                 self.roles.remove(&path);
             }
-            roles.insert(path, patch.map(Box::new));
+            change.roles.insert(path, patch);
         }
         Ok(())
     }
 
     /// `None` = the role is removed.
-    fn role(&mut self, table: &DeTable<'_>) -> Option<RolePatch> {
-        let mut patch = RolePatch::default();
+    fn role(&mut self, table: &DeTable<'_>) -> Option<RoleChange> {
+        let mut role = RoleChange::default();
         let mut removed = false;
         self.keys(table, &ROLE, |_, key, value| {
             let text = || plain(value.get_ref());
+            // The master bounds these times, not the length of a scenario.
+            let time = || text()?.parse::<Span>().map_err(|bad| bad.to_string());
+            let patch = &mut role.patch;
             let number = || {
                 text()?
                     .parse()
                     .map_err(|_| "it is a whole number".to_owned())
             };
             match key {
-                "guarantee" => patch.guarantee = amounts(value)?,
-                "reserve" => patch.reserve = amounts(value)?,
-                "limit" => patch.limit = amounts(value)?,
+                "guarantee" => entries(value, Setting::Guarantee, &mut role)?,
+                "reserve" => entries(value, Setting::Reserve, &mut role)?,
+                "limit" => entries(value, Setting::Limit, &mut role)?,
                 "weight" => patch.weight_milli = Some(values::weight(&text()?)?),
                 "tier" => {
                     let tier = text()?.parse();
                     patch.tier = Some(tier.map_err(|_| "it is a whole number")?);
                 }
-                "grace" => patch.grace = Some(time(value)?),
-                "min_runtime" => patch.min_runtime = Some(time(value)?),
+                "grace" => patch.grace = Some(time()?),
+                "min_runtime" => patch.min_runtime = Some(time()?),
                 "reclaim" => patch.reclaim = Some(values::reclaim_policy(&text()?)?),
                 "max_band" => patch.max_band = Some(values::band(&text()?)?),
                 "strict_owner" => patch.strict_owner = Some(yes(value)?),
+                "insist" => role.extras.insist = Some(values::insist(&text()?)?),
                 "movable" => patch.movable = Some(yes(value)?),
-                "limit_delay" => patch.limit_delay = Some(time(value)?),
-                "starve_after" => patch.starve_after = Some(time(value)?),
+                "limit_delay" => patch.limit_delay = Some(time()?),
+                "starve_after" => patch.starve_after = Some(time()?),
                 "reserve_depth" => patch.reserve_depth = Some(number()?),
                 "remove" => removed = yes(value)?,
                 _ => return Ok(false),
             }
             Ok(true)
         });
-        (!removed).then_some(patch)
+        (!removed).then_some(role)
     }
 
     fn finish(&mut self, value: &Value<'_>, deeds: &mut Vec<Deed>) -> Result<(), String> {
@@ -380,14 +386,11 @@ impl Reader<'_> {
     }
 }
 
-type Roles = BTreeMap<RolePath, Option<Box<RolePatch>>>;
-
 /// What a moment does, by kind.
 #[derive(Debug, Default)]
 struct Deeds {
     nodes: Vec<Deed>,
-    roles: Roles,
-    root: RootPatch,
+    roles: Change,
     others: Vec<Deed>,
     claims: Vec<Deed>,
 }
@@ -401,9 +404,13 @@ impl Deeds {
     /// they find everything as the moment leaves it.
     fn in_order(self) -> Vec<Deed> {
         let mut deeds = self.nodes;
-        if !self.roles.is_empty() || self.root != RootPatch::default() {
-            let (roles, root) = (self.roles, self.root);
-            deeds.push(Deed::Roles { roles, root });
+        if self.roles != Change::default() {
+            let (roles, root, extras) = self.roles.into_parts(&BTreeMap::new());
+            deeds.push(Deed::RolesWithExtras {
+                roles,
+                root,
+                extras,
+            });
         }
         deeds.extend(self.others);
         deeds.extend(self.claims);
@@ -433,12 +440,13 @@ fn schema(value: &Value<'_>) -> Result<(), String> {
     }
 }
 
-fn root(value: &Value<'_>) -> Result<RootPatch, String> {
-    let form = "it has overcommit = true and count = { licence = 10 }";
-    let mut root = RootPatch::default();
+fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
+    let form = "it has overcommit = true, insist = true and count = { licence = 10 }";
+    let root = &mut change.root;
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
         match key.get_ref().as_ref() {
             "overcommit" => root.overcommit = Some(yes(value)?),
+            "insist" => change.root_insist = Some(values::insist(&plain(value.get_ref())?)?),
             "count" => {
                 let counts = value.get_ref().as_table().ok_or(form)?;
                 for (name, value) in counts {
@@ -450,21 +458,52 @@ fn root(value: &Value<'_>) -> Result<RootPatch, String> {
             _ => return Err(form.to_owned()),
         }
     }
-    Ok(root)
+    Ok(())
 }
 
-/// `{ cpu = 8, mem = "16GiB" }`.
-pub(super) fn amounts(value: &Value<'_>) -> Result<AmountsPatch, String> {
+/// Reads each `KIND = AMOUNT` of a table such as `{ cpu = 8, mem = "16GiB" }`.
+fn each_amount<T>(
+    value: &Value<'_>,
+    read: fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
     let form = "it is a table of amounts, such as { cpu = 8, mem = \"16GiB\", gpu = 2 }";
-    let mut amounts = AmountsPatch::new();
-    for (kind, value) in value.get_ref().as_table().ok_or(form)? {
+    let table = value.get_ref().as_table().ok_or(form)?;
+    let amounts = table.iter().map(|(kind, value)| {
         let text = format!("{}={}", kind.get_ref(), plain(value.get_ref())?);
-        let read = values::quota_amount(&text);
-        let (kind, amount): (Kind, Option<u64>) =
-            read.map_err(|fault| format!("{text} is no amount: {fault}"))?;
-        amounts.insert(kind, amount);
+        read(&text).map_err(|fault| format!("{text} is no amount: {fault}"))
+    });
+    amounts.collect()
+}
+
+/// A table of amounts without percentages.
+pub(super) fn amounts(value: &Value<'_>) -> Result<AmountsPatch, String> {
+    let amounts = each_amount(value, values::quota_amount)?;
+    Ok(amounts.into_iter().collect())
+}
+
+/// A guarantee, reserve or limit.
+fn entries(value: &Value<'_>, setting: Setting, role: &mut RoleChange) -> Result<(), String> {
+    let mut seen: BTreeMap<Kind, QuotaValue> = BTreeMap::new();
+    for entry in each_amount(value, values::quota_entry)? {
+        if entry.value != QuotaValue::Unset
+            && *seen.entry(entry.kind.clone()).or_insert(entry.value) != entry.value
+        {
+            return Err(format!(
+                "two spellings of {} have different amounts",
+                entry.kind
+            ));
+        }
+        role.set(setting, entry);
     }
-    Ok(amounts)
+    Ok(())
+}
+
+/// One text, or a list of them.
+pub(super) fn texts(value: &Value<'_>) -> Result<Vec<String>, String> {
+    if value.get_ref().is_array() {
+        return names(value);
+    }
+    Ok(vec![plain(value.get_ref())?])
 }
 
 /// A length of time.

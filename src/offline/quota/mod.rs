@@ -9,12 +9,15 @@ mod work;
 use std::path::Path;
 
 use mete_model::Code;
-use mete_simulator::scenario::{Step, play};
+use mete_model::quota::Charge;
+use mete_proto::convert::write_tree_change;
+use mete_simulator::scenario::{Deed, Scenario, Step, play};
 
+use crate::cli::quota::change::Change;
+use crate::cli::quota::warnings;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, Style, out};
 use crate::cli::support::text_file::{self, refusal};
-pub use file::Tree;
 
 /// Plays a scenario and shows every step of it.
 ///
@@ -36,7 +39,7 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
     if matches!(style.format, Format::Table | Format::Wide) && !file.about.is_empty() {
         out(&format!("{}\n\n", file.about.trim()))?;
     }
-    shown::steps(&steps, style).print(style)?;
+    shown::print(&steps, suspect_amounts(&file.scenario), style)?;
     check(&shown, unmet)
 }
 
@@ -44,10 +47,37 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
 ///
 /// # Errors
 /// `FILE` and `USAGE`, with all its mistakes.
-pub fn roles(path: &Path) -> Outcome<Tree> {
+pub fn roles(path: &Path) -> Outcome<Change> {
     let text = text_file::read(path, "file of roles")?;
     let shown = path.display().to_string();
-    file::read_tree(&text).map_err(|wrong| refusal(&shown, &format!("{shown}, "), wrong))
+    let change = file::read_tree(&text);
+    let change = change.map_err(|wrong| refusal(&shown, &format!("{shown}, "), wrong))?;
+    if change == Change::default() {
+        let sentence = format!("{shown} has no roles and no root settings");
+        return Err(CliError::new(Code::Usage, sentence)
+            .next("mete quota export", "print the current roles as a file"));
+    }
+    Ok(change)
+}
+
+/// Warnings about the roles' amounts, given the kinds that the scenario has at any time.
+fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
+    let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
+    for deed in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
+        if let Deed::Join { inventory, .. } = deed {
+            let total = Charge::of(&inventory.total);
+            known.extend(total.iter().map(|(kind, _)| kind.to_string()));
+        } else if let Deed::RolesWithExtras {
+            roles,
+            root,
+            extras,
+        } = deed
+        {
+            known.extend(root.counted.keys().map(ToString::to_string));
+            changes.extend(write_tree_change(roles, root, extras).0);
+        }
+    }
+    warnings::of_changes(&changes, Some(&known))
 }
 
 fn check(shown: &str, unmet: Vec<String>) -> Outcome {

@@ -2,21 +2,62 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::constraints::{TAINT, Toleration};
+use mete_model::cpu_set::LARGEST_CPU;
 use mete_model::device::{ClassPath, Device, DeviceId, DeviceShare, WHOLE};
 use mete_model::{CpuSet, Inventory, Resources};
 use mete_simulator::scenario::Deed;
+use mete_state::limits::{DEVICES_OF_AN_AGENT, LABEL_BYTES};
 use toml::de::DeTable;
 
-use super::file::{Reader, Value, in_order, named};
+use super::file::{Reader, Value, in_order, named, texts};
 use crate::args::values::{self, DeviceCount};
 use crate::cli::support::text_file::plain;
 
 /// Nodes of one name.
 const MOST: u32 = 10_000;
 
-const KEYS: [&str; 7] = [
-    "count", "cpus", "memory", "disk", "gpus", "devices", "labels",
+/// Nodes of one scenario.
+const MAX_NODES: u64 = 100_000;
+
+/// Devices of one scenario.
+const MAX_DEVICES: u64 = 500_000;
+
+const KEYS: [&str; 8] = [
+    "count", "cpus", "memory", "disk", "gpus", "devices", "labels", "taints",
 ];
+
+/// The size of a scenario's cluster, checked before its nodes are built.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    nodes: u64,
+    devices: u64,
+}
+
+impl Totals {
+    fn add(&mut self, node: &Node) -> Result<(), String> {
+        let within = |what: &str, count: u64, max: u64| {
+            if count > max {
+                return Err(format!("{count} {what} exceed the limit of {max}"));
+            }
+            Ok(count)
+        };
+        let devices = node.devices.iter().map(|it| it.milli / u64::from(WHOLE));
+        let devices = devices.fold(0, u64::saturating_add);
+        within("devices per node", devices, DEVICES_OF_AN_AGENT as u64)?;
+        let labels = node.labels.iter();
+        let bytes: usize = labels.map(|(name, value)| name.len() + value.len()).sum();
+        within("bytes of labels per node", bytes as u64, LABEL_BYTES as u64)?;
+        let count = u64::from(node.count.unwrap_or(1));
+        self.nodes = within("nodes in total", self.nodes + count, MAX_NODES)?;
+        self.devices = within(
+            "devices in total",
+            self.devices + count * devices,
+            MAX_DEVICES,
+        )?;
+        Ok(())
+    }
+}
 
 /// What all nodes of one name have.
 #[derive(Debug, Default)]
@@ -41,7 +82,12 @@ pub(super) fn read_all(
             reader.say(value, format!("nodes are a table: [nodes.{name}]"));
             continue;
         };
-        let node = read(reader, table);
+        let mut node = read(reader, table);
+        if let Err(fault) = reader.totals.add(&node) {
+            reader.say(value, format!("nodes '{name}': {fault}"));
+            // The name stays known, so that later steps report no further mistake.
+            node = Node::default();
+        }
         let names = match names(name, node.count) {
             Ok(names) => names,
             Err(fault) => {
@@ -85,6 +131,15 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>) -> Node {
                     node.labels.insert(name, value);
                 }
             }
+            "taints" => {
+                for text in texts(value)? {
+                    let taint = text.parse::<Toleration>().ok().filter(|it| it.taint != "*");
+                    let taint =
+                        taint.ok_or_else(|| format!("'{text}' is not NAME or NAME=VALUE"))?;
+                    let label = format!("{TAINT}{}", taint.taint);
+                    node.labels.insert(label, taint.value.unwrap_or_default());
+                }
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -119,7 +174,7 @@ impl Node {
     fn inventory(&self, name: &str) -> Inventory {
         let mut total = self.total.clone();
         let cores = u32::try_from(total.cpu.0 / 1000).unwrap_or(u32::MAX);
-        total.cores = (0..cores).collect::<CpuSet>();
+        total.cores = (0..cores.min(LARGEST_CPU + 1)).collect::<CpuSet>();
         let mut devices = Vec::new();
         for device in &self.devices {
             let Ok(class) = ClassPath::new(&device.class) else {

@@ -8,16 +8,34 @@ use mete_model::{RolePath, Span};
 use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Step, Tasks, Waiting};
 use serde_json::{Map, Value, json};
 
+use crate::cli::support::error::Outcome;
 use crate::cli::support::print::{Format, Listing, Row, Style};
 
-/// All steps: for people a line for each role at each time, for programs an item for each time.
-pub(super) fn steps(steps: &[Step], style: &Style) -> Listing {
+/// Prints all steps: for people a line for each role at each time, for programs an item for each
+/// time.
+pub(super) fn print(steps: &[Step], warnings: Vec<String>, style: &Style) -> Outcome {
     let is_table = matches!(style.format, Format::Table | Format::Wide) && style.fields.is_empty();
-    let rows = if is_table {
-        steps.iter().flat_map(lines).collect()
-    } else {
-        steps.iter().map(item).collect()
-    };
+    if !is_table {
+        return listing(steps.iter().map(item).collect(), warnings).print(style);
+    }
+    // A step's facts cover all roles, so a copy in each line would take quadratic memory. Filter
+    // and sort the steps first, and give the lines no facts.
+    let mut chosen: Vec<&Step> = steps.iter().collect();
+    if !style.filter.is_empty() || style.sort.is_some() {
+        let items = steps.iter().enumerate().map(|(index, step)| Row {
+            cells: vec![index.to_string()],
+            ..item(step)
+        });
+        let mut items = listing(items.collect(), Vec::new());
+        items.choose(style)?;
+        let step = |row: &Row| steps.get(row.cells.first()?.parse::<usize>().ok()?);
+        chosen = items.rows.iter().filter_map(step).collect();
+    }
+    let rows = chosen.into_iter().flat_map(lines).collect();
+    listing(rows, warnings).print(&style.as_table())
+}
+
+fn listing(rows: Vec<Row>, warnings: Vec<String>) -> Listing {
     Listing {
         kind: "QuotaSteps",
         revision: None,
@@ -36,7 +54,7 @@ pub(super) fn steps(steps: &[Step], style: &Style) -> Listing {
         narrow: 7,
         rows,
         footer: String::new(),
-        warnings: Vec::new(),
+        warnings,
     }
 }
 
@@ -51,7 +69,7 @@ fn lines(step: &Step) -> Vec<Row> {
             " ".to_owned()
         };
         let cells = [at, role.to_owned()].into_iter().chain(cells).collect();
-        rows.push(Row::new(when(step.at), cells, item_of(step)));
+        rows.push(Row::new(when(step.at), cells, Value::Null));
     };
     for (role, kinds) in &step.roles {
         let cell = |number: fn(&Numbers) -> Option<u64>| cell(kinds, number);

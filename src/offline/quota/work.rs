@@ -1,19 +1,21 @@
 //! The claims of a scenario, and how their tasks behave: `[claims.train]`.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 
 use mete_model::device::ClassPath;
+use mete_model::text::BadText;
 use mete_model::{Claim, ClaimId, ClaimTerms, Counts, DeviceWant, RolePath, Shape, Span};
 use mete_simulator::scenario::{Deed, Work};
 use toml::de::DeTable;
 
-use super::file::{Reader, Value, in_order, named, time, yes};
+use super::file::{Reader, Value, in_order, named, texts, time, yes};
 use super::node::devices;
 use crate::args::values::{self, DeviceCount};
 use crate::cli::batch::job;
 use crate::cli::support::text_file::plain;
 
-const KEYS: [&str; 20] = [
+const KEYS: [&str; 24] = [
     "role",
     "count",
     "cpus",
@@ -34,6 +36,10 @@ const KEYS: [&str; 20] = [
     "runs",
     "stops",
     "hands_back",
+    "constraint",
+    "tolerate",
+    "together",
+    "spread",
 ];
 
 /// Reads `[claims.NAME]` tables.
@@ -115,6 +121,15 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
             "runs" => said.runs = time(value)?,
             "stops" => said.stops = time(value)?,
             "hands_back" => said.hands_back = Some(time(value)?),
+            "constraint" => {
+                for test in texts(value)? {
+                    let added = said.terms.constraints.add(&test);
+                    added.map_err(|bad| bad.to_string())?;
+                }
+            }
+            "tolerate" => said.terms.constraints.tolerates = parse_all(value)?,
+            "together" => said.terms.constraints.together = parse_all(value)?,
+            "spread" => said.terms.constraints.spread = Some(parse(&text()?)?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -123,6 +138,14 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
         return Err("has no role: who is charged?".to_owned());
     }
     said.work(id)
+}
+
+fn parse<T: FromStr<Err = BadText>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|bad: BadText| bad.to_string())
+}
+
+fn parse_all<T: FromStr<Err = BadText>>(value: &Value<'_>) -> Result<Vec<T>, String> {
+    texts(value)?.iter().map(|text| parse(text)).collect()
 }
 
 /// `{ matlab = 2 }`.

@@ -224,6 +224,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ),
         ("quota set", vec!["ml", "--weight=2"], 0, Kind("RoleSet")),
         ("quota show", vec!["ml"], 0, Kind("Role")),
+        ("quota export", vec![], 0, Kind("QuotaExport")),
         ("quota history", vec!["ml"], 0, Kind("QuotaHistory")),
         (
             "quota plan",

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{AmountsPatch, Kind as Counted, RolePatch, RootPatch};
+use mete_model::quota::{AmountsPatch, Kind as Counted};
 use mete_model::{Code, RolePath};
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{Filter, Kind, PlanRolesRequest};
-use mete_proto::convert::{write_role_change, write_root_patch};
+use mete_proto::admin::v1::PlanRolesRequest;
 
 use crate::args::objects::{QuotaPlan, RoleFlags};
-use crate::args::values;
-use crate::cli::quota::change_of;
+use crate::args::values::{self, QuotaEntry, QuotaValue};
+use crate::cli::quota::change::{Change, RoleChange, Setting};
+use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
@@ -33,84 +32,59 @@ pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanR
             ..PlanRolesRequest::default()
         });
     }
-    let (mut roles, mut root) = match &wanted.file {
+    let mut change = match &wanted.file {
         Some(file) => crate::offline::quota::roles(file)?,
-        None => Default::default(),
+        None => Change::default(),
     };
     if wanted.allow_overcommit {
-        root.overcommit = Some(true);
+        change.root.overcommit = Some(true);
     }
     for path in &wanted.remove {
-        once(&mut roles, path_of(path)?, None)?;
+        change.add(path, None)?;
     }
     if let Some(path) = &wanted.role {
-        let (patch, of_root) = change_of(path, &wanted.flags)?;
-        if path == "/" {
-            root = joined(root, of_root);
-        } else {
-            once(&mut roles, path_of(path)?, Some(Box::new(patch)))?;
-        }
+        change.add_flags(path, &wanted.flags)?;
     }
     let mut basis = None;
     if !wanted.moves.is_empty() {
         let (revision, guarantees) = guarantees(client).await?;
         basis = Some(revision);
         for (path, amounts) in moved(guarantees, &wanted.moves)? {
-            let patch = roles.entry(path_of(&path)?);
-            let patch = patch.or_insert_with(|| Some(Box::default()));
-            let Some(patch) = patch else {
+            let role = RolePath::new(&path).map_err(|bad| CliError::flag("ROLE", bad))?;
+            let role = change.roles.entry(role);
+            let Some(role) = role.or_insert_with(|| Some(RoleChange::default())) else {
                 let sentence = format!("role '{path}' is removed, and a part of it moved");
                 return Err(CliError::new(Code::Usage, sentence));
             };
-            patch.guarantee.extend(amounts);
+            for (kind, amount) in amounts {
+                let value = amount.map_or(QuotaValue::Unset, QuotaValue::Amount);
+                let literal = kind.clone();
+                role.set(
+                    Setting::Guarantee,
+                    QuotaEntry {
+                        kind,
+                        literal,
+                        value,
+                    },
+                );
+            }
         }
     }
-    let roles = roles.iter();
+    let (roles, root) = change.request(client).await?;
     Ok(PlanRolesRequest {
-        roles: roles
-            .map(|(path, patch)| write_role_change(path, patch.as_deref()))
-            .collect(),
-        root: Some(write_root_patch(&root)),
+        roles,
+        root,
         basis,
         again: String::new(),
     })
 }
 
-fn path_of(path: &str) -> Outcome<RolePath> {
-    RolePath::new(path).map_err(|bad| CliError::flag("ROLE", bad))
-}
-
-fn joined(root: RootPatch, more: RootPatch) -> RootPatch {
-    let mut counted = root.counted;
-    counted.extend(more.counted);
-    RootPatch {
-        overcommit: more.overcommit.or(root.overcommit),
-        counted,
-    }
-}
-
-fn once(
-    roles: &mut BTreeMap<RolePath, Option<Box<RolePatch>>>,
-    path: RolePath,
-    patch: Option<Box<RolePatch>>,
-) -> Outcome {
-    if roles.contains_key(&path) {
-        let sentence = format!("role '{path}' is named twice; say all of it at one place");
-        return Err(CliError::new(Code::Usage, sentence));
-    }
-    roles.insert(path, patch);
-    Ok(())
-}
-
 async fn guarantees(client: &Client) -> Outcome<(u64, Guarantees)> {
-    let (revision, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
-    let roles = objects.into_iter().filter_map(|object| {
-        let Content::Role(role) = object.object? else {
-            return None;
-        };
-        let amounts = role.quota.unwrap_or_default().guarantee.into_iter();
+    let (revision, roles) = list_roles(client).await?;
+    let roles = roles.into_iter().map(|(path, quota)| {
+        let amounts = quota.guarantee.into_iter();
         let amounts = amounts.filter_map(|it| Some((it.kind.parse().ok()?, it.amount?)));
-        Some((role.path, amounts.collect()))
+        (path, amounts.collect())
     });
     Ok((revision, roles.collect()))
 }

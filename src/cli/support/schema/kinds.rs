@@ -72,6 +72,7 @@ pub(super) const KINDS: &[(&str, &str)] = &[
     ("RescindedOffers", "verdict"),
     ("RequeuedJobs", "verdict"),
     ("QuotaApplied", "quota_applied"),
+    ("QuotaExport", "quota_export"),
     ("QuotaHistory", "role_changed"),
     ("QuotaPlan", "quota_plan"),
     ("QuotaSteps", "quota_step"),

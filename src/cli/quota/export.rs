@@ -1,0 +1,124 @@
+//! `mete quota export`: prints the role tree as a roles file.
+//!
+//! Values are exact, unlike those in tables, and defaults are left out.
+
+use mete_model::MilliCpu;
+use mete_model::quota::{Kind, RoleQuota};
+use mete_proto::convert::write_role_quota;
+use mete_proto::types::v1 as types;
+use serde_json::{Value, json};
+
+use super::change::{Setting, amount_of};
+use super::{facts_of, insist_of, list_roles, root_row, warnings};
+use crate::args::values::quota_kind;
+use crate::cli::support::client::Client;
+use crate::cli::support::error::Outcome;
+use crate::cli::support::print::print_one;
+
+const SIZE_UNITS: [(&str, u64); 5] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
+    ("", 1),
+];
+
+const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+
+/// Prints the file.
+///
+/// # Errors
+/// The refusal of a read.
+pub(super) async fn export(client: &Client) -> Outcome {
+    let (revision, roles) = list_roles(client).await?;
+    let root = root_row(client).await?;
+    let known = warnings::kinds(&root);
+    let mut text = root_table(&root.root.unwrap_or_default());
+    let defaults = facts_of(&write_role_quota(&RoleQuota::default()));
+    for (path, quota) in &roles {
+        warnings::print(warnings::of_role(path, quota, Some(&known)));
+        text += &role_table(path, quota, &defaults);
+    }
+    let item = json!({ "name": "roles", "toml": text });
+    print_one(&client.style, "QuotaExport", Some(revision), item, &text)
+}
+
+/// `overcommit` is always written, so that the file of a cluster without roles is not empty.
+fn root_table(root: &types::RootQuota) -> String {
+    let mut text = format!("[root]\novercommit = {}\n", root.overcommit());
+    if let Some(insist) = insist_of(root.insist()) {
+        text += &format!("insist = {insist}\n");
+    }
+    let counts = root.counted.iter().filter_map(|count| {
+        let name = count.kind.strip_prefix("count/")?;
+        Some(format!("{} = {}", key(name), count.amount?))
+    });
+    text + &inline_table("count", counts.collect())
+}
+
+fn role_table(path: &str, quota: &types::RoleQuota, defaults: &Value) -> String {
+    let mut text = format!("\n[roles.{}]\n", key(path));
+    for setting in Setting::ALL {
+        let (amounts, percent) = setting.of(quota);
+        let entries = amounts.iter().filter_map(|it| {
+            let kind: Kind = it.kind.parse().ok()?;
+            let value = match amount_of(percent, &it.kind) {
+                Some(milli) => format!("\"{}%\"", MilliCpu(milli)),
+                None => amount(&kind, it.amount?),
+            };
+            // A class such as `cpus` keeps its prefix, or it would be read as another kind.
+            let short = it.kind.strip_prefix("dev/");
+            let short = short.filter(|short| quota_kind(short).is_ok_and(|read| read == kind));
+            Some(format!("{} = {value}", key(short.unwrap_or(&it.kind))))
+        });
+        text += &inline_table(setting.name(), entries.collect());
+    }
+    let facts = facts_of(quota);
+    for (name, value) in facts.as_object().into_iter().flatten() {
+        if value.is_object() || value.is_null() || *value == defaults[name] {
+            continue;
+        }
+        let number = value.as_u64().unwrap_or(0);
+        text += &if let Some(name) = name.strip_suffix("_ms") {
+            format!("{name} = {}\n", with_unit(number, &TIME_UNITS))
+        } else if let Some(name) = name.strip_suffix("_milli") {
+            format!("{name} = {}\n", MilliCpu(number))
+        } else {
+            format!("{name} = {value}\n")
+        };
+    }
+    text
+}
+
+fn amount(kind: &Kind, amount: u64) -> String {
+    match kind {
+        Kind::Cpu | Kind::Device(_) => MilliCpu(amount).to_string(),
+        Kind::Memory | Kind::Disk => with_unit(amount, &SIZE_UNITS),
+        Kind::PinnedCpu | Kind::Counted(_) => amount.to_string(),
+    }
+}
+
+/// A quoted number in the largest unit that divides it.
+fn with_unit(number: u64, units: &[(&str, u64)]) -> String {
+    let mut units = units.iter();
+    match units.find(|(_, size)| number > 0 && number.is_multiple_of(*size)) {
+        Some((unit, size)) => format!("\"{}{unit}\"", number / size),
+        None => format!("\"{number}\""),
+    }
+}
+
+fn inline_table(name: &str, entries: Vec<String>) -> String {
+    if entries.is_empty() {
+        return String::new();
+    }
+    format!("{name} = {{ {} }}\n", entries.join(", "))
+}
+
+fn key(name: &str) -> String {
+    let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    if name.chars().all(is_bare) {
+        name.to_owned()
+    } else {
+        json!(name).to_string()
+    }
+}

@@ -1,0 +1,132 @@
+//! Role settings on the command line and in roles files, against a real master.
+
+use crate::support::{Site, holds, until};
+
+/// A cluster with two simulated nodes of 16 CPUs.
+fn cluster() -> Site {
+    let site = Site::dev(&["--nodes", "0", "--fake", "2", "--role", "team/a"]);
+    until("both nodes to count", || {
+        let root = cells(&site, "root");
+        holds(root[5] == "32", || root.join(" "))
+    });
+    site
+}
+
+fn quota(site: &Site, args: &str) -> crate::support::ask::Answer {
+    let args: Vec<&str> = ["quota"].into_iter().chain(args.split(' ')).collect();
+    site.mete(&args)
+}
+
+/// A line of `quota tree`, from the role's name on.
+fn cells(site: &Site, role: &str) -> Vec<String> {
+    let tree = quota(site, "tree --resource cpus").done();
+    let mut lines = tree.lines().map(|line| {
+        let cells = line.split_whitespace().skip_while(|cell| *cell != role);
+        cells.map(str::to_owned).collect::<Vec<String>>()
+    });
+    lines.find(|cells| !cells.is_empty()).expect(&tree)
+}
+
+fn assert_prints(site: &Site, args: &str, text: &str) {
+    let printed = quota(site, args).done();
+    assert!(printed.contains(text), "no '{text}' in {printed}");
+}
+
+#[test]
+fn insist_and_percentages_are_shown_planned_and_recorded() {
+    let site = cluster();
+    quota(&site, "set / --insist").done();
+    quota(&site, "set team --guarantee cpu=50%").done();
+    quota(&site, "set team/a --guarantee cpu=25%").done();
+    assert_prints(&site, "show team/a", "25% (4 cpu)");
+    assert_prints(&site, "show team/a", "true (inherited from /)");
+    assert_prints(&site, "history /", "insist inherit -> true");
+
+    let change = "team --guarantee cpu=8 --insist=false";
+    let planned = "guarantee 50% (16 cpu) -> 8 cpu, insist inherit -> false";
+    assert_prints(&site, &format!("plan {change}"), planned);
+    quota(&site, &format!("set {change}")).done();
+    assert_prints(&site, "history team", planned);
+    assert_prints(&site, "show team/a", "25% (2 cpu)");
+    assert_prints(&site, "show team/a", "false (inherited from team)");
+    quota(&site, "set team --insist=inherit").done();
+    assert_prints(&site, "show team/a", "true (inherited from /)");
+
+    quota(&site, "set team --limit cpu=101%").refused(2, "USAGE");
+    let refused = quota(&site, "set team/b --guarantee cpu=80%");
+    refused.refused(2, "INVALID").says("more than 100%");
+}
+
+#[test]
+fn an_export_is_read_back_unchanged_and_rebuilds_the_tree() {
+    let site = cluster();
+    for args in [
+        "set / --insist --count mat.lab=20",
+        "set team --guarantee cpu=50%,count/mat.lab=3 --limit mem=1234567891,dev/cpus=1,gpu/a100=0.5",
+        "set team/a --guarantee cpu=12.5% --reserve cpu=50% --limit disk=3GiB --insist=false",
+        "set team/b.c --guarantee cpu=1.001 --weight 0.125 --tier -2 --grace 1h1m1s --movable",
+        "set other --starve-after 20d --limit-delay 0 --reclaim never --max-band system",
+    ] {
+        quota(&site, args).done();
+    }
+    let exported = quota(&site, "export").done();
+    let file = site.arg("roles.toml");
+    std::fs::write(&file, &exported).expect("written");
+    quota(&site, &format!("plan -f {file} --check")).done();
+
+    let mut empty = Site::new();
+    empty.start_master();
+    until("the new cluster to take the file", || {
+        let answer = quota(&empty, &format!("apply -f {file}"));
+        holds(answer.code == 0, || answer.to_string())
+    });
+    let rebuilt = quota(&empty, "export").done();
+    for table in exported.split("\n\n") {
+        let mut tables = rebuilt.split("\n\n");
+        assert!(tables.any(|it| it == table), "no {table} in {rebuilt}");
+    }
+    for line in ["cpu = \"12.5%\"", "insist = false", "\"dev/cpus\" = 1"] {
+        assert!(exported.contains(line), "no {line} in {exported}");
+    }
+
+    std::fs::write(&file, "# nothing\n").expect("written");
+    let refused = quota(&site, &format!("plan -f {file} --check"));
+    refused.refused(2, "USAGE").says("has no roles");
+}
+
+#[test]
+fn obvious_spellings_mean_built_in_kinds_and_other_mistakes_get_a_warning() {
+    let site = cluster();
+    let limits = || site.json(&["quota", "show", "x"]).one()["quota"]["limit"].to_string();
+    let set = quota(&site, "set x --limit CPUs=4,ram=1GiB,gpus=2");
+    assert_eq!((set.code, set.stderr.as_str()), (0, ""));
+    let expected = r#"{"cpu":4000,"mem":1073741824,"dev/gpu":2000}"#;
+    assert_eq!(limits(), expected);
+
+    quota(&site, "set y --limit memory=100").says("only 100 bytes");
+    quota(&site, "plan y --limit cpuz=1").says("no node offers");
+    quota(&site, "set y --limit count/x=1").says("does not count");
+
+    // What an earlier release stored for `cpus=4`.
+    quota(&site, "set x --limit dev/cpus=4").done();
+    for args in ["tree", "show x", "export"] {
+        quota(&site, args).says("mete quota set x --limit dev/cpus=none");
+    }
+    quota(&site, "set x --limit cpus=none").done();
+    assert_eq!(limits(), expected);
+}
+
+#[test]
+fn work_held_back_by_a_limit_counts_as_waiting() {
+    let site = cluster();
+    quota(&site, "set team").done();
+    quota(&site, "set team/a --limit cpu=4").done();
+    let submit = "submit --role team/a --array 0-9 --cpus 1 -- sleep 100000";
+    site.mete(&submit.split(' ').collect::<Vec<_>>()).done();
+    for role in ["a", "team", "root"] {
+        until("4 CPUs to be used and 6 to wait", || {
+            let cells = cells(&site, role);
+            holds(cells[2] == "4" && cells[6] == "6", || cells.join(" "))
+        });
+    }
+}
