@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{HUNDRED_PERCENT, Kind, Percentages, RoleQuota, RootQuota};
+use mete_model::{Code, RolePath};
 
 use super::Turn;
 use super::validate::Faults;
@@ -104,6 +105,26 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
         }
     }
     faults.result()
+}
+
+/// Refuses to remove a role whose guarantee is the base of a percentage, which would then apply to a
+/// larger base unchecked.
+pub(super) fn check_removal(state: &State, removed: &RolePath) -> Result<(), Rejection> {
+    let tree = tree(state);
+    for (path, (_, percent)) in &tree {
+        let mut bases = percent
+            .guarantee
+            .keys()
+            .filter_map(|kind| guarantor(&tree, path, kind));
+        if bases.any(|(base, _)| base == removed.as_str()) {
+            let detail = format!(
+                "role '{path}' is guaranteed a percentage of '{removed}'; change that first, or plan \
+                 the removal"
+            );
+            return Err(Rejection::new(Code::InUse, detail));
+        }
+    }
+    Ok(())
 }
 
 /// The nearest ancestor that sets a guarantee of the kind, and its amount.

@@ -323,6 +323,7 @@ pub(crate) fn remove(state: &State, path: &RolePath, actor: &str) -> Result<Chan
     faults.words("actor", actor);
     faults.result()?;
     removable(state, path)?;
+    percent::check_removal(state, path)?;
     Ok(Changing {
         puts: Vec::new(),
         removes: vec![path.clone()],
