@@ -145,8 +145,7 @@ impl Change {
     /// # Errors
     /// Flags of the root with a role, or of a role with the root; as [`Change::add`].
     pub fn add_flags(&mut self, path: &str, flags: &RoleFlags) -> Outcome {
-        let mut role = RoleChange::default();
-        role.patch = RolePatch {
+        let patch = RolePatch {
             weight_milli: flags.weight,
             tier: flags.tier,
             grace: flags.grace,
@@ -159,6 +158,10 @@ impl Change {
             starve_after: flags.starve_after,
             reserve_depth: flags.reserve_depth,
             ..RolePatch::default()
+        };
+        let mut role = RoleChange {
+            patch,
+            ..RoleChange::default()
         };
         let entries = [&flags.guarantee, &flags.reserve, &flags.limit];
         for (setting, entries) in Setting::ALL.into_iter().zip(entries) {
