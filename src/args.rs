@@ -14,6 +14,7 @@ pub mod bench;
 #[cfg(test)]
 mod compatibility;
 pub mod daemon;
+pub mod fake_size;
 pub mod globals;
 pub mod moments;
 pub mod node;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::ValueHint::DirPath;
 use clap::{Args, Subcommand};
 
+use super::fake_size::FakeSize;
 use super::values;
 use crate::settings::{self, flags::Flags};
 
@@ -28,6 +29,10 @@ pub struct Dev {
         value_parser = clap::value_parser!(u32).range(0..=100_000)
     )]
     pub fake: u32,
+    /// Size of each simulated node, such as cpu=64,mem=512GiB,gpu/a100=8 [default: 16 CPUs, 64GiB,
+    /// and 4 GPUs on every fourth node]
+    #[arg(long, value_name = "KIND=AMOUNT,…", requires = "fake")]
+    pub fake_size: Option<FakeSize>,
     /// Keep all state here; without it everything is gone when this stops
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,

@@ -15,9 +15,13 @@ use crate::settings::sources::{load, tell};
 /// # Errors
 /// Why a part could not start.
 pub async fn dev(flags: flags::Dev) -> Outcome {
+    if let Some(size) = &flags.fake_size {
+        super::machine::check_gpus(size, flags.fake)?;
+    }
     let settings = dev::Settings {
         nodes: flags.nodes,
         fake: flags.fake,
+        fake_size: flags.fake_size,
         state_directory: flags.state_dir,
         listen: flags.listen,
         insecure: flags.insecure,

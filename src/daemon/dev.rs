@@ -26,6 +26,7 @@ use uuid::Uuid;
 use super::leave::leave_nothing;
 use super::leftovers::{self, Home};
 use super::{bind, machine, make_directory, stop_signal};
+use crate::args::fake_size::FakeSize;
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::context::{ClientConfig, Context, config_path};
 use crate::cli::support::error::{CliError, Outcome};
@@ -54,6 +55,8 @@ pub struct Settings {
     pub nodes: u32,
     /// Simulated agents.
     pub fake: u32,
+    /// The size of each; `None` = the default mix.
+    pub fake_size: Option<FakeSize>,
     /// Keeps the state; `None` = lost when this stops.
     pub state_directory: Option<PathBuf>,
     /// Where the master listens.
@@ -73,6 +76,7 @@ impl Default for Settings {
         Self {
             nodes: 1,
             fake: 0,
+            fake_size: None,
             state_directory: None,
             listen: "127.0.0.1:0".to_owned(),
             insecure: false,
@@ -138,7 +142,7 @@ impl DevCluster {
             .await?;
         make_roles(&asking, &settings.roles).await?;
         cluster.spawn_agents(settings, &home).await?;
-        cluster.spawn_fakes(settings.fake);
+        cluster.spawn_fakes(settings.fake, settings.fake_size.as_ref());
         if settings.batch {
             cluster.spawn_batch(settings).await?;
         }
@@ -272,13 +276,13 @@ impl DevCluster {
         Ok(())
     }
 
-    fn spawn_fakes(&mut self, count: u32) {
+    fn spawn_fakes(&mut self, count: u32, size: Option<&FakeSize>) {
         let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
         for number in 1..=count {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: machine::imagined(number),
+                inventory: size.map_or_else(|| machine::imagined(number), machine::sized),
                 masters: vec![self.address.clone()],
                 dial: dial.clone(),
                 start_delay: Duration::from_millis(5),

@@ -10,10 +10,14 @@ use mete_model::{
     Bytes, ClassPath, Code, Device, DeviceId, DeviceShare, Inventory, MilliCpu, Resources,
 };
 
+use crate::args::fake_size::FakeSize;
 use crate::cli::support::error::{CliError, Outcome};
 
 /// Memory kept back for the host at the most.
 const RESERVED: u64 = 1 << 30;
+
+/// GPUs of a simulated cluster. Each takes memory in its agent and in the master.
+const MAX_FAKE_GPUS: usize = 1_000_000;
 
 /// Divides this machine among so many agents: whole cores where there are enough, else equal
 /// shares.
@@ -76,6 +80,35 @@ pub fn imagined(number: u32) -> Inventory {
         _ => Vec::new(),
     };
     node(MilliCpu(16_000), Bytes(64 << 30), devices)
+}
+
+/// A simulated node as `--fake-size` describes it.
+#[must_use]
+pub fn sized(size: &FakeSize) -> Inventory {
+    let devices = size.gpus.iter().enumerate().filter_map(|(at, class)| {
+        Some(Device {
+            id: DeviceId::new(&format!("gpu-{at:03}")).ok()?,
+            class: class.clone(),
+            attributes: BTreeMap::new(),
+            healthy: true,
+        })
+    });
+    let mut inventory = node(size.cpu, size.memory, devices.collect());
+    inventory.total.disk = size.disk;
+    inventory
+}
+
+/// Checks that so many nodes of this size can be simulated.
+///
+/// # Errors
+/// `USAGE` if they have too many GPUs in total.
+pub fn check_gpus(size: &FakeSize, nodes: u32) -> Outcome {
+    let gpus = size.gpus.len().saturating_mul(nodes as usize);
+    if gpus > MAX_FAKE_GPUS {
+        let fault = format!("{nodes} nodes would have {gpus} GPUs; the maximum is {MAX_FAKE_GPUS}");
+        return Err(CliError::flag("--fake-size", fault));
+    }
+    Ok(())
 }
 
 /// A simulated node of this size.
