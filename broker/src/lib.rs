@@ -30,6 +30,7 @@ pub mod machine;
 pub mod master;
 pub mod mint;
 pub mod output;
+mod preemption_text;
 pub mod replica;
 pub mod request;
 pub mod rpc;

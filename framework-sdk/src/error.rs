@@ -218,6 +218,13 @@ impl Error {
         }
     }
 
+    /// Says whether a claim was refused for a band above its role's `max_band`.
+    #[must_use]
+    pub fn is_band_refused(&self) -> bool {
+        let is_band = |fault: &FieldError| fault.field.ends_with(".terms.band");
+        matches!(self, Self::Invalid(faults) if faults.fields.iter().any(is_band))
+    }
+
     /// Says whether the session is over and no call can succeed any more.
     #[must_use]
     pub fn is_final(&self) -> bool {

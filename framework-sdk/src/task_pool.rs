@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mete_model::quota::Band;
 use mete_model::{RunId, TaskPhase};
 use tokio::time::Instant;
 
@@ -188,7 +189,15 @@ impl TaskPool {
                     let due = group.due(now);
                     if due > 0 || session.claim(name).is_some() {
                         let claim = wanted.claim.clone();
-                        session.want_remaining(name, claim, due).await?;
+                        let mut asked = session.want_remaining(name, claim.clone(), due).await;
+                        // The role's max_band may have been lowered since the pool started.
+                        for band in [Band::Production, Band::Batch] {
+                            if asked.as_ref().is_err_and(Error::is_band_refused) {
+                                let lower = claim.clone().band(band);
+                                asked = session.want_remaining(name, lower, due).await;
+                            }
+                        }
+                        asked?;
                     }
                 }
                 None => withdraw.push(name.clone()),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use mete_model::quota::CountedName;
+use mete_model::quota::{Band, CountedName};
 use mete_model::{Align, Bytes, Level, MilliCpu, Span};
 use mete_proto::types::v1::Mount;
 
@@ -185,6 +185,10 @@ pub struct Needs {
     /// Order within the role: higher goes first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i32>,
+    /// Priority across roles: spill, batch, production or system, up to the role's --max-band. A
+    /// higher band can preempt lower ones [default: batch]
+    #[arg(long, value_name = "BAND", value_parser = values::band)]
+    pub band: Option<Band>,
     /// Who is charged
     #[arg(long, value_name = "NAME", value_parser = values::some_text, add = names::roles())]
     pub role: Option<String>,

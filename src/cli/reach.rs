@@ -17,7 +17,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Service and call, and a command line that makes it.
-const REACHED: [(&str, &str); 44] = [
+const REACHED: [(&str, &str); 45] = [
     ("AdminService.GetStatus", "mete status"),
     ("AdminService.List", "mete node list"),
     ("AdminService.Get", "mete node show n1"),
@@ -64,6 +64,7 @@ const REACHED: [(&str, &str); 44] = [
     ("AdminService.CancelTicket", "mete ticket cancel t-17"),
     ("ExplainService.Explain", "mete why job train-41 --nodes"),
     ("ExplainService.Preview", "mete submit --dry-run -- true"),
+    ("ExplainService.CheckClaim", "mete submit --gang 2 -- true"),
     ("EventService.Watch", "mete events -f --since 5m"),
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
     ("BatchService.List", "mete ps"),

@@ -1,8 +1,10 @@
 //! `mete ticket`: list, show, cancel.
 
 use mete_model::Code;
+use mete_model::quota::Cause;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{CancelTicketRequest, Filter, Kind, Object, Ticket, TicketVictim};
+use mete_proto::types::v1::Resources;
 use serde_json::{Value, json};
 
 use super::support::client::{Client, admin};
@@ -75,13 +77,22 @@ fn tally(ticket: &Ticket) -> String {
     format!("{}/{all}", all - left)
 }
 
-fn row(ticket: &Ticket) -> Row {
-    let is_over = OVER.contains(&ticket.phase.as_str());
-    let whom = match (ticket.claim.as_str(), ticket.cause.as_str()) {
+/// The rule's name and code; only the code if a newer master has sent an unknown one.
+fn rule(ticket: &Ticket) -> String {
+    let cause = ticket.cause.parse();
+    cause.map_or_else(|_| ticket.cause.clone(), Cause::label)
+}
+
+fn beneficiary(ticket: &Ticket) -> String {
+    match (ticket.claim.as_str(), ticket.cause.as_str()) {
         ("", "DRAIN") => "a drained node".to_owned(),
         ("", _) => "a limit".to_owned(),
         (claim, _) => format!("{}/{claim}", ticket.framework),
-    };
+    }
+}
+
+fn row(ticket: &Ticket) -> Row {
+    let is_over = OVER.contains(&ticket.phase.as_str());
     let nodes = ticket.places.iter().map(|place| place.node.as_str());
     let nodes: Vec<&str> = nodes.collect();
     let deadline = if is_over {
@@ -93,9 +104,9 @@ fn row(ticket: &Ticket) -> Row {
         ticket.id.clone(),
         vec![
             ticket.id.clone(),
-            ticket.cause.clone(),
+            rule(ticket),
             ticket.phase.clone(),
-            whom,
+            beneficiary(ticket),
             ticket.role.clone(),
             tally(ticket),
             deadline,
@@ -122,12 +133,14 @@ fn facts(ticket: &Ticket) -> Value {
                 "framework": victim.framework,
                 "task": run.map(|run| format!("{}#{}", run.task, run.attempt)),
                 "end": victim.end,
+                "role": words::known(&victim.role),
             })
         });
         json!({
             "node": place.node,
             "slots": place.slots,
             "need": words::resources(&place.need),
+            "freed": words::resources(&place.freed),
             "victims": victims.collect::<Vec<Value>>(),
         })
     });
@@ -145,6 +158,7 @@ fn facts(ticket: &Ticket) -> Value {
         "places": places.collect::<Vec<Value>>(),
         "reason": words::known(&ticket.reason),
         "answers": ticket.answers,
+        "launched": ticket.launched,
     })
 }
 
@@ -152,39 +166,77 @@ async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, object) = client.cluster.get(Kind::Ticket, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no ticket '{name}'"));
     let ticket = of(object).ok_or_else(missing)?;
-    let shown = row(&ticket);
-    let mut text = words::sheet(&[
-        ("ticket", ticket.id.clone()),
-        ("rule", ticket.cause.clone()),
-        ("phase", ticket.phase.clone()),
-        ("for", format!("{} {}", ticket.framework, ticket.claim)),
-        ("role", ticket.role.clone()),
-        ("opened", format!("{} ago", words::ago(ticket.opened_ms))),
-        ("deadline", until(ticket.deadline_ms)),
-        ("reason", ticket.reason.clone()),
-        ("answers", ticket.answers.join("; ")),
-    ]);
-    for place in &ticket.places {
-        text.push_str(&format!(
-            "\n{}  {} tasks of the claim, {}\n",
-            place.node,
-            place.slots,
-            words::amounts(&place.need)
-        ));
-        for victim in &place.victims {
-            let run = victim.run.as_ref().and_then(|run| run.run.as_ref());
-            let run = run.map(|run| format!("{}#{}", run.task, run.attempt));
-            let run = run.unwrap_or_default();
-            text.push_str(&format!("  {}/{run}  {}\n", victim.framework, victim.end));
-        }
-    }
+    let text = sheet(&ticket);
     print_one(
         &client.style,
         "Ticket",
         Some(revision),
-        Value::Object(shown.facts),
+        facts(&ticket),
         &text,
     )
+}
+
+fn phase(ticket: &Ticket) -> String {
+    let meaning = match ticket.phase.as_str() {
+        "planned" => "the victims' frameworks have not been notified yet",
+        "notified" => "the victims may run until the deadline",
+        "releasing" => "the victims are stopping",
+        "earmarked" => "the resources are free and held for the claim",
+        "consumed" if ticket.claim.is_empty() => "all victims have ended",
+        "consumed" => "the claim has received the resources",
+        "expired" => "the claim did not use the resources in time",
+        _ => return ticket.phase.clone(),
+    };
+    format!("{}: {meaning}", ticket.phase)
+}
+
+fn sheet(ticket: &Ticket) -> String {
+    let launched = match ticket.launched {
+        0 => String::new(),
+        tasks => format!("{tasks} of the claim's tasks"),
+    };
+    let is_over = OVER.contains(&ticket.phase.as_str());
+    let mut text = words::sheet(&[
+        ("ticket", ticket.id.clone()),
+        ("rule", rule(ticket)),
+        ("phase", phase(ticket)),
+        ("for", beneficiary(ticket)),
+        ("role", ticket.role.clone()),
+        ("opened", format!("{} ago", words::ago(ticket.opened_ms))),
+        if is_over {
+            ("ended", format!("{} ago", words::ago(ticket.ended_ms)))
+        } else {
+            ("deadline", until(ticket.deadline_ms))
+        },
+        ("launched", launched),
+        ("reason", ticket.reason.clone()),
+        ("answers", ticket.answers.join("; ")),
+    ]);
+    for place in &ticket.places {
+        text += &format!("\n{}", place.node);
+        if place.slots > 0 && !is_over {
+            let need = words::amounts(&place.need);
+            text += &format!("  {need} for {} of the claim's tasks", place.slots);
+        }
+        if place
+            .freed
+            .as_ref()
+            .is_some_and(|it| *it != Resources::default())
+        {
+            text += &format!("  freed {}", words::amounts(&place.freed));
+        }
+        text += "\n";
+        for victim in &place.victims {
+            let run = victim.run.as_ref().and_then(|run| run.run.as_ref());
+            let run = run.map(|run| format!("{}#{}", run.task, run.attempt));
+            text += &format!("  {}/{}", victim.framework, run.unwrap_or_default());
+            if !victim.role.is_empty() {
+                text += &format!("  role {}", victim.role);
+            }
+            text += &format!("  {}\n", victim.end);
+        }
+    }
+    text
 }
 
 async fn cancel(client: &Client, ticket: String, reason: Option<String>) -> Outcome {

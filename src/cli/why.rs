@@ -62,6 +62,7 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
             && elements.iter().any(|it| it.state() == JobState::Pending)
         {
             answer.reasons.splice(0..0, held_back(&row));
+            answer.helps.splice(0..0, unblock(&row));
         }
     }
     Ok(answer)
@@ -93,6 +94,25 @@ pub fn held_back(row: &JobRow) -> Option<Reason> {
     })
 }
 
+/// The command that lifts the setting which holds the job back.
+fn unblock(row: &JobRow) -> Option<Help> {
+    let (job, code) = (&row.job, held_back(row)?.code.parse::<Code>().ok()?);
+    let (text, change) = if code == Code::Held {
+        ("release it", "release")
+    } else if code == Code::BeginTime {
+        ("let it begin now", "set --begin now")
+    } else if code == Code::Throttled {
+        ("remove its throttle", "set --throttle 0")
+    } else {
+        ("drop its dependency", "set --dependency ''")
+    };
+    Some(Help {
+        who: "change".to_owned(),
+        text: text.to_owned(),
+        command: format!("mete batch {change} {job}"),
+    })
+}
+
 /// The job whose claim stands for this one: that of its executors, if it has such.
 #[must_use]
 pub fn claimant(row: &JobRow) -> &str {
@@ -111,6 +131,7 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
             // Nothing is asked of the master for a job that is held back as a whole.
             if let Some(held) = held_back(&row) {
                 return Ok(ExplainResponse {
+                    helps: unblock(&row).into_iter().collect(),
                     title: row.job,
                     state: "waiting".to_owned(),
                     reasons: vec![held],
@@ -198,11 +219,17 @@ fn text(answer: &ExplainResponse, nodes: bool) -> String {
     text
 }
 
+/// The width of a column with these cells.
+fn widest<'a>(cells: impl Iterator<Item = &'a String>) -> usize {
+    cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+}
+
 fn reasons(answer: &ExplainResponse) -> String {
     if answer.reasons.is_empty() {
         return String::new();
     }
-    let mut text = format!("\n{:<10} {:<16} DETAIL\n", "LAYER", "REASON");
+    let width = widest(answer.reasons.iter().map(|it| &it.code)).max("REASON".len());
+    let mut text = format!("\n{:<10} {:<width$}  DETAIL\n", "LAYER", "REASON");
     for reason in &answer.reasons {
         let amounts: Vec<String> = reason
             .amounts
@@ -227,7 +254,10 @@ fn reasons(answer: &ExplainResponse) -> String {
         } else {
             amounts.join("; ")
         };
-        text += &format!("{:<10} {:<16} {detail}{since}\n", reason.layer, reason.code);
+        text += &format!(
+            "{:<10} {:<width$}  {detail}{since}\n",
+            reason.layer, reason.code
+        );
     }
     text
 }
@@ -243,8 +273,8 @@ fn shown(kind: &str, amount: u64) -> String {
 
 fn funnel(answer: &ExplainResponse) -> String {
     let mut text = format!("\n{} nodes\n", answer.nodes_total);
+    let width = widest(answer.nodes.iter().map(|it| &it.code));
     for group in &answer.nodes {
-        let sign = if group.code == "FIT" { "=" } else { "-" };
         let named: Vec<&str> = group
             .nodes
             .iter()
@@ -259,11 +289,10 @@ fn funnel(answer: &ExplainResponse) -> String {
         } else {
             String::new()
         };
-        let count = format!("{sign}{}", group.count);
         let names = format!("{}{more}", named.join(" "));
         text += &format!(
-            "{count:>5}  {:<16} {}   {names}\n",
-            group.code, group.detail
+            "{:>5}  {:<width$}  {}   {names}\n",
+            group.count, group.code, group.detail
         );
     }
     text
@@ -306,8 +335,10 @@ pub fn help_facts(help: &Help) -> Value {
 /// Advice as people read it, a line for each piece.
 #[must_use]
 pub fn helps_text(helps: &[Help]) -> String {
+    let with_command = helps.iter().filter(|help| !help.command.is_empty());
+    let width = widest(with_command.map(|help| &help.text));
     let lines = helps.iter().map(|help| {
-        let line = format!("  {:<7}  {:<50}  {}", help.who, help.text, help.command);
+        let line = format!("  {:<7}  {:<width$}  {}", help.who, help.text, help.command);
         line.trim_end().to_owned() + "\n"
     });
     lines.collect()
@@ -386,9 +417,23 @@ mod tests {
         };
         assert!(at("NO_CAPACITY  wants 8 cpu") < at("LAYER"));
         at("cpu want 8, have 2, short by 6");
-        at("-3  CPU_SHORT");
+        at("    3  CPU_SHORT");
         at("n1 and 2 more");
         at("mete task list");
+    }
+
+    #[test]
+    fn a_long_code_widens_its_column() {
+        let mut answer = answer();
+        answer.reasons.push(Reason {
+            code: Code::QuotaBorrowExhausted.to_string(),
+            detail: "long".to_owned(),
+            ..Reason::default()
+        });
+        let table = reasons(&answer);
+        let column = |cell: &str| table.lines().find_map(|line| line.find(cell));
+        assert_eq!(column("long"), column("DETAIL"), "{table}");
+        assert_eq!(column("cpu want"), column("DETAIL"), "{table}");
     }
 
     #[test]

@@ -1,12 +1,22 @@
 //! `mete service start`: the service framework.
 
+use std::time::Duration;
+
 use mete_model::Code;
+use mete_model::quota::Band;
+use mete_proto::convert::write_band;
+use mete_proto::types::v1::{Claim, ClaimTerms, Shape};
 
 use super::batch::{from_sdk, is_restored};
 use super::stop_signal;
+use crate::cli::batch::preflight;
+use crate::cli::support::client::Cluster;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 use crate::settings::service::Service;
+
+/// The framework starts without the check of its band if no leader answers in this time.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the service framework until it is told to stop; its tasks go on.
 ///
@@ -22,6 +32,9 @@ pub async fn start(settings: &Service) -> Outcome {
                 "or as task.command in a file",
             ));
     }
+    if settings.band > Band::default() {
+        check_band(settings).await?;
+    }
     let Service { name, count, .. } = settings;
     note(&format!(
         "keeps {count} tasks '{name}' running; they go on without it: mete framework rm {name} \
@@ -33,6 +46,27 @@ pub async fn start(settings: &Service) -> Outcome {
             return ended.map_err(|error| advised(from_sdk(&error), &settings.role));
         }
     }
+}
+
+/// Refuses a band that the role may not use, which the pool would lower without a word.
+async fn check_band(settings: &Service) -> Outcome {
+    let claim = Claim {
+        id: "service".to_owned(),
+        role: settings.role.clone(),
+        shape: Some(Shape {
+            cpu_milli: settings.cpus.0,
+            memory_bytes: settings.memory.0,
+            ..Shape::default()
+        }),
+        count: 1,
+        terms: Some(ClaimTerms {
+            band: write_band(settings.band).into(),
+            ..ClaimTerms::default()
+        }),
+        ..Claim::default()
+    };
+    let cluster = Cluster::new(settings.masters.clone(), CHECK_TIMEOUT);
+    preflight::check_claim(&cluster, &claim).await
 }
 
 /// A role that is not there is the first thing that is missing in a new cluster.

@@ -9,7 +9,7 @@ use mete_agent::device::{Attribute, ClassRule, Part, Plugins};
 use mete_agent::discover::cpu::{format_list, parse_list};
 use mete_agent::runtime::view::View;
 use mete_model::quantity::LARGEST;
-use mete_model::quota::CountedName;
+use mete_model::quota::{Band, CountedName};
 use mete_model::text::is_printable;
 use mete_model::{Bytes, ClassPath, DeviceId, MilliCpu, RolePath, Span};
 
@@ -87,6 +87,12 @@ pub const VIEW: Kind<View> = Kind {
         View::Own => "own".to_owned(),
         View::Host => "host".to_owned(),
     },
+};
+
+/// The band of a claim.
+pub const BAND: Kind<Band> = Kind {
+    read: values::band,
+    show: |band| band.as_str().to_owned(),
 };
 
 /// A role, by its path.

@@ -1,11 +1,12 @@
 //! What the service framework is told.
 
+use mete_model::quota::Band;
 use mete_model::{Bytes, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::Config;
 
 use super::batch::{WITHOUT_FRAMEWORK, faults_of};
-use super::kinds::{BYTES, CPUS, FEW, FRAMEWORK, KEEP, ROLE, TEXT, TIME};
+use super::kinds::{BAND, BYTES, CPUS, FEW, FRAMEWORK, KEEP, ROLE, TEXT, TIME};
 use super::{Daemon, alike};
 
 type Setting = super::Setting<Service>;
@@ -27,6 +28,8 @@ pub struct Service {
     pub cpus: MilliCpu,
     /// Memory of each.
     pub memory: Bytes,
+    /// The band of their claim.
+    pub band: Band,
     /// argv of each.
     pub command: Vec<String>,
     /// What happens to each while its node is not heard from.
@@ -43,6 +46,7 @@ impl Default for Service {
             count: 1,
             cpus: MilliCpu(500),
             memory: Bytes(64 << 20),
+            band: Band::default(),
             command: Vec::new(),
             partition: Partition::default(),
         }
@@ -64,7 +68,9 @@ impl Service {
                 task,
                 name: self.name.clone(),
                 count: self.count,
-                claim: Claim::cpu_milli(self.cpus.0).memory(self.memory),
+                claim: Claim::cpu_milli(self.cpus.0)
+                    .memory(self.memory)
+                    .band(self.band),
             }],
         }
     }
@@ -140,6 +146,13 @@ fn task() -> Vec<Setting> {
             &mut service.memory
         })
         .flag("memory", "SIZE"),
+        Setting::one(
+            "task.band",
+            "Priority across roles: spill, batch, production or system, up to the role's max_band",
+            BAND,
+            |service| &mut service.band,
+        )
+        .flag("band", "BAND"),
         Setting::maybe(
             "task.replace_after",
             "Start a task anew elsewhere when its node has been unreachable for so long; otherwise \

@@ -6,6 +6,7 @@ use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, FrameworkId};
 
 use crate::allocate;
+use crate::explain::{Explanation, explain};
 use crate::round::{Dirty, Limits, Placement, Waiting};
 use crate::view::{Change, ClaimView, View};
 
@@ -20,6 +21,8 @@ pub struct Preview {
     pub placed: BTreeMap<AgentId, u32>,
     /// Why the others would wait; `None` when none would.
     pub waiting: Option<Waiting>,
+    /// What each agent lacks for those that would wait.
+    pub explanation: Option<Explanation>,
 }
 
 /// Adds claims of one framework to a copy of the view and serves them: a preview for each claim, in
@@ -67,6 +70,8 @@ pub fn preview(
         .map(|id| {
             let mut preview = previews.remove(id).unwrap_or_default();
             preview.waiting = preview.waiting.filter(|_| waits(id));
+            let waiting = preview.waiting.as_ref();
+            preview.explanation = waiting.and_then(|_| explain(&view, framework, id));
             preview
         })
         .collect()

@@ -549,7 +549,7 @@ impl Happened {
                 ("role_set", path.to_string(), text, actor)
             }
             What::TicketOpened(id, cause) => {
-                let text = format!("takes capacity back by {}", cause.as_str());
+                let text = format!("preempts tasks: {}", cause.label());
                 ("ticket_opened", id.to_string(), text, "")
             }
             What::TicketEvicts(id) => {

@@ -17,10 +17,12 @@
 //! watch.rs                changes after a revision
 //! why.rs why/             why something waits
 //! what_if.rs              what new claims would get
+//! admission.rs            a new claim against its role's quota
 //! plans.rs edits.rs       what a change of roles would come to; those that were made
 //! roles.rs                what roles are entitled to, as long as somebody watches
 //! ```
 
+pub mod admission;
 pub mod cluster;
 pub mod edits;
 pub mod feed;

@@ -257,7 +257,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         phase: write_phase(run.phase).into(),
         reason: reason.map(|code| code.to_string()).unwrap_or_default(),
         message: last
-            .map(|status| status.message.clone())
+            .map(|status| crate::preemption_text::message(state, run, status).into_owned())
             .unwrap_or_default(),
         resources: Some(write_resources(&run.resources)),
         labels,

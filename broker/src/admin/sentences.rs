@@ -21,6 +21,11 @@ pub(super) fn amount(kind: &str, value: u64) -> String {
     }
 }
 
+/// `1 task`, `3 tasks`.
+pub(super) fn tasks(count: usize) -> String {
+    format!("{count} {}", if count == 1 { "task" } else { "tasks" })
+}
+
 /// The sentence of a decision, with its numbers.
 #[must_use]
 pub(super) fn detail_of(record: &Record) -> String {
@@ -178,7 +183,7 @@ fn plain(code: Code) -> String {
         ),
         (
             Code::Reclaiming,
-            "what it is owed is being taken back from others: mete ticket list",
+            "other tasks are being preempted for it: mete ticket list",
         ),
         (
             Code::Earmarked,

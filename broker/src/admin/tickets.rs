@@ -3,7 +3,7 @@
 use mete_model::FrameworkId;
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::write_run_ref;
-use mete_state::{Place, Said, State, Ticket, Victim};
+use mete_state::{Place, Run, Said, State, Ticket, Victim};
 
 use super::rows::{amounts, framework_name};
 
@@ -48,6 +48,7 @@ pub(super) fn row(state: &State, ticket: &Ticket) -> wire::Ticket {
             .collect(),
         reason: ticket.reason.clone(),
         answers: answers.collect(),
+        launched: ticket.launched,
     }
 }
 
@@ -57,6 +58,7 @@ fn place_row(state: &State, place: &Place) -> wire::TicketPlace {
         framework: name(state, victim.framework),
         run: Some(write_run_ref(victim.framework, &victim.run)),
         end: victim.end.word().to_owned(),
+        role: run_of(state, victim).map_or(String::new(), |run| run.role.to_string()),
     };
     wire::TicketPlace {
         agent_id: place.agent.to_string(),
@@ -64,7 +66,14 @@ fn place_row(state: &State, place: &Place) -> wire::TicketPlace {
         slots: u32::try_from(place.slots.len()).unwrap_or(u32::MAX),
         need: Some(amounts(&mete_model::quota::Charge::of(&place.need()))),
         victims: place.victims.iter().map(victim).collect(),
+        freed: Some(amounts(&mete_model::quota::Charge::of(&place.freed))),
     }
+}
+
+/// The victim's run, live or in history.
+pub(super) fn run_of<'a>(state: &'a State, victim: &Victim) -> Option<&'a Run> {
+    let live = state.run(victim.framework, &victim.run);
+    live.or_else(|| state.past_run(victim.framework, &victim.run))
 }
 
 fn name(state: &State, framework: FrameworkId) -> String {

@@ -4,20 +4,26 @@
 //! share a copy until it is too old, so that the loop's part is bounded however many ask: with
 //! 10 000 agents a copy takes it 20 to 30 ms (optimised), so it serves for 2 to 3 s.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_allocator::preview::{Preview, preview};
 use mete_allocator::{ClaimView, View};
-use mete_model::{Claim, Code, FrameworkId, Span};
+use mete_model::quota::Band;
+use mete_model::{Claim, ClaimId, Code, FrameworkId, Span};
 use mete_proto::convert::{At, read_claims, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{Problem, find, views, why};
+use super::why::constraints;
+use super::why::preemption::{self, Finding};
+use super::{Problem, admission, find, views, why};
+use crate::guard::run_guarded_here;
 use crate::handle::Handle;
+use crate::leader::rehearsal::forecast;
 use crate::master::Master;
 use crate::request::Refusal;
 
@@ -39,6 +45,9 @@ const SERVES: u32 = 100;
 
 /// However long that was, a copy is not used after this.
 const OLDEST: Duration = Duration::from_secs(20);
+
+/// An answer goes out without a preemption forecast that takes longer than this.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leader's view at some moment.
 #[derive(Debug)]
@@ -76,14 +85,65 @@ pub struct WhatIf {
     handle: Handle,
     /// Held by the one preview that is worked out.
     copied: Arc<Mutex<Option<Copied>>>,
+    /// Held by the one preemption forecast that runs.
+    forecasting: Arc<Mutex<()>>,
 }
 
 impl WhatIf {
     /// With this door to the loop.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
-        let copied = Arc::default();
-        Self { handle, copied }
+        Self {
+            handle,
+            copied: Arc::default(),
+            forecasting: Arc::default(),
+        }
+    }
+
+    /// Forecasts the preemptions that the leader would begin for these claims.
+    async fn preemptions(
+        &self,
+        framework: FrameworkId,
+        claims: Vec<Claim>,
+    ) -> BTreeMap<ClaimId, Finding> {
+        let work = async {
+            let turn = Arc::clone(&self.forecasting).lock_owned().await;
+            let cast = self.handle.read(|master| {
+                let leader = master.leader()?;
+                Some(master.read_state(|state| (leader.cast(state), state.revision())))
+            });
+            let (cast, revision) = cast.await.ok()??;
+            let findings = move || {
+                let _turn = turn;
+                let state = run_guarded_here(|| forecast(cast, framework, claims.clone()))
+                    .inspect_err(|panic| tracing::error!(%panic, "a preemption forecast panicked"))
+                    .ok()??;
+                let findings = claims.into_iter().filter_map(|claim| {
+                    let finding = preemption::forecast((&state, revision), framework, &claim.id)?;
+                    Some((claim.id, finding))
+                });
+                Some(findings.collect())
+            };
+            tokio::task::spawn_blocking(findings).await.ok()?
+        };
+        let findings = tokio::time::timeout(FORECAST_TIMEOUT, work).await;
+        findings.ok().flatten().unwrap_or_default()
+    }
+
+    /// Forecasts the preemption for a declared claim that has no ticket yet.
+    pub(super) async fn next_preemption(
+        &self,
+        framework: FrameworkId,
+        id: &ClaimId,
+    ) -> Option<Finding> {
+        let claim = {
+            let state = self.handle.state();
+            if state.tickets_of_claim(framework, id).next().is_some() {
+                return None;
+            }
+            state.claim(framework, id)?.claim.clone()
+        };
+        self.preemptions(framework, vec![claim]).await.remove(id)
     }
 
     /// Puts a new copy where the old one does not serve any more.
@@ -147,13 +207,27 @@ impl WhatIf {
         let failed = || Refusal::new(Code::Internal, "the preview has failed");
         let previews = previews.await.map_err(|_panicked| failed())?;
         let (revision, previews) = previews.ok_or_else(failed)?;
+        let mut waiting = previews.iter().filter_map(|it| it.waiting.as_ref());
+        let mut preemptions = if waiting.any(|it| preemption::may_resolve(it.reason)) {
+            self.preemptions(framework, claims.clone()).await
+        } else {
+            BTreeMap::new()
+        };
         let state = self.handle.state();
         Ok(wire::PreviewResponse {
             revision,
             claims: claims
                 .iter()
                 .zip(previews)
-                .map(|(claim, preview)| told(&state, framework, claim, &preview))
+                .map(|(claim, preview)| {
+                    told(
+                        &state,
+                        framework,
+                        claim,
+                        &preview,
+                        preemptions.remove(&claim.id),
+                    )
+                })
                 .collect(),
         })
     }
@@ -171,6 +245,9 @@ fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), P
                 framework.name, claim.role
             );
             return Err(Problem::field(&format!("claims[{at}].role"), fault));
+        }
+        if claim.terms.band > Band::default() {
+            admission::check_band(state, &claim.role, claim.terms.band)?;
         }
     }
     Ok(())
@@ -197,6 +274,7 @@ fn told(
     framework: FrameworkId,
     claim: &Claim,
     preview: &Preview,
+    preemption: Option<Finding>,
 ) -> wire::ClaimPreview {
     let starting = preview
         .placed
@@ -230,7 +308,12 @@ fn told(
     let (reason, helps) = preview
         .waiting
         .as_ref()
-        .map(|waiting| why::of_waiting(state, framework, claim, waiting))
+        .map(|waiting| {
+            let is_relevant = constraints::may_cause(waiting.reason, waiting.short.as_ref());
+            let explanation = preview.explanation.as_ref().filter(|_| is_relevant);
+            preemption
+                .unwrap_or_else(|| why::of_waiting(state, framework, claim, (waiting, explanation)))
+        })
         .unzip();
     wire::ClaimPreview {
         claim: claim.id.to_string(),
@@ -246,8 +329,6 @@ fn told(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use mete_allocator::{Change, FrameworkView};
     use mete_model::quota::Charge;
 

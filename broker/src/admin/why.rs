@@ -5,10 +5,13 @@
 //! numbers; sentences are made here, when somebody asks.
 
 mod claim;
+pub(super) mod constraints;
 mod others;
+pub(super) mod preemption;
 mod quota;
 mod task;
 
+use mete_allocator::explain::Explanation;
 use mete_allocator::{Bound, Short, Waiting};
 use mete_model::{Claim, Code, FrameworkId, Timestamp};
 use mete_proto::convert::{At, whole};
@@ -17,6 +20,7 @@ use mete_state::State;
 
 use super::rows::framework_name;
 use super::sentences::{amount, detail_of, held_back, sentence};
+use super::what_if::WhatIf;
 use super::{Feed, Problem, find, views};
 use crate::handle::Handle;
 
@@ -30,6 +34,7 @@ const LONGEST_NAME: usize = 600;
 pub async fn explain(
     handle: &Handle,
     feed: &Feed,
+    what_if: &WhatIf,
     request: wire::ExplainRequest,
 ) -> Result<wire::ExplainResponse, Problem> {
     let subject = read(&request)?;
@@ -37,10 +42,10 @@ pub async fn explain(
     views::at_present(handle).await?;
     let name = request.name.as_str();
     match subject {
-        wire::Subject::Job => claim::job(handle, name, request.nodes).await,
+        wire::Subject::Job => claim::job(handle, what_if, name, request.nodes).await,
         wire::Subject::Claim => {
             let (framework, id) = find::claim(&handle.state(), name)?;
-            claim::one(handle, framework, id, request.nodes).await
+            claim::one(handle, what_if, framework, id, request.nodes).await
         }
         wire::Subject::Task => {
             let (framework, run) = find::task(&handle.state(), name)?;
@@ -138,6 +143,12 @@ fn layer(code: Code) -> &'static str {
 
 /// What to ask for in place of what no node can hold.
 fn less(short: &Short) -> String {
+    if short.kind == "nodes" {
+        return "relax its constraints, or tolerate the taint".to_owned();
+    }
+    if short.kind == "tasks" || short.kind == "sets" {
+        return "start fewer tasks together, or relax its constraints".to_owned();
+    }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
         return format!("ask for something else: no node has {none}");
@@ -160,29 +171,33 @@ pub(super) fn of_waiting(
     state: &State,
     framework: FrameworkId,
     claim: &Claim,
-    waiting: &Waiting,
+    (waiting, explanation): (&Waiting, Option<&Explanation>),
 ) -> (wire::Reason, Vec<wire::Help>) {
     let (code, short) = (waiting.reason, waiting.short.as_ref());
     let behind = waiting
         .behind
         .as_ref()
         .map(|(framework, claim)| format!("{}/{claim}", framework_name(state, *framework)));
-    let detail = waiting.bound.as_ref().map_or_else(
+    let mut detail = waiting.bound.as_ref().map_or_else(
         || sentence(code, short, behind.as_deref()),
         |bound| held_back(code, bound),
     );
+    if let Some(explanation) = explanation {
+        detail = constraints::named(detail, claim, explanation);
+    }
     let mut first = reason(code.as_str(), layer(code), detail);
     let bound = waiting.bound.as_ref();
     first.amounts = quota::arithmetic(short, bound);
     let name = framework_name(state, framework);
     (
         first,
-        helps(code, (short, bound), &name, claim.role.as_str()),
+        helps(state, code, (short, bound), &name, claim.role.as_str()),
     )
 }
 
 /// What helps where the quota holds a claim back.
 fn helps_of_quota(
+    state: &State,
     code: Code,
     role: &str,
     (short, bound): (Option<&Short>, Option<&Bound>),
@@ -198,46 +213,44 @@ fn helps_of_quota(
             help("wait", "tasks that end give theirs back", holders)
         }]);
     }
-    let (first, flag) = if code == Code::QuotaLimit {
-        ("what ends in the role makes room", "limit")
+    let (wait, setting, plan) = if code == Code::QuotaLimit {
+        let plan = bound.and_then(|bound| quota::raise_limit(state, bound));
+        let wait = "tasks of the role end and make room";
+        let can_fit = bound.is_none_or(|bound| bound.want <= bound.most);
+        let smaller = help("change", "ask for less: it exceeds the limit by itself", "");
+        let wait = if can_fit {
+            help("wait", wait, "mete quota tree")
+        } else {
+            smaller
+        };
+        (wait, "limit", plan)
     } else if code == Code::FairWait || code == Code::QuotaBorrowExhausted {
-        ("tasks of others that end make room", "guarantee")
+        let plan = bound.and_then(|bound| quota::raise_guarantee(state, role, bound));
+        let wait = "other tasks end, or are preempted for fair share";
+        (help("wait", wait, "mete quota tree"), "guarantee", plan)
     } else {
         return None;
     };
-    Some(vec![
-        help("wait", first, "mete quota tree"),
+    let raise = plan.map(|plan| {
         help(
             "admin",
-            format!("see what a higher {flag} would do"),
-            quota::plan(code, role, bound),
-        ),
-    ])
-}
-
-/// What helps where a job waits by its user's will.
-fn help_of_jobs(code: Code) -> Option<wire::Help> {
-    if code == Code::Throttled {
-        let what = "some of it end, or it is submitted with a greater throttle";
-        return Some(help("wait", what, "mete submit --throttle N"));
-    }
-    if code == Code::Held {
-        return Some(help("change", "release it", "mete batch release JOB"));
-    }
-    let is_early = code == Code::BeginTime || code == Code::Dependency;
-    let what = "its time comes, or the jobs before it end";
-    is_early.then(|| help("wait", what, "mete batch list"))
+            format!("see what a higher {setting} would do"),
+            plan,
+        )
+    });
+    Some([wait].into_iter().chain(raise).collect())
 }
 
 /// What helps against a reason of the part "waiting".
 fn helps(
+    state: &State,
     code: Code,
     (short, bound): (Option<&Short>, Option<&Bound>),
     framework: &str,
     role: &str,
 ) -> Vec<wire::Help> {
     let show = format!("mete framework show {framework}");
-    let revive = format!("mete framework set {framework} --revive {role}");
+    let revive = format!("mete framework set {framework} --revive={role}");
     let free = || {
         help(
             "wait",
@@ -245,7 +258,7 @@ fn helps(
             "mete task list --state running",
         )
     };
-    if let Some(helps) = helps_of_quota(code, role, (short, bound)) {
+    if let Some(helps) = helps_of_quota(state, code, role, (short, bound)) {
         return helps;
     }
     if code == Code::Infeasible {
@@ -254,7 +267,7 @@ fn helps(
             help("change", text, "mete node list"),
             help(
                 "admin",
-                "add a node that is large enough",
+                "add a node that can run it",
                 "mete agent start --help",
             ),
         ];
@@ -271,7 +284,7 @@ fn helps(
         ];
     }
     if code == Code::Order {
-        let weight = format!("mete quota set {role} --weight 2");
+        let weight = quota::raise_weight(state, role);
         return vec![
             free(),
             help("change", "raise the claim's priority inside its role", ""),
@@ -319,17 +332,22 @@ fn helps(
         ];
     }
     if code == Code::LumpBlocked {
-        let reserve = format!("mete quota plan {role} --reserve KIND=AMOUNT");
+        let show = format!("mete quota show {role}");
         return vec![
             help("wait", "one of the large tasks ends", "mete task list"),
-            help("admin", "keep a part of the guarantee idle", reserve),
+            help(
+                "admin",
+                "give the role a reserve, which is never lent",
+                show,
+            ),
         ];
     }
     if code == Code::Ending {
         return vec![help("wait", "tasks end by themselves", "mete task list")];
     }
-    if let Some(help) = help_of_jobs(code) {
-        return vec![help];
+    if layer(code) == "framework" {
+        let text = "the job's own settings hold it back";
+        return vec![help("wait", text, "mete batch list")];
     }
     vec![help(
         "wait",
@@ -373,7 +391,7 @@ mod tests {
             let text = sentence(*code, None, None);
             assert!(!text.contains(code.as_str()), "{code} has no words: {text}");
             assert!(seen.insert(text), "{code} shares its sentence");
-            let helps = helps(*code, (None, None), "batch", "ml");
+            let helps = helps(&State::default(), *code, (None, None), "batch", "ml");
             assert_eq!(helps.is_empty(), *code == Code::NothingWaits, "{code}");
         }
     }

@@ -11,9 +11,7 @@ use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, RunId, Status};
 use mete_proto::agent::v1 as agent_wire;
 use mete_proto::agent::v1::master_message::Message;
-use mete_proto::convert::{
-    write_resources, write_run, write_run_ref, write_size, write_spec, write_status,
-};
+use mete_proto::convert::{write_resources, write_run, write_run_ref, write_size, write_spec};
 use mete_proto::framework::v1 as framework_wire;
 use mete_proto::types::v1::RunRef;
 use mete_state::{AgentCondition, Effect, Run, State};
@@ -261,11 +259,9 @@ impl Dispatched {
             let mergeable = (!status.phase.is_terminal()).then(|| run.clone());
             let event = framework_wire::Event {
                 revision,
-                event: Some(framework_wire::event::Event::Status(write_status(
-                    framework,
-                    status,
-                    record.agent.to_string(),
-                ))),
+                event: Some(framework_wire::event::Event::Status(
+                    crate::preemption_text::status(state, record, status),
+                )),
             };
             self.tell(framework, ToFramework::Event(Box::new(event), mergeable));
         }
@@ -316,7 +312,7 @@ impl Dispatched {
                     cause: ticket.cause.to_string(),
                     within_ms: ticket.deadline.since(state.clock()).0,
                     runs: runs.map(|(_, victim)| write_run(&victim.run)).collect(),
-                    because: ticket.because(),
+                    because: crate::preemption_text::ticket(ticket),
                 },
             )),
         };

@@ -8,7 +8,7 @@
 use std::ops::Bound;
 
 use mete_model::{AgentId, ClaimId, FrameworkId, RunId};
-use mete_proto::convert::{write_claim, write_phase, write_resources, write_run, write_status};
+use mete_proto::convert::{write_claim, write_phase, write_resources, write_run};
 use mete_proto::framework::v1::{
     AgentCondition as WireCondition, Event, RunStatus, Snapshot, SnapshotEnd, Subscribed, event,
 };
@@ -18,6 +18,7 @@ use prost::Message as _;
 
 use super::dispatch::write_condition;
 use super::returning::Returning;
+use crate::preemption_text;
 use crate::session::framework::{Source, Step};
 
 /// Bytes of one page, roughly.
@@ -238,7 +239,7 @@ pub fn write_run_status(
         agent_condition_since_ms: agent.filter(|_| !is_ready).map_or(0, |agent| agent.since.0),
         unacknowledged: run
             .unacknowledged()
-            .map(|status| write_status(run.framework, status, run.agent.to_string()))
+            .map(|status| preemption_text::status(state, run, status))
             .collect(),
         node_address: agent.map_or_else(String::new, |agent| agent.inventory.node_address.clone()),
         replaceable_since_ms: places

@@ -7,6 +7,7 @@
 //! the next hour, which goes on with and without the change. First the cluster comes to rest as it
 //! is, so that what happens after a change happens because of it.
 
+mod forecast;
 mod outlook;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use crate::machine::Done;
 use crate::mint::Counted;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
+pub use forecast::forecast;
 pub use outlook::{Edit, Leaving, Outlook};
 
 /// Rounds within which a cluster has to come to rest; then the outlook says that it is not whole.
@@ -99,6 +101,7 @@ impl LeaderTerm {
 /// The rejection that the change itself would get.
 pub fn rehearse(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     let mut rehearsal = Rehearsal::begin(cast)?;
+    rehearsal.term.reclaim.leave_out_fairness();
     let change = Command::ChangeRoles(change);
     let stamped = Stamped {
         at: rehearsal.now.at,
@@ -164,7 +167,6 @@ impl Rehearsal {
         let (timing, mint) = (cast.timing, Box::new(Counted::new(0)));
         let mut term = LeaderTerm::begin(cast.term, timing, mint, String::new(), &state, now);
         term.attend(cast, &state, now);
-        term.reclaim.leave_out_fairness();
         let stopping = state.all_runs().filter(|run| run.kill.is_some());
         let stopping = stopping.map(|run| (run.framework, run.id.clone()));
         Ok(Self {

@@ -39,4 +39,5 @@ mod slow_disk;
 mod story;
 mod trio;
 mod why;
+mod why_preemption;
 mod world;

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::problem::from_problem;
 use crate::admin::what_if::WhatIf;
-use crate::admin::{Feed, why};
+use crate::admin::{Feed, admission, why};
 use crate::handle::Handle;
 
 /// The service.
@@ -38,7 +38,23 @@ impl ExplainService for Explain {
         &self,
         request: Request<wire::ExplainRequest>,
     ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let answer = why::explain(&self.handle, &self.feed, request.into_inner()).await;
+        let answer = why::explain(
+            &self.handle,
+            &self.feed,
+            &self.what_if,
+            request.into_inner(),
+        )
+        .await;
+        answer
+            .map(Response::new)
+            .map_err(|problem| from_problem(&problem))
+    }
+
+    async fn check_claim(
+        &self,
+        request: Request<wire::CheckClaimRequest>,
+    ) -> Result<Response<wire::CheckClaimResponse>, Status> {
+        let answer = admission::check(&self.handle, request.into_inner()).await;
         answer
             .map(Response::new)
             .map_err(|problem| from_problem(&problem))

@@ -50,7 +50,10 @@ pub(crate) fn reserves(job: &Job) -> bool {
 }
 
 fn terms(job: &Job) -> Option<types::ClaimTerms> {
-    let mut terms = types::ClaimTerms::default();
+    let mut terms = types::ClaimTerms {
+        band: job.spec.band,
+        ..types::ClaimTerms::default()
+    };
     if job.spec.gang {
         terms.min = u32::try_from(job.least()).unwrap_or(u32::MAX);
         terms.barrier = true;

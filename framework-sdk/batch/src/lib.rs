@@ -139,7 +139,7 @@ where
 {
     let roles = config.session.roles.clone();
     let (session, events) = Session::open(config.session)?;
-    let (shared, commands) = Shared::new(session.clone(), roles);
+    let (shared, commands) = Shared::new(session.clone(), roles, config.clock);
     let api = BatchServiceServer::new(Api::new(shared.clone()))
         .max_decoding_message_size(service::MOST_BYTES.saturating_add(input::MOST_BYTES))
         .max_encoding_message_size(service::MOST_BYTES);

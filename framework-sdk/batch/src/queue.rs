@@ -527,7 +527,7 @@ impl Queue {
         let ran = present.ended.since(present.started).0;
         element.exit = update.exit;
         let cancelling = element.state == State::Cancelling;
-        let end = self.warnings.end_of((number, at), update);
+        let end = self.warnings.end_of((number, at), update, present);
         let node = present.node.clone();
         let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
         let tries = Tries {

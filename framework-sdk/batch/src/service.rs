@@ -7,6 +7,7 @@ use std::time::Duration;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::batch_service_server::BatchService;
 use mete_proto::types::v1::Verdict;
+use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error, RunId, Session};
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -70,6 +71,7 @@ pub(crate) struct Shared {
     ready: watch::Sender<bool>,
     roles: Vec<String>,
     session: Session,
+    clock: fn() -> Timestamp,
 }
 
 impl std::fmt::Debug for Command {
@@ -86,6 +88,7 @@ impl Shared {
     pub(crate) fn new(
         session: Session,
         roles: Vec<String>,
+        clock: fn() -> Timestamp,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
         let (commands, receiver) = mpsc::channel(MOST_CALLS);
         let shared = Self {
@@ -96,6 +99,7 @@ impl Shared {
             ready: watch::Sender::new(false),
             roles,
             session,
+            clock,
         };
         (Arc::new(shared), receiver)
     }
@@ -330,12 +334,7 @@ impl Api {
             }
         })?;
         // What the broker would refuse at the launch must not be taken in: it would never run.
-        let job = Queue::check(
-            spec.clone(),
-            String::new(),
-            1,
-            mete_sdk::model::Timestamp(0),
-        )?;
+        let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
         crate::spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
         demand::claim(&job, 1, 0).map_err(|faults| Refused::field("spec", faults.to_string()))?;
         Ok(spec)
@@ -360,7 +359,7 @@ impl BatchService for Api {
         let spec = self.complete(spec, &input);
         let spec = spec.map_err(|refused| status(&refused))?;
         if request.dry_run {
-            let mut job = Queue::check(spec, request.key, u64::MAX, mete_sdk::model::Timestamp(0))
+            let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))
                 .map_err(|refused| status(&refused))?;
             let resolved = self.shared.read(|queue| queue.resolve(&mut job));
             resolved.map_err(|refused| status(&refused))?;
@@ -369,7 +368,13 @@ impl BatchService for Api {
                 0 => job.wanted(),
                 most => job.wanted().min(most),
             };
+            let now = (self.shared.clock)();
+            let blocked = self.shared.read(|queue| queue.would_block(&job, now));
             return Ok(Response::new(wire::SubmitResponse {
+                waits: blocked
+                    .as_ref()
+                    .map_or_else(String::new, |it| it.code.to_string()),
+                waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
                 elements,
                 claim: (!job.is_in_session()).then(|| demand::written(&job, grants)),

@@ -21,6 +21,11 @@ pub(crate) fn make_room(shared: &Arc<Shared>, notice: Reclaim) {
     // that comes late would delete the pod that tells what has happened.
     for run in notice.runs {
         let shared = Arc::clone(shared);
+        // The Eviction API writes its own message, so an event names the ticket and the rule.
+        if let Some(pod) = shared.pod(run.task.as_str()) {
+            let text = format!("preempted by {}", notice.because);
+            shared.say(&pod, ("Preempted", &text), false);
+        }
         tokio::spawn(tokio::time::timeout_at(notice.deadline, async move {
             loop {
                 // The watch may not know it yet.

@@ -1,7 +1,8 @@
 //! A submit that is only tried: when the job would start, or why not, as the leader works it out.
 
+use mete_model::Code;
 use mete_proto::batch::v1::SubmitResponse;
-use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest};
+use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest, Reason};
 use serde_json::{Value, json};
 
 use super::submit::noun;
@@ -31,6 +32,7 @@ pub async fn say(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
         })
         .await?;
     let preview = response.claims.into_iter().next().unwrap_or_default();
+    let preview = with_conditions(preview, answer);
     let revision = Some(response.revision);
     let (item, text) = (facts(answer, &preview), text(answer.elements, &preview));
     print_one(&client.style, "Submitted", revision, item, &text)?;
@@ -38,6 +40,30 @@ pub async fn say(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
         Outlook::Never => exit::INFEASIBLE,
         Outlook::Starts | Outlook::Waits | Outlook::Unspecified => 0,
     })
+}
+
+/// Puts the job's own conditions first. The leader sees only the claim.
+fn with_conditions(preview: ClaimPreview, answer: &SubmitResponse) -> ClaimPreview {
+    if answer.waits.is_empty() || preview.outlook() == Outlook::Never {
+        return preview;
+    }
+    let is_late = answer.waits == Code::Deadline.as_str();
+    ClaimPreview {
+        outlook: if is_late {
+            Outlook::Never
+        } else {
+            Outlook::Waits
+        }
+        .into(),
+        count: preview.count,
+        reason: Some(Reason {
+            code: answer.waits.clone(),
+            layer: "framework".to_owned(),
+            detail: answer.waits_detail.clone(),
+            ..Reason::default()
+        }),
+        ..ClaimPreview::default()
+    }
 }
 
 fn facts(answer: &SubmitResponse, preview: &ClaimPreview) -> Value {
@@ -60,9 +86,11 @@ fn facts(answer: &SubmitResponse, preview: &ClaimPreview) -> Value {
 fn text(elements: u32, preview: &ClaimPreview) -> String {
     let what = format!("a job of {elements} {}", noun(elements));
     let reason = preview.reason.as_ref();
+    let preempts = reason.is_some_and(|reason| reason.code == Code::Reclaiming.as_str());
     let reason = reason.map(|reason| format!("{}: {}", reason.code, reason.detail));
     let mut text = match preview.outlook() {
         Outlook::Never => format!("can never run on this cluster: {what}"),
+        Outlook::Waits if preempts => format!("would wait for preemption: {what}"),
         Outlook::Waits | Outlook::Unspecified => format!("would wait: {what}"),
         Outlook::Starts if preview.starting >= elements => {
             format!("would start now{}: {what}", places(preview))
@@ -110,7 +138,7 @@ fn places(preview: &ClaimPreview) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mete_proto::explain::v1::{NodeTasks, Reason};
+    use mete_proto::explain::v1::NodeTasks;
 
     use super::*;
 

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use mete_model::{Align, Bytes, Code, Level, MilliCpu, Span};
 use mete_proto::batch::v1::JobSpec;
+use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Layout, Shape};
 use serde::Deserialize;
 use toml::Spanned;
@@ -74,6 +75,7 @@ struct Task {
     devices: BTreeMap<String, Spanned<Amount>>,
     licences: BTreeMap<String, Spanned<Amount>>,
     priority: Option<i32>,
+    band: Option<Spanned<String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -200,6 +202,11 @@ impl Reader<'_> {
             pids_limit: file.limits.pids.map_or(0, u32::from),
             ..JobSpec::default()
         };
+        if let Some(text) = &file.task.band {
+            let band = values::band(text.get_ref())
+                .map_err(|fault| self.wrong(text, format!("task.band: {fault}")))?;
+            spec.set_band(write_band(band));
+        }
         let rules = (&file.when, &file.ends, &file.files, &file.places);
         rules::apply(rules, &mut spec);
         Ok(spec)
@@ -399,6 +406,14 @@ mod tests {
         let path = folder.path().join("job.toml");
         std::fs::write(&path, text).expect("written");
         read(&path, false)
+    }
+
+    #[test]
+    fn reads_the_band_and_names_the_line_of_an_unknown_one() {
+        let spec = read_text("[task]\nband = \"spill\"\n").expect("a job");
+        assert_eq!(spec.band(), mete_proto::types::v1::Band::Spill);
+        let error = read_text("[task]\nband = \"urgent\"\n").expect_err("no such band");
+        assert!(error.sentence.contains("line 2: task.band"), "{error}");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use mete_model::quota::{CountedName, Kind};
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::batch::v1::JobSpec;
+use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
 
 use super::{file, image, rules};
@@ -131,6 +132,9 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     spec.time_limit_ms = flags.time.map_or(spec.time_limit_ms, |time| time.0);
     spec.time_min_ms = flags.time_min.map_or(spec.time_min_ms, |time| time.0);
     spec.priority = flags.needs.priority.unwrap_or(spec.priority);
+    if let Some(band) = flags.needs.band {
+        spec.set_band(write_band(band));
+    }
     let rules = (&flags.when, &flags.ends, &flags.files, &flags.places);
     rules::apply(rules, spec);
     Ok(())

@@ -16,6 +16,7 @@ mod interactive;
 pub mod job;
 pub mod list;
 pub mod logs;
+pub mod preflight;
 pub mod remote;
 pub mod rules;
 pub mod run;
@@ -48,7 +49,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Run(flags) => {
             // Nothing ran: that is ours, not the command's.
             let client = Client::new(globals).map_err(CliError::of_ours)?;
-            run::run(&client, flags).await
+            Box::pin(run::run(&client, flags)).await
         }
         Batch::Exec(flags) => {
             let client = Client::new(globals).map_err(CliError::of_ours)?;

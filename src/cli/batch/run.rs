@@ -120,6 +120,12 @@ fn say_ending(row: &JobRow, ending: Ending) {
             row.job,
             super::list::shown(row.state())
         ));
+        if row.state() == mete_proto::batch::v1::JobState::Evicted {
+            note(&format!(
+                "it was preempted; see by whom: mete batch show {}",
+                row.job
+            ));
+        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! `mete batch show`: one job, its elements, and why it waits.
 
 use mete_model::Code;
+use mete_model::quota::Band;
 use mete_proto::batch::v1::{Element, GetRequest, GetResponse, JobRow, JobSpec, PastAttempt};
+use mete_proto::convert::write_band;
 use mete_proto::explain::v1::Subject;
 use serde_json::{Value, json};
 
@@ -117,6 +119,12 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     Some(format!("{}: {}", first.code, first.detail))
 }
 
+/// The name of a band; empty if none is set.
+pub(super) fn band_name(band: mete_proto::types::v1::Band) -> &'static str {
+    let known = Band::ALL.into_iter().find(|it| write_band(*it) == band);
+    known.map_or("", Band::as_str)
+}
+
 fn ceilings(spec: &JobSpec) -> String {
     let (cpu, pids) = (spec.cpu_limit_milli, spec.pids_limit);
     let cpu = (cpu > 0).then(|| format!("{} cpu", mete_model::MilliCpu(cpu)));
@@ -170,6 +178,7 @@ fn text(
         ("exit", list::exit(row)),
         ("user", row.user.clone()),
         ("role", row.role.clone()),
+        ("band", band_name(spec.band()).to_owned()),
         ("command", row.command.join(" ")),
         ("directory", spec.working_directory.clone()),
         if row.in_session.is_empty() {
@@ -347,8 +356,12 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
             );
             format!("  used {cpu} of cpu, {memory} at most")
         });
+        let message = match past.message.as_str() {
+            "" => String::new(),
+            message => format!("\n    {message}"),
+        };
         format!(
-            "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}",
+            "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}{message}",
             past.index,
             past.attempt,
             list::shown(past.state()),
@@ -379,6 +392,7 @@ fn spec_facts(spec: &JobSpec) -> Value {
         "retries": spec.retries,
         "time_limit_ms": words::known_number(spec.time_limit_ms),
         "priority": spec.priority,
+        "band": words::known(band_name(spec.band())),
         "dependency": words::known(&conditions.dependency),
         "held": conditions.held,
         "begin": words::time(conditions.begin_ms),

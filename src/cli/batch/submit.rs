@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::following::PAUSE;
-use super::{dry_run, job, session, wait};
+use super::{dry_run, job, preflight, session, wait};
 use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
@@ -91,6 +91,22 @@ async fn send_with(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
+    if dry_run || preflight::is_needed(&spec) {
+        let trial = call(client, spec.clone(), input.clone(), true).await?;
+        preflight::check(client, &spec, &trial).await?;
+        if dry_run {
+            return Ok(trial);
+        }
+    }
+    call(client, spec, input, false).await
+}
+
+async fn call(
+    client: &Client,
+    spec: JobSpec,
+    input: Vec<u8>,
+    dry_run: bool,
+) -> Outcome<SubmitResponse> {
     let request = SubmitRequest {
         spec: Some(spec),
         key: uuid::Uuid::new_v4().to_string(),
@@ -114,7 +130,7 @@ async fn send_with(
         if !error.is_passing() && !error.is(Code::TimedOut) {
             return Err(error);
         }
-        is_doubtful |= !error.is(Code::Busy);
+        is_doubtful |= !dry_run && !error.is(Code::Busy);
         if begun.elapsed() >= limit {
             if !is_doubtful {
                 return Err(error);

@@ -90,13 +90,17 @@ const OBJECTS: &[(&str, &str)] = &[
     (
         "ticket",
         "name:text id:text cause:text phase:text framework:text? claim:text? role:text? \
-         opened:time? deadline:time? ended:time? places:ticket_place[] reason:text? answers:text[]",
+         opened:time? deadline:time? ended:time? places:ticket_place[] reason:text? answers:text[] \
+         launched:int",
     ),
     (
         "ticket_place",
-        "node:text slots:int need:resources victims:ticket_victim[]",
+        "node:text slots:int need:resources freed:resources victims:ticket_victim[]",
     ),
-    ("ticket_victim", "framework:text task:text? end:text"),
+    (
+        "ticket_victim",
+        "framework:text task:text? end:text role:text?",
+    ),
     ("ticket_cancelled", "name:text id:text dry_run:bool"),
     (
         "framework",
@@ -304,7 +308,7 @@ const OBJECTS: &[(&str, &str)] = &[
         "spec",
         "command:text[] environment:map working_directory:text? shape:shape array:text? \
          throttle:int retries:int time_limit_ms:int? priority:int dependency:text? held:bool \
-         begin:time? deadline:time? output:text? error:text?",
+         begin:time? deadline:time? output:text? error:text? band:text?",
     ),
     (
         "job_in_full",

@@ -8,5 +8,6 @@
 mod answers;
 mod dry_run;
 mod operator;
+mod preemption;
 mod python;
 mod refusals;

@@ -1,18 +1,24 @@
 //! Why a claim waits, and a job: all claims with one label.
 
-use mete_allocator::Shadow;
 use mete_allocator::explain::{Explanation, explain};
+use mete_allocator::{Shadow, Short};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
 
-use super::{detail_of, help, helps, layer, present, quota, reason, response, sentence};
+use super::preemption::{self, Finding};
+use super::{
+    constraints, detail_of, help, helps, layer, present, quota, reason, response, sentence,
+};
 use crate::admin::Problem;
 use crate::admin::rows::framework_name;
+use crate::admin::sentences::tasks;
 use crate::admin::views::each_run;
+use crate::admin::what_if::WhatIf;
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
 use crate::leader::reasons::Record;
+use crate::preemption_text;
 
 /// The label that says which job a claim or task belongs to.
 const JOB: &str = "job";
@@ -22,6 +28,9 @@ const CLAIMS: usize = 50;
 
 /// Earlier reasons that are told.
 const EARLIER: usize = 3;
+
+/// For this long after a reason has arisen, the planner may not have considered the claim.
+const PLANNING_DELAY: Span = Span::seconds(3);
 
 /// What the leader knows of a claim.
 struct Known {
@@ -38,6 +47,19 @@ struct Known {
     position: Option<(usize, usize)>,
     /// What is kept for it.
     shadow: Option<Shadow>,
+    /// The preemption that the leader is about to begin for it.
+    forecast: Option<Finding>,
+}
+
+impl Known {
+    /// The dominant reason, with what is short.
+    fn reason(&self) -> (Code, Option<Short>) {
+        match (&self.record, &self.explanation) {
+            (Some(record), _) => (record.reason, record.short.clone()),
+            (None, Some(explanation)) => (explanation.reason, explanation.short.clone()),
+            (None, None) => (Code::NotDecided, None),
+        }
+    }
 }
 
 async fn known(
@@ -49,8 +71,9 @@ async fn known(
     let known = handle.read(move |master| {
         let leader = master.leader()?;
         let record = leader.reasons().get(framework, &claim).cloned();
-        // Looks at every agent: only when asked for, or when nothing was decided yet.
-        let explanation = (nodes || record.is_none())
+        // Looks at every agent: only when asked for, or when the record does not say enough.
+        let needs_nodes = |it: &Record| constraints::may_cause(it.reason, it.short.as_ref());
+        let explanation = (nodes || record.as_ref().is_none_or(needs_nodes))
             .then(|| explain(leader.view(), framework, &claim))
             .flatten();
         let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
@@ -73,6 +96,7 @@ async fn known(
             },
             record,
             explanation,
+            forecast: None,
         })
     });
     Ok(known.await?)
@@ -81,19 +105,44 @@ async fn known(
 /// Explains one claim.
 pub(super) async fn one(
     handle: &Handle,
+    what_if: &WhatIf,
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
 ) -> Result<wire::ExplainResponse, Problem> {
-    let known = known(handle, framework, claim.clone(), nodes).await?;
+    let mut answer = waiting(handle, what_if, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
+    let is_own = |run: &Run| run.framework == framework && run.claim.as_ref() == Some(&claim);
+    preemption::add(
+        &mut answer,
+        preemption::notices((&handle.state(), now), is_own),
+    );
+    Ok(answer)
+}
+
+/// Explains the tasks of a claim that have not been launched.
+async fn waiting(
+    handle: &Handle,
+    what_if: &WhatIf,
+    framework: FrameworkId,
+    claim: ClaimId,
+    nodes: bool,
+) -> Result<wire::ExplainResponse, Problem> {
+    let mut known = known(handle, framework, claim.clone(), nodes).await?;
+    let now = present(handle).await?;
+    if let Some(known) = &mut known
+        && preemption::may_resolve(known.reason().0)
+        && (known.record.as_ref()).is_none_or(|it| now.since(it.since) < PLANNING_DELAY)
+    {
+        known.forecast = what_if.next_preemption(framework, &claim).await;
+    }
     let state = handle.state();
     let Some(record) = state.claim(framework, &claim) else {
         return Err(Problem::not_found("claim", claim.as_str()));
     };
     let name = framework_name(&state, framework);
     let title = title(&format!("{name}/{claim}"), record, now);
-    Ok(told((&state, now), record, title, known))
+    Ok(told((&state, now), record, title, known, nodes))
 }
 
 fn title(name: &str, record: &ClaimRecord, now: Timestamp) -> String {
@@ -111,6 +160,7 @@ fn told(
     record: &ClaimRecord,
     title: String,
     known: Option<Known>,
+    nodes: bool,
 ) -> wire::ExplainResponse {
     let role = record.claim.role.as_str();
     let name = framework_name(state, record.framework);
@@ -123,11 +173,7 @@ fn told(
         return response(state.revision(), title, "waiting", Vec::new());
     };
     let explanation = known.explanation.as_ref();
-    let (code, short) = match (&known.record, explanation) {
-        (Some(record), _) => (record.reason, record.short.clone()),
-        (None, Some(explanation)) => (explanation.reason, explanation.short.clone()),
-        (None, None) => (Code::NotDecided, None),
-    };
+    let (code, short) = known.reason();
     let mut first = match &known.record {
         Some(record) => reason(code.as_str(), layer(code), detail_of(record)),
         None => reason(
@@ -136,23 +182,49 @@ fn told(
             sentence(code, short.as_ref(), None),
         ),
     };
+    if let Some(explanation) = explanation.filter(|_| constraints::may_cause(code, short.as_ref()))
+    {
+        first.detail = constraints::named(first.detail, &record.claim, explanation);
+    }
     let bound = known.record.as_ref().and_then(|it| it.bound.as_ref());
     first.amounts = quota::arithmetic(short.as_ref(), bound);
     first.since_ms = known.record.as_ref().map_or(0, |record| record.since.0);
     let doubt = known.doubt.iter();
     let doubt = doubt.map(|doubt| reason(Code::StateBroken.as_str(), "placement", doubt.clone()));
-    let mut reasons: Vec<wire::Reason> = doubt.chain([first]).collect();
+    let mut reasons: Vec<wire::Reason> = doubt.collect();
+    // The last round's reason may be older than the tickets.
+    let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
+    let mut findings = preemption::in_progress((state, now), tickets);
+    if findings.is_empty() {
+        findings.extend(known.forecast.clone());
+    }
+    let (mut advice, preempts) = (
+        Vec::new(),
+        !findings.is_empty() && preemption::may_resolve(code),
+    );
+    if preempts {
+        for (reason, helps) in findings {
+            reasons.push(reason);
+            advice.extend(helps);
+        }
+    } else {
+        advice = helps(state, code, (short.as_ref(), bound), &name, role);
+    }
+    if !preempts || code != Code::Reclaiming {
+        reasons.push(first);
+    }
     if let Some(decided) = &known.record {
         reasons.extend(quota::reasons(state, decided, &known.numbers));
     }
     reasons.extend(others((state, now), record, &known, &name));
     let mut answer = response(state.revision(), title, "waiting", reasons);
-    answer.helps = helps(code, (short.as_ref(), bound), &name, role);
+    answer.helps = advice;
+    let shadow = known.shadow.as_ref().filter(|_| !preempts);
     answer
         .helps
-        .splice(0..0, known.shadow.as_ref().map(|it| expected(it, now)));
+        .splice(0..0, shadow.map(|it| expected(it, now)));
     let claim_name = format!("{name}/{}", record.claim.id);
-    if explanation.is_none() {
+    if !nodes {
         let command = format!("mete why claim {claim_name} --nodes");
         answer
             .helps
@@ -286,15 +358,40 @@ fn node_word(code: Code) -> &'static str {
 /// Explains a job: the claims labelled with it, the one that waits longest first.
 pub(super) async fn job(
     handle: &Handle,
+    what_if: &WhatIf,
     name: &str,
     nodes: bool,
 ) -> Result<wire::ExplainResponse, Problem> {
+    let runs = runs_of(&*handle.present_copy().await?, name).await;
+    let mut answer = job_claims(handle, what_if, name, &runs, nodes).await?;
+    let now = present(handle).await?;
+    let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
+    preemption::add(&mut answer, notices);
+    if let Some((at, ticket)) = runs.last_preemption {
+        let text = format!(
+            "{} preempted so far, the last by {ticket}",
+            tasks(runs.preempted)
+        );
+        let mut preempted = reason(Code::Evicted.as_str(), "launch", text);
+        preempted.since_ms = at.0;
+        answer.reasons.push(preempted);
+    }
+    Ok(answer)
+}
+
+async fn job_claims(
+    handle: &Handle,
+    what_if: &WhatIf,
+    name: &str,
+    runs: &JobRuns,
+    nodes: bool,
+) -> Result<wire::ExplainResponse, Problem> {
     let claims = claims_of(&handle.state(), name);
-    let (tasks, again) = tasks_of(&*handle.present_copy().await?, name).await;
+    let (tasks, again) = (&runs.by_phase, runs.repeated);
     let Some((framework, first)) = claims.first().cloned() else {
-        return without_claims(handle, name, &tasks);
+        return without_claims(handle, name, tasks);
     };
-    let mut answer = one(handle, framework, first, nodes).await?;
+    let mut answer = waiting(handle, what_if, framework, first, nodes).await?;
     let now = present(handle).await?;
     let state = handle.state();
     let known: Vec<&ClaimRecord> = claims
@@ -332,7 +429,7 @@ pub(super) async fn job(
         answer.reasons.push(reason("OK", "admission", text));
     }
     if !tasks.is_empty() {
-        answer.reasons.push(reason("OK", "launch", counted(&tasks)));
+        answer.reasons.push(reason("OK", "launch", counted(tasks)));
     }
     Ok(answer)
 }
@@ -368,20 +465,45 @@ fn claims_of(state: &State, job: &str) -> Vec<(FrameworkId, ClaimId)> {
 
 type Counts = std::collections::BTreeMap<&'static str, u64>;
 
-/// Runs of a job by phase, live and in history, and how many of them are repetitions.
-async fn tasks_of(state: &State, job: &str) -> (Counts, u64) {
-    let (mut counts, mut again) = (Counts::new(), 0_u64);
+/// The runs of a job, live and in history.
+#[derive(Default)]
+struct JobRuns {
+    by_phase: Counts,
+    /// Second and later attempts.
+    repeated: u64,
+    preempted: usize,
+    /// When the last preempted run ended, and for which ticket.
+    last_preemption: Option<(Timestamp, String)>,
+}
+
+fn is_of_job(run: &Run, job: &str) -> bool {
+    let label = run.labels.get(JOB);
+    label.or_else(|| run.spec.labels.get(JOB).map(String::as_str)) == Some(job)
+}
+
+async fn runs_of(state: &State, job: &str) -> JobRuns {
+    let mut runs = JobRuns::default();
     let see = |run: &Run| {
-        let label = run.labels.get(JOB);
-        let label = label.or_else(|| run.spec.labels.get(JOB).map(String::as_str));
-        if label == Some(job) {
-            let count = counts.entry(run.phase.word()).or_default();
-            *count = count.saturating_add(1);
-            again = again.saturating_add(u64::from(run.id.attempt > 1));
+        if !is_of_job(run, job) {
+            return;
+        }
+        let count = runs.by_phase.entry(run.phase.word()).or_default();
+        *count = count.saturating_add(1);
+        runs.repeated = runs.repeated.saturating_add(u64::from(run.id.attempt > 1));
+        let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
+        if let Some(ended) = run.ended.filter(|_| is_preempted) {
+            runs.preempted = runs.preempted.saturating_add(1);
+            if runs
+                .last_preemption
+                .as_ref()
+                .is_none_or(|(at, _)| *at < ended)
+            {
+                runs.last_preemption = preemption_text::of_run(state, run).map(|it| (ended, it));
+            }
         }
     };
     each_run(state, see).await;
-    (counts, again)
+    runs
 }
 
 fn counted(tasks: &Counts) -> String {
@@ -410,7 +532,7 @@ fn without_claims(
         reason(
             Code::NothingWaits.as_str(),
             "placement",
-            "no claim of it waits",
+            "the job has no waiting tasks",
         ),
         reason("OK", "launch", counted(tasks)),
     ];

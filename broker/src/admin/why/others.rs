@@ -7,7 +7,7 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Times
 use mete_proto::explain::v1 as wire;
 use mete_state::{Agent, AgentCondition, ClaimRecord, Deactivation, Drain, State};
 
-use super::{detail_of, help, helps, layer, present, quota, reason, response};
+use super::{detail_of, help, helps, layer, preemption, present, quota, reason, response};
 use crate::admin::rows::{self, condition, framework_name};
 use crate::admin::{Feed, Problem, soft};
 use crate::handle::Handle;
@@ -17,9 +17,6 @@ use crate::leader::reasons::Record;
 
 /// Claims that are looked at.
 const CLAIMS: usize = 10_000;
-
-/// Tickets that are told of.
-const TICKETS: usize = 10;
 
 /// Reasons by how many tasks wait for them, the heaviest first, with the oldest record of each.
 fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
@@ -159,9 +156,9 @@ pub(super) async fn framework(
             let numbers = (record.short.as_ref(), record.bound.as_ref());
             let claim = state.claim(record.framework, &record.claim);
             let role = claim.map_or(role, |known| known.claim.role.as_str());
-            helps(record.reason, numbers, name, role)
+            helps(&state, record.reason, numbers, name, role)
         }
-        None if !here => helps(Code::FrameworkAway, (None, None), name, role),
+        None if !here => helps(&state, Code::FrameworkAway, (None, None), name, role),
         None => vec![help(
             "change",
             "declare claims",
@@ -236,7 +233,6 @@ pub(super) async fn role(
     }
     reasons.extend(quota::of_role(&path, &numbers));
     reasons.extend(lent_to(&state, &path, &numbers));
-    reasons.extend(taken_back((&state, now), &path));
     let weight = mete_model::MilliCpu(u64::from(known.quota.weight_milli));
     let names: Vec<String> = frameworks
         .iter()
@@ -258,8 +254,13 @@ pub(super) async fn role(
     answer.helps = weighed.first().map_or_else(Vec::new, |(_, record)| {
         let name = framework_name(&state, record.framework);
         let numbers = (record.short.as_ref(), record.bound.as_ref());
-        helps(record.reason, numbers, &name, path.as_str())
+        helps(&state, record.reason, numbers, &name, path.as_str())
     });
+    let own = state.open_tickets();
+    let own = own.filter(|it| it.claimant.is_some() && it.role.as_ref() == Some(&path));
+    let mut findings = preemption::in_progress((&state, now), own);
+    findings.extend(preemption::notices((&state, now), |run| run.role == path));
+    preemption::add(&mut answer, findings);
     Ok(answer)
 }
 
@@ -269,36 +270,6 @@ fn lent_to(state: &State, path: &RolePath, numbers: &ByRole) -> Vec<wire::Reason
     let lent = kinds.filter(|(_, numbers)| numbers.lent > 0);
     lent.filter_map(|(kind, _)| quota::holders(state, numbers, kind))
         .collect()
-}
-
-/// What is on its way back to a role, and what is taken from it.
-fn taken_back((state, now): (&State, Timestamp), path: &RolePath) -> Vec<wire::Reason> {
-    let told = state.open_tickets().filter_map(|ticket| {
-        let live = ticket.live();
-        let own = live.filter(|(_, victim)| {
-            let run = state.run(victim.framework, &victim.run);
-            run.is_some_and(|run| run.role == *path)
-        });
-        let (own, all) = (own.count(), ticket.live().count());
-        let by = ticket.deadline.since(now).rough();
-        let text = if ticket.role.as_ref() == Some(path) && ticket.claimant.is_some() {
-            format!(
-                "{} takes {all} tasks of others back for it within {by}",
-                ticket.id
-            )
-        } else if own > 0 {
-            format!(
-                "{own} of its tasks make room within {by}: {}",
-                ticket.because()
-            )
-        } else {
-            return None;
-        };
-        let mut told = reason(Code::Reclaiming.as_str(), "quota", text);
-        told.since_ms = ticket.opened.0;
-        Some(told)
-    });
-    told.take(TICKETS).collect()
 }
 
 /// Explains why nothing lands on a node, or what does.

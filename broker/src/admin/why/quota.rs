@@ -2,10 +2,11 @@
 //! of it free, who has set a limit, and what a plan would have to say.
 
 use mete_allocator::{Bound, Short};
-use mete_model::quota::{Kind, RoleQuota};
+use mete_model::quota::{Kind, RolePatch, RoleQuota, RootPatch};
 use mete_model::{Code, DeviceMilli, MilliCpu, RolePath};
 use mete_proto::explain::v1 as wire;
-use mete_state::{Edited, State};
+use mete_state::limits::LARGEST_WEIGHT_MILLI;
+use mete_state::{ChangeRoles, Command, Edited, Role, Stamped, State};
 
 use super::reason;
 use crate::leader::LeaderTerm;
@@ -144,16 +145,84 @@ fn set_by(state: &State, role: &RolePath, kind: &Kind) -> Option<wire::Reason> {
     Some(told)
 }
 
-/// The command that shows what it would take to let one more task in.
-pub(super) fn plan(code: Code, role: &str, bound: Option<&Bound>) -> String {
-    let is_limit = code == Code::QuotaLimit;
-    let flag = if is_limit { "limit" } else { "guarantee" };
-    let Some(bound) = bound else {
-        return format!("mete quota plan {role} --{flag} KIND=AMOUNT");
+/// Whether the state machine would accept these changes.
+fn is_accepted<const N: usize>(state: &State, roles: [(&RolePath, RolePatch); N]) -> bool {
+    let roles = roles.map(|(path, patch)| (path.clone(), Some(patch)));
+    let command = Command::ChangeRoles(ChangeRoles {
+        roles: roles.into(),
+        root: RootPatch::default(),
+        basis: None,
+        actor: String::new(),
+    });
+    let at = state.clock();
+    state.check(&Stamped { at, command }).is_ok()
+}
+
+/// Rounds up to an amount that [`typed`] writes exactly.
+fn rounded(kind: &Kind, amount: u64) -> u64 {
+    let unit = if matches!(kind, Kind::Memory | Kind::Disk) {
+        1 << 20
+    } else {
+        1
     };
-    let role = if is_limit { bound.role.as_str() } else { role };
-    let enough = typed(&bound.kind, bound.held.saturating_add(bound.want));
-    format!("mete quota plan {role} --{flag} {enough}")
+    amount.div_ceil(unit).saturating_mul(unit)
+}
+
+/// The command that plans a limit high enough for one more task, if that would be accepted.
+pub(super) fn raise_limit(state: &State, bound: &Bound) -> Option<String> {
+    let (role, kind) = (&bound.role, &bound.kind);
+    let limit = rounded(kind, bound.held.saturating_add(bound.want));
+    let patch = RolePatch {
+        limit: [(kind.clone(), Some(limit))].into(),
+        ..RolePatch::default()
+    };
+    let amount = typed(kind, limit);
+    is_accepted(state, [(role, patch)]).then(|| format!("mete quota plan {role} --limit {amount}"))
+}
+
+/// The command that plans a guarantee high enough for one more task. If too little is
+/// unassigned, it moves the difference from the sibling that owns most. `None` if both would be
+/// refused.
+pub(super) fn raise_guarantee(state: &State, role: &str, bound: &Bound) -> Option<String> {
+    let (role, kind) = (state.role(&RolePath::new(role).ok()?)?, &bound.kind);
+    let owned = |role: &Role| role.quota.guarantee.get(kind).copied().unwrap_or(0);
+    let patch = |amount| RolePatch {
+        guarantee: [(kind.clone(), Some(amount))].into(),
+        ..RolePatch::default()
+    };
+    let path = &role.path;
+    let needed = state
+        .used_by_role(path)
+        .get(kind)
+        .saturating_add(bound.want);
+    let missing = rounded(kind, needed.saturating_sub(owned(role)));
+    if missing == 0 {
+        return None;
+    }
+    if is_accepted(state, [(path, patch(rounded(kind, needed)))]) {
+        let amount = typed(kind, needed);
+        return Some(format!("mete quota plan {path} --guarantee {amount}"));
+    }
+    fn parent(role: &Role) -> Option<&str> {
+        Some(role.path.as_str().rsplit_once('/')?.0)
+    }
+    let siblings = state.roles();
+    let siblings = siblings.filter(|it| it.path != *path && parent(it) == parent(role));
+    let donor = siblings.max_by_key(|it| owned(it))?;
+    let changes = [
+        (&donor.path, patch(owned(donor).checked_sub(missing)?)),
+        (path, patch(owned(role).saturating_add(missing))),
+    ];
+    let (amount, from) = (typed(kind, missing), &donor.path);
+    is_accepted(state, changes).then(|| format!("mete quota plan --move {amount} {from} {path}"))
+}
+
+/// The command that plans twice the role's weight.
+pub(super) fn raise_weight(state: &State, role: &str) -> String {
+    let known = RolePath::new(role).ok().and_then(|path| state.role(&path));
+    let milli = known.map_or(0, |known| known.quota.weight_milli);
+    let milli = milli.saturating_mul(2).clamp(1000, LARGEST_WEIGHT_MILLI);
+    format!("mete quota plan {role} --weight {}", MilliCpu(milli.into()))
 }
 
 /// An amount as it is typed: `cpu=8.5`, `mem=12GiB`, `gpu=4`.
@@ -208,21 +277,11 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_has_its_arithmetic_and_a_plan_that_would_do() {
+    fn a_bound_has_its_arithmetic() {
         let gpus = bound("gpu", 7000, 2000, 8000);
         let amounts = arithmetic(None, Some(&gpus));
         let amount = &amounts[0];
         assert_eq!((amount.want, amount.have, amount.short_by), (2, 1, 1));
-        assert_eq!(
-            plan(Code::QuotaLimit, "ml/vision", Some(&gpus)),
-            "mete quota plan ml --limit gpu=9"
-        );
-        let memory = bound("mem", 3 << 30, 1 << 29, 3 << 30);
-        assert_eq!(
-            plan(Code::FairWait, "ml/vision", Some(&memory)),
-            "mete quota plan ml/vision --guarantee mem=3584MiB"
-        );
-        assert!(plan(Code::FairWait, "ml", None).ends_with("KIND=AMOUNT"));
     }
 
     #[test]

@@ -4,10 +4,11 @@ use mete_model::{Code, Exit, FrameworkId, RunId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{Agent, AgentCondition, Run, State};
 
-use super::{help, present, reason, response};
+use super::{help, preemption, present, reason, response};
 use crate::admin::rows::{condition, framework_name};
 use crate::admin::{Problem, soft};
 use crate::handle::Handle;
+use crate::preemption_text;
 
 pub(super) async fn run(
     handle: &Handle,
@@ -30,9 +31,9 @@ pub(super) async fn run(
     let age = now.since(run.launched).rough();
     let title = format!("{name}/{id}  {}  {age}  on {node}", run.phase);
     let mut reasons = vec![if run.phase.is_terminal() {
-        ended(run)
+        ended(&state, run)
     } else {
-        live(now, run, agent, recovering)
+        live((&state, now), run, agent, recovering)
     }];
     if run.phase.is_terminal() && run.sequence > run.acknowledged {
         let text = format!("{name} has not acknowledged its end yet");
@@ -47,6 +48,18 @@ pub(super) async fn run(
         run.phase.word()
     };
     let mut answer = response(state.revision(), title, word, reasons);
+    if run.kill.is_none() {
+        let is_it = |it: &Run| it.framework == framework && it.id == *id;
+        preemption::add(&mut answer, preemption::notices((&state, now), is_it));
+    }
+    let ticket = run
+        .kill
+        .as_ref()
+        .and_then(|kill| state.ticket(kill.reclaimed?.ticket));
+    if let Some(ticket) = ticket {
+        let show = format!("mete ticket show {}", ticket.id);
+        answer.helps.push(help("wait", "see the preemption", show));
+    }
     let logs = format!("mete task logs {name}/{id}");
     answer.helps.push(help("wait", "see what it printed", logs));
     if agent.is_some_and(|agent| agent.condition == AgentCondition::Unreachable) {
@@ -65,7 +78,7 @@ fn find<'a>(state: &'a State, framework: FrameworkId, id: &RunId) -> Result<&'a 
         .ok_or_else(|| Problem::not_found("task", &id.to_string()))
 }
 
-fn ended(run: &Run) -> wire::Reason {
+fn ended(state: &State, run: &Run) -> wire::Reason {
     let end = run.end();
     let code = end.and_then(|status| status.reason);
     let how = match end.and_then(|status| status.exit) {
@@ -74,7 +87,7 @@ fn ended(run: &Run) -> wire::Reason {
         None => String::new(),
     };
     let message = end
-        .map(|status| status.message.as_str())
+        .map(|status| preemption_text::message(state, run, status))
         .filter(|message| !message.is_empty())
         .map_or(String::new(), |message| format!(": {message}"));
     let mut told = reason(
@@ -86,7 +99,12 @@ fn ended(run: &Run) -> wire::Reason {
     told
 }
 
-fn live(now: Timestamp, run: &Run, agent: Option<&Agent>, recovering: bool) -> wire::Reason {
+fn live(
+    (state, now): (&State, Timestamp),
+    run: &Run,
+    agent: Option<&Agent>,
+    recovering: bool,
+) -> wire::Reason {
     let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready) || recovering;
     let since = |span: Span| format!("for {}", span.rough());
     if away {
@@ -94,13 +112,13 @@ fn live(now: Timestamp, run: &Run, agent: Option<&Agent>, recovering: bool) -> w
         return reason(Code::AgentUnavailable.as_str(), "node", text);
     }
     if let Some(kill) = &run.kill {
-        let by = if kill.actor.is_empty() {
-            "its framework"
-        } else {
-            &kill.actor
+        let by = match preemption_text::of_run(state, run) {
+            Some(ticket) => format!("preempted by {ticket}"),
+            None if kill.actor.is_empty() => "killed by its framework".to_owned(),
+            None => format!("killed by {}", kill.actor),
         };
         let text = format!(
-            "to be ended by {by} {}, grace {}",
+            "{by}; stopping {}, grace {}",
             since(now.since(kill.since)),
             run.kill_grace()
         );

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Charge, Kind, RolePatch};
 use mete_model::{Code, FrameworkId, fit};
 use mete_proto::explain::v1 as wire;
-use mete_state::{ClaimRecord, State};
+use mete_state::{ClaimRecord, Run, State};
 
 use super::plans::{Cluster, Numbers, made_up};
 use super::world::*;
 use crate::admin::Feed;
+use crate::admin::what_if::WhatIf;
 use crate::admin::why::explain;
-use crate::handle::door;
+use crate::handle::{Handle, door};
 use crate::leader::LeaderTerm;
 
 /// Asks a master that nobody else drives.
@@ -21,18 +22,25 @@ pub(super) async fn ask(
     subject: wire::Subject,
     name: &str,
 ) -> wire::ExplainResponse {
-    let (handle, mut inlet) = door(16, world.master.shared_state());
     let (feed, _follower) = Feed::new(crate::config::Changes::default());
     let request = wire::ExplainRequest {
         subject: subject.into(),
         name: name.to_owned(),
         nodes: false,
     };
-    let mut answer = std::pin::pin!(explain(&handle, &feed, request));
+    let call =
+        async |handle: Handle| explain(&handle, &feed, &WhatIf::new(handle.clone()), request).await;
+    serve(world, call).await.unwrap()
+}
+
+/// Steps the master, without advancing its clock, until the call has returned.
+pub(super) async fn serve<T>(world: &mut World, call: impl AsyncFnOnce(Handle) -> T) -> T {
+    let (handle, mut inlet) = door(16, world.master.shared_state());
+    let mut answer = std::pin::pin!(call(handle));
     loop {
         tokio::select! {
             biased;
-            answer = &mut answer => return answer.unwrap(),
+            answer = &mut answer => return answer,
             () = tokio::task::yield_now() => {}
         }
         let mut events = Vec::new();
@@ -53,6 +61,12 @@ struct Facts {
     is_limited: bool,
     is_offered: bool,
     has_ticket: bool,
+    /// A ticket will end a task of it.
+    is_under_notice: bool,
+}
+
+fn is_under_notice(state: &State, run: &Run) -> bool {
+    state.ticket_of_run(run.framework, &run.id).is_some()
 }
 
 fn facts(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> Facts {
@@ -86,6 +100,9 @@ fn facts(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> Facts {
             .tickets_of_claim(record.framework, &claim.id)
             .next()
             .is_some(),
+        is_under_notice: state
+            .runs(record.framework)
+            .any(|run| run.claim.as_ref() == Some(&claim.id) && is_under_notice(state, run)),
     }
 }
 
@@ -102,10 +119,12 @@ fn is_true(code: Code, facts: &Facts) -> bool {
         is_limited,
         is_offered,
         has_ticket,
+        is_under_notice,
     } = *facts;
     match code {
-        Code::NothingWaits => !waits,
+        Code::NothingWaits => !waits && !is_under_notice,
         Code::Infeasible => waits && !is_feasible,
+        Code::Reclaiming if !waits => is_under_notice,
         Code::Reclaiming | Code::Earmarked => waits && has_ticket,
         Code::QuotaLimit => waits && is_feasible && is_limited,
         Code::Offered => waits && is_offered,
@@ -229,7 +248,16 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
             ]
             .into(),
         };
-        let is_right = own.contains(&code) || own.is_empty() && code == Code::NothingWaits;
+        let is_victim = |state: &State| {
+            let mut runs = state.all_runs();
+            runs.any(|run| run.role.as_str() == name && is_under_notice(state, run))
+        };
+        let idle = if subject == wire::Subject::Role && cluster.world.master.read_state(is_victim) {
+            Code::Reclaiming
+        } else {
+            Code::NothingWaits
+        };
+        let is_right = own.contains(&code) || own.is_empty() && code == idle;
         let ended = subject == wire::Subject::Task;
         assert!(
             is_right || ended,

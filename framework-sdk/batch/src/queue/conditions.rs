@@ -295,6 +295,31 @@ impl Queue {
         self.revision = self.revision.saturating_add(1);
     }
 
+    /// What would keep a job that is not submitted yet from starting now.
+    pub(crate) fn would_block(&self, job: &Job, now: Timestamp) -> Option<Blocked> {
+        let conditions = job.spec.conditions.clone().unwrap_or_default();
+        let start = now.0.max(conditions.begin_ms);
+        let end = start.saturating_add(job.spec.time_limit_ms);
+        let mut parents = corresponding(&job.depends).filter_map(|number| self.jobs.get(&number));
+        let (code, detail) = if (1..=end).contains(&conditions.deadline_ms) {
+            (
+                Code::Deadline,
+                "it could not end by its deadline".to_owned(),
+            )
+        } else if conditions.held {
+            (Code::Held, "it is held until it is released".to_owned())
+        } else if let (Some(blocked), ..) = self.blocked(job, now) {
+            return Some(blocked);
+        } else {
+            let parent = parents.find(|it| !it.is_over() && it.counts().completed == 0)?;
+            (
+                Code::Dependency,
+                format!("it waits for the elements of {}", parent.name),
+            )
+        };
+        Some(Blocked { code, detail })
+    }
+
     /// Why nothing of a job may be launched, whether that is for good, and when that may differ by
     /// itself.
     fn blocked(&self, job: &Job, now: Timestamp) -> (Option<Blocked>, bool, Option<Timestamp>) {

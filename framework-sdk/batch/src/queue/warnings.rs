@@ -34,6 +34,8 @@ pub(super) struct Warnings {
     due: BTreeSet<(Timestamp, u64, usize, u32)>,
     /// Runs that are to be evicted: when they are warned of it, and the deadline.
     evicted: BTreeMap<(u64, usize, u32), (Timestamp, Timestamp)>,
+    /// The ticket that each of them is evicted for, as the broker describes it.
+    tickets: BTreeMap<(u64, usize, u32), String>,
     /// To be sent in this turn.
     signals: Vec<Signal>,
 }
@@ -74,7 +76,13 @@ impl Warnings {
 
     /// How a run has ended. One that leaves when it is warned of its eviction has saved its work,
     /// and is evicted whatever its exit code says.
-    pub(super) fn end_of(&mut self, (job, at): (u64, usize), update: &TaskUpdate) -> End {
+    pub(super) fn end_of(
+        &mut self,
+        (job, at): (u64, usize),
+        update: &TaskUpdate,
+        present: &mut Present,
+    ) -> End {
+        let ticket = self.tickets.remove(&(job, at, update.attempt));
         let notice = self.evicted.remove(&(job, at, update.attempt));
         let was_warned = notice.is_some_and(|(when, deadline)| {
             !self.due.remove(&(when, job, at, update.attempt))
@@ -83,6 +91,10 @@ impl Warnings {
         let has_left = matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
             && update.reason != Some(Code::TimeLimit);
         let (phase, reason) = if was_warned && has_left {
+            // The broker saw an ordinary exit, so its status does not name the ticket.
+            if let Some(ticket) = ticket.filter(|ticket| !ticket.is_empty()) {
+                present.message = format!("preempted by {ticket}; exited after the warning signal");
+            }
             (TaskPhase::Killed, Some(Code::Evicted))
         } else {
             (update.phase, update.reason)
@@ -113,7 +125,7 @@ impl Warnings {
 
 impl Queue {
     /// These runs are evicted at the deadline.
-    pub fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp) {
+    pub fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
         for run in runs {
             let Some((number, at)) = self.locate(run) else {
                 continue;
@@ -129,6 +141,8 @@ impl Queue {
                 self.warnings
                     .evicted
                     .insert((number, at, run.attempt), (when, deadline));
+                let key = (number, at, run.attempt);
+                self.warnings.tickets.insert(key, because.to_owned());
             }
         }
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Claim, Result};
+use mete_sdk::model::quota::Band;
+use mete_sdk::{Claim, Error, Result};
 
 use super::{AGAIN, Shell};
 use crate::demand;
@@ -123,7 +124,13 @@ impl Shell {
         // One job that cannot be asked for, such as one of a role that is served no more, must not
         // keep the others waiting.
         for (name, claim) in upsert {
-            let asked = self.session.want(&name, claim).await;
+            let mut asked = self.session.want(&name, claim.clone()).await;
+            // The role's max_band may have been lowered since the job was submitted.
+            for band in [Band::Production, Band::Batch] {
+                if asked.as_ref().is_err_and(Error::is_band_refused) {
+                    asked = self.session.want(&name, claim.clone().band(band)).await;
+                }
+            }
             if !self.passed(asked)? {
                 self.not_taken(&[name]);
             }

@@ -16,6 +16,8 @@ pub(super) struct Chosen {
     is_open: bool,
     /// Whom it had suggested.
     spared: BTreeSet<RunId>,
+    /// The broker's description of the ticket.
+    because: String,
 }
 
 impl Shell {
@@ -52,10 +54,11 @@ impl Shell {
                     until: deadline,
                     is_open,
                     spared: notice.runs.iter().cloned().collect(),
+                    because: notice.because.clone(),
                 },
             );
         } else {
-            self.leave(&notice.runs, deadline);
+            self.leave(&notice.runs, deadline, &notice.because);
         }
         let (session, leaving) = (self.session.clone(), self.leaving.0.clone());
         // Without an answer in time the suggestion stands: nothing waits for it here.
@@ -79,13 +82,14 @@ impl Shell {
         self.chosen
             .entry(ticket)
             .and_modify(|it| it.is_open = false);
-        self.leave(&runs, deadline);
+        let because = self.chosen.get(&ticket).map_or("", |it| &it.because);
+        self.leave(&runs, deadline, because);
     }
 
     /// It is settled that these runs make room: they are warned, and executors get no more tasks.
-    fn leave(&self, runs: &[RunId], deadline: Timestamp) {
+    fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.shared.change(|queue| {
-            queue.evicted_at(runs, deadline);
+            queue.evicted_at(runs, deadline, because);
             queue.feed_no_more(runs);
         });
     }

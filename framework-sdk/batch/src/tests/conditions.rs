@@ -323,7 +323,7 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
     queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
     let limit = Timestamp(NOW.0 + 58_000);
     assert_eq!(queue.release_delayed(NOW), Some(limit));
-    queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000));
+    queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
     assert_eq!(queue.release_delayed(NOW), Some(Timestamp(8_000)));
     let signal = Signal {
         run,
@@ -351,12 +351,15 @@ fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
         let name = submit(&mut queue, "x", spec);
         let run = start(&mut queue, &name).expect("a run");
         queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
-        queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000));
+        queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
         let mut end = ended(&run, TaskPhase::Finished, None, None);
         end.at = Timestamp(ends);
         queue.release_delayed(end.at);
         queue.update(&end, end.at);
-        assert_eq!(queue.find(&name).expect("the job").is_over(), is_over);
+        let job = queue.find(&name).expect("the job");
+        assert_eq!(job.is_over(), is_over);
+        let named = |past: &wire::PastAttempt| past.message.starts_with("preempted by ticket t-1");
+        assert_eq!(job.past.iter().any(named), !is_over);
     }
 }
 

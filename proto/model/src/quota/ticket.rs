@@ -88,6 +88,27 @@ impl Cause {
             Self::Move => "MOVE",
         }
     }
+
+    /// The rule's name in the manual, such as `fair share`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::R0 => "higher band",
+            Self::R1 => "guarantee",
+            Self::R1L => "guarantee, indivisible victim",
+            Self::R2 => "fair share",
+            Self::R2L => "fair share, large claim",
+            Self::Limit => "lowered limit",
+            Self::Drain => "node drain",
+            Self::Move => "defragmentation",
+        }
+    }
+
+    /// Name and code, as messages show the rule: `fair share (R2)`.
+    #[must_use]
+    pub fn label(self) -> String {
+        format!("{} ({self})", self.name())
+    }
 }
 
 impl fmt::Display for Cause {

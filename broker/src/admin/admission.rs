@@ -1,0 +1,99 @@
+//! Compares a claim with its role's quota before it is declared.
+
+use mete_allocator::{View, targets};
+use mete_model::quota::{Band, Charge};
+use mete_model::{Claim, Code, RolePath};
+use mete_proto::convert::{At, read_claim, whole};
+use mete_proto::explain::v1 as wire;
+use mete_state::State;
+
+use super::{Problem, views};
+use crate::handle::Handle;
+
+/// Returns warnings for the user who submits the claim.
+///
+/// # Errors
+/// `INVALID` for a malformed claim or a band that the role may not use; `NOT_LEADER`.
+pub async fn check(
+    handle: &Handle,
+    request: wire::CheckClaimRequest,
+) -> Result<wire::CheckClaimResponse, Problem> {
+    let claim = request
+        .claim
+        .ok_or_else(|| Problem::field("claim", "must be given"))?;
+    let names_band = claim.terms.as_ref().is_some_and(|terms| terms.band != 0);
+    let claim = whole(|faults| read_claim(claim, At::root("claim"), faults))?;
+    views::at_present(handle).await?;
+    if names_band {
+        check_band(&handle.state(), &claim.role, claim.terms.band)?;
+    }
+    let warning = handle.read(move |master| {
+        let view = master.leader()?.view();
+        master
+            .read_state(|state| above_limit(state, &claim).or_else(|| borrows(state, view, &claim)))
+    });
+    let warnings = warning.await?.into_iter().collect();
+    Ok(wire::CheckClaimResponse { warnings })
+}
+
+/// Refuses a band above the role's maximum.
+pub(super) fn check_band(state: &State, role: &RolePath, band: Band) -> Result<(), Problem> {
+    let max = state
+        .role(role)
+        .map_or_else(Band::default, |it| it.quota.max_band);
+    if band <= max {
+        return Ok(());
+    }
+    let (band, max) = (band.as_str(), max.as_str());
+    let detail = format!("role '{role}' may not use band {band}: its max_band is {max}");
+    Err(Problem::refused(Code::Invalid, detail))
+}
+
+/// The tasks that must start together exceed the limit of the role or of an ancestor.
+fn above_limit(state: &State, claim: &Claim) -> Option<String> {
+    let (task, tasks) = (Charge::of_shape(&claim.shape), claim.terms.min);
+    let what = if tasks > 1 { "the gang" } else { "one task" };
+    let roles = claim.role.with_ancestors();
+    let mut roles = roles.filter_map(|path| state.role(&RolePath::new(path).ok()?));
+    roles.find_map(|role| {
+        role.quota.limit.iter().find_map(|(kind, limit)| {
+            let want = task.get(kind).saturating_mul(tasks.into());
+            (want > *limit).then(|| {
+                format!(
+                    "{what} needs {}, but role '{}' is limited to {}: it cannot start until the \
+                     limit is raised",
+                    kind.amount(want),
+                    role.path,
+                    kind.amount(*limit)
+                )
+            })
+        })
+    })
+}
+
+/// A gang exceeds what is left of its role's guarantee, in a kind that some role owns.
+fn borrows(state: &State, view: &View, claim: &Claim) -> Option<String> {
+    if !claim.terms.is_gang() {
+        return None;
+    }
+    let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
+    // The published targets lag behind a change of the quota.
+    let targets = targets(view);
+    let used = state.used_by_role(role);
+    targets.guaranteed.iter().find_map(|kind| {
+        let owned = targets
+            .roles
+            .get(role)
+            .map_or(0, |it| it.guarantee.get(kind));
+        let left = owned.saturating_sub(used.get(kind));
+        let want = task.get(kind).saturating_mul(claim.terms.min.into());
+        (want > left).then(|| {
+            format!(
+                "the gang needs {}, but role '{role}' has {} of its guarantee left: it borrows \
+                 the rest and can be preempted whole",
+                kind.amount(want),
+                kind.amount(left)
+            )
+        })
+    })
+}

@@ -1,0 +1,44 @@
+//! Names the constraints and taints that keep a claim off nodes.
+
+use mete_allocator::Short;
+use mete_allocator::explain::Explanation;
+use mete_model::{Claim, Code};
+
+/// Constraints and taints that one sentence names.
+const MAX_NAMED: usize = 3;
+
+/// Whether constraints may be behind this reason, which is then worth a pass over all nodes.
+pub(in crate::admin) fn may_cause(code: Code, short: Option<&Short>) -> bool {
+    code == Code::Infeasible || short.is_some_and(|it| it.kind == "nodes" || it.kind == "tasks")
+}
+
+/// Completes the sentence of such a reason.
+pub(super) fn named(sentence: String, claim: &Claim, explanation: &Explanation) -> String {
+    let ready = explanation.groups.iter();
+    let ready: Vec<_> = ready.filter(|it| it.code != Some(Code::NotReady)).collect();
+    if let [only] = ready.as_slice()
+        && let Some(because) = &only.because
+    {
+        return if only.code == Some(Code::Tainted) {
+            format!("every node has the taint `{because}`, which it does not tolerate")
+        } else {
+            format!("no node matches the constraint `{because}`")
+        };
+    }
+    let excluded = ready.iter().filter_map(|group| {
+        let (because, count) = (group.because.as_ref()?, group.count);
+        let tainted = group.code == Some(Code::Tainted);
+        let what = if tainted { "taint" } else { "constraint" };
+        let total = ready.iter().map(|it| it.count).sum::<usize>();
+        Some(format!(
+            "the {what} `{because}` excludes {count} of {total} nodes"
+        ))
+    });
+    let constraints = &claim.terms.constraints;
+    let together = constraints.together.iter();
+    let together = together.map(|it| format!("it asks for `together {it}`"));
+    let spread = constraints.spread.iter();
+    let spread = spread.map(|it| format!("it asks for `spread {it}`"));
+    let parts = excluded.take(MAX_NAMED).chain(together).chain(spread);
+    parts.fold(sentence, |text, part| format!("{text}; {part}"))
+}

@@ -1,0 +1,211 @@
+//! What `why`, a dry run and task statuses report before, during and after a preemption.
+
+use mete_model::quota::{Band, RolePatch};
+use mete_model::{Claim, ClaimTerms, Code, Status, TaskPhase};
+use mete_proto::convert::write_claim;
+use mete_proto::explain::v1::{self as wire, Subject};
+use mete_proto::framework::v1::event::Event;
+
+use super::quota::cores;
+use super::why::{ask, serve};
+use super::world::*;
+use crate::admin::what_if::WhatIf;
+use crate::admin::{Problem, admission};
+
+/// Roles a and b own 2 CPUs each, and a's claim `loan` uses all 4.
+struct Cluster {
+    world: World,
+    agent: Agent,
+    borrower: Framework,
+    owner: Framework,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut world = World::new();
+        let mut agent = world.agent("n1", 4000);
+        for name in ["a", "b"] {
+            let patch = RolePatch {
+                guarantee: cores(2000),
+                ..RolePatch::default()
+            };
+            world.change_role(name, patch);
+        }
+        let mut borrower = world.framework("borrower", &["a"]);
+        let owner = world.framework("owner", &["b"]);
+        world.demand(&mut borrower, vec![claim("loan", "a", 1000, 4)]);
+        for _ in 0..5 {
+            world.take(&mut borrower, "loan");
+            world.second(&mut [&mut agent]);
+        }
+        assert_eq!(world.used("a"), 4);
+        Self {
+            world,
+            agent,
+            borrower,
+            owner,
+        }
+    }
+
+    fn want(&mut self, claim: Claim) {
+        self.world.demand(&mut self.owner, vec![claim]);
+    }
+
+    fn seconds(&mut self, seconds: u64) {
+        self.world
+            .pass_alive(seconds * 1000, &mut [&mut self.agent]);
+    }
+
+    /// The dominant reason as `CODE: detail`, and the suggested commands.
+    async fn why(&mut self, subject: Subject, name: &str) -> (String, Vec<String>) {
+        let answer = ask(&mut self.world, subject, name).await;
+        summary(&answer.reasons[0], &answer.helps)
+    }
+
+    async fn dry_run(&mut self, claim: Claim) -> (String, Vec<String>) {
+        let request = wire::PreviewRequest {
+            framework: "owner".to_owned(),
+            claims: vec![write_claim(&claim)],
+        };
+        let call = async |handle| WhatIf::new(handle).preview(request).await;
+        let preview = serve(&mut self.world, call).await.unwrap().claims.remove(0);
+        summary(&preview.reason.unwrap(), &preview.helps)
+    }
+
+    async fn check(&mut self, terms: ClaimTerms) -> Result<String, Problem> {
+        let claim = Claim {
+            terms: terms.into(),
+            ..claim("new", "b", 1000, 8)
+        };
+        let claim = Some(write_claim(&claim));
+        let request = wire::CheckClaimRequest { claim };
+        let call = async |handle| admission::check(&handle, request).await;
+        Ok(serve(&mut self.world, call).await?.warnings.concat())
+    }
+}
+
+fn summary(reason: &wire::Reason, helps: &[wire::Help]) -> (String, Vec<String>) {
+    let commands = helps.iter().map(|help| help.command.clone());
+    (
+        format!("{}: {}", reason.code, reason.detail),
+        commands.collect(),
+    )
+}
+
+#[tokio::test]
+async fn an_owner_learns_of_the_preemption_before_its_ticket_exists() {
+    let mut cluster = Cluster::new();
+    let expected = "RECLAIMING: preempting 2 tasks of role a will start 2 tasks after a grace of \
+                    30s: guarantee (R1)";
+    let (reason, commands) = cluster.dry_run(claim("back", "b", 1000, 2)).await;
+    assert_eq!(reason, expected);
+    assert_eq!(commands, ["mete ticket list"]);
+
+    // This takes the full round that is due, so the planner does not see the next claim yet.
+    cluster.want(claim("huge", "b", 99_000, 1));
+    cluster.world.pass(20);
+    cluster.want(claim("back", "b", 1000, 2));
+    let (reason, commands) = cluster.why(Subject::Claim, "owner/back").await;
+    assert_eq!(reason, expected);
+    assert!(!commands.concat().contains("agent start"), "{commands:?}");
+}
+
+#[tokio::test]
+async fn no_preemption_is_promised_to_a_role_that_never_reclaims() {
+    let mut cluster = Cluster::new();
+    let patch = RolePatch {
+        reclaim: Some(mete_model::quota::ReclaimPolicy::Never),
+        ..RolePatch::default()
+    };
+    cluster.world.change_role("b", patch);
+    cluster.seconds(2);
+    let (reason, _) = cluster.dry_run(claim("back", "b", 1000, 2)).await;
+    assert!(!reason.starts_with("RECLAIMING"), "{reason}");
+}
+
+#[tokio::test]
+async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
+    let ticket = "ticket t-1: guarantee (R1) for role b, claim back";
+    let mut cluster = Cluster::new();
+    cluster.want(claim("back", "b", 1000, 1));
+    cluster.seconds(5);
+
+    let (reason, commands) = cluster.why(Subject::Claim, "owner/back").await;
+    assert!(
+        reason.contains("t-1 preempts 1 task of role a in"),
+        "{reason}"
+    );
+    assert_eq!(commands[0], "mete ticket show t-1");
+    let task = cluster.world.master.read_state(|state| {
+        let ticket = state.open_tickets().next().unwrap();
+        ticket.live().next().unwrap().1.run.task.to_string()
+    });
+    for (subject, name) in [
+        (Subject::Claim, "borrower/loan"),
+        (Subject::Role, "a"),
+        (Subject::Task, &task),
+    ] {
+        let (reason, _) = cluster.why(subject, name).await;
+        assert!(reason.starts_with("RECLAIMING: 1 task will be"), "{reason}");
+        assert!(reason.ends_with(ticket), "{reason}");
+    }
+
+    cluster.seconds(30);
+    let (reason, _) = cluster.why(Subject::Task, &task).await;
+    assert!(reason.contains(ticket), "{reason}");
+    let end = Status {
+        reason: Some(Code::Evicted),
+        message: "ended as asked".to_owned(),
+        ..status(&task, 1, TaskPhase::Killed)
+    };
+    cluster
+        .world
+        .status(&cluster.agent, cluster.borrower.id, end);
+    cluster.seconds(1);
+    let message = format!("preempted by {ticket}");
+    let (reason, _) = cluster.why(Subject::Task, &task).await;
+    assert!(reason.ends_with(&message), "{reason}");
+    let mut events = cluster.borrower.hears().into_iter();
+    assert!(events.any(|it| matches!(it.event, Some(Event::Status(it)) if it.message == message)));
+}
+
+#[tokio::test]
+async fn an_unmatched_constraint_is_named() {
+    let mut cluster = Cluster::new();
+    let mut terms = ClaimTerms::default();
+    terms.constraints.nodes.push("rack=r9".parse().unwrap());
+    let picky = Claim {
+        terms: terms.into(),
+        ..claim("picky", "b", 1000, 1)
+    };
+    let expected = "INFEASIBLE: no node matches the constraint `rack=r9`";
+    assert_eq!(cluster.dry_run(picky.clone()).await.0, expected);
+    cluster.want(picky);
+    cluster.seconds(2);
+    assert_eq!(cluster.why(Subject::Claim, "owner/picky").await.0, expected);
+}
+
+#[tokio::test]
+async fn a_claim_is_checked_against_guarantee_limit_and_max_band() {
+    let mut cluster = Cluster::new();
+    let patch = RolePatch {
+        limit: cores(3000),
+        ..RolePatch::default()
+    };
+    cluster.world.change_role("b", patch);
+    let gang = |min| ClaimTerms {
+        min,
+        ..ClaimTerms::default()
+    };
+    assert_eq!(cluster.check(gang(2)).await.unwrap(), "");
+    let warning = cluster.check(gang(3)).await.unwrap();
+    assert!(warning.ends_with("can be preempted whole"), "{warning}");
+    let warning = cluster.check(gang(4)).await.unwrap();
+    assert!(warning.contains("'b' is limited to 3 cpu"), "{warning}");
+    let urgent = ClaimTerms {
+        band: Band::Production,
+        ..ClaimTerms::default()
+    };
+    let refusal = format!("{:?}", cluster.check(urgent).await.unwrap_err());
+    assert!(refusal.contains("its max_band is batch"), "{refusal}");
+}

@@ -1,0 +1,63 @@
+//! Describes preemptions in task statuses, notices and explanations.
+//!
+//! The text that the state machine stores is part of the state digest and must be the same in
+//! every release, so these words are added when a record is rendered.
+
+use std::borrow::Cow;
+
+use mete_model::{Code, Status};
+use mete_proto::convert::write_status;
+use mete_proto::types::v1 as types;
+use mete_state::limits::STATUS_BYTES;
+use mete_state::{Run, State, Ticket};
+
+/// The message of an agent that has killed a task on request. It does not know the cause.
+const KILLED_ON_REQUEST: &str = "ended as asked";
+
+/// `ticket t-4: guarantee (R1) for role physics, claim train-2`
+pub(crate) fn ticket(ticket: &Ticket) -> String {
+    let subject = match (&ticket.role, &ticket.claimant) {
+        (Some(role), Some(claimant)) => format!(" for role {role}, claim {}", claimant.claim),
+        (Some(role), None) => format!(" of role {role}"),
+        (None, _) => String::new(),
+    };
+    format!("ticket {}: {}{subject}", ticket.id, ticket.cause.label())
+}
+
+/// The ticket for which the run was killed, if there is one.
+pub(crate) fn of_run(state: &State, run: &Run) -> Option<String> {
+    let reclaimed = run.kill.as_ref()?.reclaimed?;
+    Some(state.ticket(reclaimed.ticket).map_or_else(
+        // Runs stay in history for longer than tickets.
+        || format!("ticket {}: {}", reclaimed.ticket, reclaimed.cause.label()),
+        ticket,
+    ))
+}
+
+/// The message of a status. The last status of a preempted run names the ticket.
+pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a Status) -> Cow<'a, str> {
+    let kill = run.kill.as_ref().filter(|kill| {
+        status.phase.is_terminal() && (kill.by == Code::Evicted || status.reason == Some(kill.by))
+    });
+    let Some((kill, ticket)) = kill.and_then(|kill| Some((kill, of_run(state, run)?))) else {
+        return Cow::Borrowed(&status.message);
+    };
+    let own = status.message.as_str();
+    let own = own.strip_prefix(&kill.reason).unwrap_or(own);
+    let own = own.strip_prefix(KILLED_ON_REQUEST).unwrap_or(own);
+    let mut text = match own.trim_start_matches("; ") {
+        "" => format!("preempted by {ticket}"),
+        own => format!("preempted by {ticket}; {own}"),
+    };
+    text.truncate(text.floor_char_boundary(STATUS_BYTES));
+    Cow::Owned(text)
+}
+
+/// A status as the run's framework receives it.
+pub(crate) fn status(state: &State, run: &Run, status: &Status) -> types::Status {
+    let mut written = write_status(run.framework, status, run.agent.to_string());
+    if let Cow::Owned(message) = message(state, run, status) {
+        written.message = message;
+    }
+    written
+}
