@@ -39,6 +39,8 @@ pub mod sessions;
 pub mod shell;
 pub mod snapshot;
 pub mod status;
+#[cfg(test)]
+mod suggestions;
 pub mod support;
 pub mod task;
 pub mod ticket;

@@ -244,7 +244,7 @@ async fn alone(backup: &Backup, old: Uuid) -> Outcome {
             return Err(CliError::new(Code::InUse, sentence)
                 .fact("a lost master of several is replaced, not restored")
                 .next(
-                    "mete master init --join HOST:PORT --replaces mN …",
+                    "mete master init --join HOST:PORT --advertise HOST:PORT --replaces mN …",
                     "replace the lost one",
                 )
                 .next("--force", "the old cluster is given up, or out of reach"));
