@@ -111,9 +111,10 @@ fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is
             "lives".to_owned()
         })
     });
-    // Its agent had heard the leader three seconds before at the most, and a beacon takes its time.
+    // The lease runs from the agent's heartbeat that the leader last confirmed. Both sides send one
+    // every 3 s, in any phase, and a confirmation waits 0.5 s at most for the leader's quorum check.
     let after = killed.elapsed();
-    assert!(after >= SILENCE - Duration::from_secs(5), "after {after:?}");
+    assert!(after >= SILENCE - Duration::from_secs(7), "after {after:?}");
     let before = processes(&site, "strict");
     assert_eq!(before.len(), 1, "nobody took its place while it could live");
 
