@@ -146,7 +146,8 @@ impl Direct {
                 continue;
             }
             tight = None;
-            if standing.spare(view, &self.taken, (task, terms), *pass) > 0 {
+            let ask = (number.unwrap_or(usize::MAX), task);
+            if standing.spare((view, &self.taken), ask, terms, *pass) > 0 {
                 return Ok(*pass);
             }
         }
@@ -186,5 +187,5 @@ fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
             }
         }
     }
-    standing.keep_all();
+    standing.keep_all(view);
 }

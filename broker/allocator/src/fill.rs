@@ -654,8 +654,8 @@ impl<'a> Fill<'a> {
         };
         let task = shape.entry.charge.as_slice();
         let due = standing.room(contender.queue.role, task, self.pass);
-        let terms = (task, &*looked.claim.terms);
-        let spare = standing.spare(self.view, taken, terms, self.pass);
+        let ask = (contender.queue.role, task);
+        let spare = standing.spare((self.view, taken), ask, &looked.claim.terms, self.pass);
         due.tasks.min(spare).min(pieces)
     }
 }

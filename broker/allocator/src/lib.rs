@@ -85,6 +85,6 @@ pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
-    AgentView, Change, ClaimView, CountedView, FrameworkView, RefusalView, RoleView, Shade, Shadow,
-    Site, View,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, RefusalView, RoleView,
+    Shade, Shadow, Site, View,
 };

@@ -4,8 +4,10 @@
 //! what people are shown all read the same numbers.
 
 mod classes;
+pub(crate) mod companions;
 mod divide;
 mod due;
+pub(crate) mod reserves;
 mod standing;
 
 use std::collections::BTreeMap;
@@ -24,8 +26,13 @@ use crate::view::View;
 pub struct Targets {
     /// By role.
     pub roles: BTreeMap<RolePath, RoleTargets>,
+    /// The work of roles that have children too. It counts as a child without a guarantee; its
+    /// `guarantee` here is the part of the role's that no child owns.
+    pub own_work: BTreeMap<RolePath, RoleTargets>,
     /// Kinds of which some role is guaranteed something.
     pub guaranteed: Vec<Kind>,
+    /// What is divided among the roles.
+    pub capacity: Charge,
 }
 
 /// One role. A kind that is absent counts zero; roles below are counted in.
@@ -35,6 +42,10 @@ pub struct RoleTargets {
     pub target: Charge,
     /// The effective guarantee: the guarantee as far as it is asked for, less in a shortage.
     pub owned: Charge,
+    /// What it gets on top of `owned` when its ancestors' guarantees are divided by weight.
+    pub inherited: Charge,
+    /// The part of the guarantee that is never lent.
+    pub reserve: Charge,
     /// What is set, or what the roles below are guaranteed together.
     pub guarantee: Charge,
     /// Held: granted, and out on offer.
@@ -46,18 +57,33 @@ pub struct RoleTargets {
 }
 
 impl Targets {
-    /// Says whether the role lacks something that it owns: with so much more it stays within its
-    /// effective guarantee, for some kind of which anybody is guaranteed something. What those
-    /// above it hold does not matter: a sibling may have what is missing.
+    /// The numbers that the work of a role is measured against.
+    #[must_use]
+    pub fn of_work(&self, role: &RolePath) -> Option<&RoleTargets> {
+        self.own_work.get(role).or_else(|| self.roles.get(role))
+    }
+
+    /// Whether the role or an ancestor stays within its effective guarantee with so much more, in
+    /// some kind that is guaranteed.
     #[must_use]
     pub fn owns(&self, role: &RolePath, more: &Charge) -> bool {
         let is_owned = |role: &RoleTargets, kind: &Kind, more: u64| {
             self.guaranteed.contains(kind)
                 && role.held.get(kind).saturating_add(more) <= role.owned.get(kind)
         };
-        self.roles
-            .get(role)
-            .is_some_and(|role| more.iter().any(|(kind, more)| is_owned(role, kind, more)))
+        self.path(role)
+            .any(|role| more.iter().any(|(kind, more)| is_owned(role, kind, more)))
+    }
+
+    /// Whether the role stays within its own target with so much more. What its ancestors hold does
+    /// not matter: a sibling may have what is missing.
+    #[must_use]
+    pub fn is_due(&self, role: &RolePath, more: &Charge) -> bool {
+        self.of_work(role).is_some_and(|role| {
+            more.iter().all(|(kind, more)| {
+                role.held.get(kind).saturating_add(more) <= role.target.get(kind)
+            })
+        })
     }
 
     /// Says whether the role stays within its target on the whole path with so much more.
@@ -72,8 +98,7 @@ impl Targets {
     /// Says whether the role has less than its target of something that a task wants.
     #[must_use]
     pub fn is_below(&self, role: &RolePath, task: &Charge) -> bool {
-        let role = self.roles.get(role);
-        role.is_some_and(|role| {
+        self.of_work(role).is_some_and(|role| {
             let mut kinds = task.iter().map(|(kind, _)| kind);
             kinds.any(|kind| role.held.get(kind) < role.target.get(kind))
         })
@@ -91,22 +116,42 @@ impl Targets {
 #[must_use]
 pub fn targets(view: &View) -> Targets {
     let standing = Standing::of(view);
-    let roles = standing.places().filter_map(|place| {
-        let path = view.role_entries.key(standing.number(place)?)?;
-        let charge = |amounts: &[u64]| view.charge_of_amounts(amounts);
-        let of = |rows: &standing::Rows| charge(rows.row(place));
-        let role = RoleTargets {
+    let mut targets = Targets {
+        guaranteed: view.kinds_where(|kind| standing.is_guaranteed(kind)),
+        capacity: view.charge_of_amounts(&standing.capacity),
+        ..Targets::default()
+    };
+    let mut roles = Vec::with_capacity(standing.places().len());
+    for place in standing.places() {
+        let number = standing.number(place);
+        let Some(path) = number.and_then(|number| view.role_entries.key(number)) else {
+            continue;
+        };
+        let of = |rows: &standing::Rows| match rows.row(place) {
+            row if row.iter().all(|amount| *amount == 0) => Charge::default(),
+            row => view.charge_of_amounts(row),
+        };
+        let mut role = RoleTargets {
             target: of(&standing.target),
             owned: of(&standing.owned),
+            inherited: Charge::default(),
+            reserve: of(&standing.reserve),
             guarantee: of(&standing.guarantee),
             held: of(&standing.held),
             demand: of(&standing.demand),
             kept: of(&standing.kept),
         };
-        Some((path.clone(), role))
-    });
-    Targets {
-        roles: roles.collect(),
-        guaranteed: view.kinds_where(|kind| standing.is_guaranteed(kind)),
+        if standing.above(place).is_some() {
+            role.inherited = of(&standing.inherited);
+            role.inherited.subtract(&role.owned);
+        }
+        if standing.is_own_work(place) {
+            role.guarantee = view.charge_of(|kind| standing.firm(place, kind));
+            targets.own_work.insert(path.clone(), role);
+        } else {
+            roles.push((path.clone(), role));
+        }
     }
+    targets.roles = roles.into_iter().collect();
+    targets
 }

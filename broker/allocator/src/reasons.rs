@@ -95,7 +95,8 @@ impl Fill<'_> {
             return;
         };
         let least = least_of(view, looked);
-        entry.pass = standing.pass(role, (task, least));
+        let (terms, taken) = (&*looked.claim.terms, &self.scratch.taken);
+        entry.pass = standing.pass((role, task), terms, least);
         let firm = [Code::FrameworkAway, Code::NoAgents, Code::Infeasible];
         if firm.contains(&entry.reason) {
             return;
@@ -104,29 +105,41 @@ impl Fill<'_> {
         let (code, tight) = if under_limit.tasks < least {
             (Code::QuotaLimit, under_limit.tight)
         } else {
-            let terms = (task, &*looked.claim.terms);
-            let spare = standing.spare(view, &self.scratch.taken, terms, entry.pass);
+            let spare = standing.spare((view, taken), (role, task), terms, entry.pass);
             let is_kept_off = fits && spare < least;
             let is_managed = |kind| standing.is_managed(kind);
             let wants_room = entry.reason == Code::Order && !self.is_same_role(looked, entry)
                 || entry.reason == Code::NoCapacity
                     && (self.is_short(task, is_managed)
                         || self.is_short(&together(&shape.entry.counted, least), is_managed));
-            let has_say = standing.is_shared(view, role, task);
+            let has_say = standing.is_shared(role, task);
             if entry.reason == Code::Offered || !(is_kept_off || wants_room && has_say) {
                 return;
             }
             match entry.pass {
-                Pass::Owned => return,
-                Pass::Shared => {
+                Pass::Owned => {
+                    if is_kept_off {
+                        // What is free is the reserve of another role.
+                        let left =
+                            |kind| standing.unreserved(view, taken, (role, kind), entry.pass);
+                        let short = together(task, least).into_iter();
+                        let short = { short }.find(|(kind, want)| left(*kind) < *want);
+                        entry.reason = Code::NoCapacity;
+                        entry.short = short.and_then(|(kind, want)| {
+                            Some(Short::of(view.kind_name(kind)?, want, left(kind)))
+                        });
+                    }
+                    return;
+                }
+                Pass::Spill if !standing.is_within_target((role, task), least) || is_kept_off => {
+                    let shared = standing.room(role, task, Pass::Shared);
+                    (Code::QuotaBorrowExhausted, shared.tight)
+                }
+                Pass::Shared | Pass::Spill => {
                     let owned = standing.room(role, task, Pass::Owned);
                     let tight = owned.tight;
                     let tight = tight.or_else(|| standing.owns_nothing(role, task));
                     (Code::FairWait, tight)
-                }
-                Pass::Spill => {
-                    let shared = standing.room(role, task, Pass::Shared);
-                    (Code::QuotaBorrowExhausted, shared.tight)
                 }
             }
         };

@@ -4,7 +4,7 @@
 //! [`naive`] decides task by task and looks at every claim and every agent for each: the same fair
 //! order, no index, no chunk. It does only claims, no plain offers and no reasons.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{
@@ -283,6 +283,20 @@ pub fn framework_id(number: u32) -> FrameworkId {
 /// want more than is free, in a dozen shapes. At least one role is made.
 #[must_use]
 pub fn scenario(agents: u32, roles: u32, frameworks: u32, seed: u64) -> View {
+    scenario_in_tree(agents, (roles, 1), frameworks, seed)
+}
+
+/// Children of each inner role of [`scenario_in_tree`].
+const CHILDREN: u32 = 6;
+
+/// Like [`scenario`], with the roles as the leaves of a tree that is `depth` levels deep.
+#[must_use]
+pub fn scenario_in_tree(
+    agents: u32,
+    (roles, depth): (u32, u32),
+    frameworks: u32,
+    seed: u64,
+) -> View {
     let mut numbers = Numbers::new(seed);
     let mut view = View::new();
     for number in 0..agents {
@@ -291,7 +305,16 @@ pub fn scenario(agents: u32, roles: u32, frameworks: u32, seed: u64) -> View {
     }
     let role = |number: u32| {
         let number = number.checked_rem(roles.max(1)).unwrap_or(0);
-        RolePath::new(&format!("role-{number}")).expect("a word is a role path")
+        let group = |level| {
+            number
+                .checked_div(CHILDREN.saturating_pow(level))
+                .unwrap_or(0)
+        };
+        let groups = (1..depth)
+            .rev()
+            .map(|level| format!("group-{}/", group(level)));
+        let path = format!("{}role-{number}", groups.collect::<String>());
+        RolePath::new(&path).expect("a role path")
     };
     for number in 0..roles.max(1) {
         let weight_milli = u32::try_from(numbers.below(4)).unwrap_or(0);
@@ -325,7 +348,8 @@ pub fn scenario(agents: u32, roles: u32, frameworks: u32, seed: u64) -> View {
 }
 
 /// Guarantees every role of a scenario half of an equal part of the CPU and memory, and limits it
-/// to a quarter of the cluster.
+/// to a quarter of the cluster. Each ancestor owns a sixteenth more than its children, and is limited
+/// to half of the cluster.
 pub fn promise(view: &mut View) {
     let capacity = view.capacity();
     let paths: Vec<RolePath> = view.roles.keys().cloned().collect();
@@ -340,6 +364,27 @@ pub fn promise(view: &mut View) {
             let part = all.checked_div(parts).unwrap_or(0);
             quota.guarantee.insert(kind.clone(), part);
             quota.limit.insert(kind, all >> 2);
+        }
+        let mut more = quota.guarantee.clone();
+        for above in path
+            .with_ancestors()
+            .filter(|above| *above != path.as_str())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .rev()
+        {
+            let above = RolePath::new(above).expect("a role path");
+            let mut parent = view.roles.get(&above).cloned().unwrap_or_default();
+            for (kind, more) in &mut more {
+                *more = more.saturating_add(*more >> 4);
+                let sum = parent.quota.guarantee.entry(kind.clone()).or_default();
+                *sum = sum.saturating_add(*more);
+                parent
+                    .quota
+                    .limit
+                    .insert(kind.clone(), capacity.get(kind) >> 1);
+            }
+            view.patch(Change::Role(above, Some(parent)));
         }
         view.patch(Change::Role(path, Some(RoleView { quota })));
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_model::device::WHOLE;
 use mete_model::quota::Kind;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Span};
 
@@ -57,7 +58,7 @@ pub struct Placement {
 /// takes what is due to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pass {
-    /// Within the effective guarantee of the role and of all above it.
+    /// Within the effective guarantee of the role, or within its part of an ancestor's.
     Owned,
     /// Within their targets.
     Shared,
@@ -101,6 +102,22 @@ pub struct Short {
     pub want: u64,
     /// The most that one agent has (`NO_SHAPE`, `INFEASIBLE`) or all together (`NO_CAPACITY`).
     pub have: u64,
+}
+
+impl Short {
+    /// From charged amounts. Devices are charged in thousandths and reported whole.
+    pub(crate) fn of(kind: &Kind, want: u64, have: u64) -> Self {
+        let one = if matches!(kind, Kind::Device(_)) {
+            u64::from(WHOLE)
+        } else {
+            1
+        };
+        Self {
+            kind: kind.to_string(),
+            want: want.div_ceil(one),
+            have: have.checked_div(one).unwrap_or(have),
+        }
+    }
 }
 
 /// A bound of the role tree that one more task would pass: `held + want > most`.

@@ -116,7 +116,7 @@ pub(crate) struct Found {
 }
 
 /// Lower is better: tenths of devices that would lose the CPU they need (less than nothing, if some
-/// that have too little are taken), thousandths left unused, then CPU and memory left over.
+/// that have too little are taken), thousandths left unused, then CPU, memory and disk left over.
 pub(crate) type Score = (i64, u64, u64);
 
 /// An agent that was booked on and stands in its tree as it was before.
@@ -149,6 +149,7 @@ pub(crate) struct Scratch<'a> {
     /// 2^52 divided by what an agent has on average.
     scale_cpu: u64,
     scale_memory: u64,
+    scale_disk: u64,
     /// Milli-CPU that go with a whole device.
     cpu_of_device: Option<u64>,
 }
@@ -183,6 +184,7 @@ impl<'a> Scratch<'a> {
             plain_from: usize::MAX,
             scale_cpu: scale(mete_model::quota::Kind::Cpu),
             scale_memory: scale(mete_model::quota::Kind::Memory),
+            scale_disk: scale(mete_model::quota::Kind::Disk),
             cpu_of_device: view.beside_devices.cpu_of_device(),
         }
     }
@@ -231,16 +233,14 @@ impl<'a> Scratch<'a> {
     ) -> Option<Score> {
         let free = &entry.free;
         let need = &shape.entry.need;
-        // In parts of what an agent usually has, so that CPU and memory can be added.
+        // In parts of what an agent usually has, so that the kinds can be added.
         let part = |have: u64, want: u64, scale: u64| {
             let left = u128::from(have.saturating_sub(want));
             u64::try_from(left.saturating_mul(u128::from(scale)) >> 40).unwrap_or(u64::MAX)
         };
-        let left = part(free.cpu, need.cpu, self.scale_cpu).saturating_add(part(
-            free.memory,
-            need.memory,
-            self.scale_memory,
-        ));
+        let left = part(free.cpu, need.cpu, self.scale_cpu)
+            .saturating_add(part(free.memory, need.memory, self.scale_memory))
+            .saturating_add(part(free.disk, need.disk, self.scale_disk));
         let stranded = self.stranded(free, need);
         if shape.is_numbers() {
             return Some((stranded, free.devices, left));

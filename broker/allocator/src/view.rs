@@ -18,6 +18,7 @@ mod queues;
 mod roles;
 mod shadows;
 mod site;
+mod taints;
 pub(crate) mod tree;
 
 pub(crate) use book::AgentEntry;
@@ -151,6 +152,15 @@ impl RefusalView {
     }
 }
 
+/// What open tickets count on, besides the room that they keep on agents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Promised {
+    /// By role with a limit: room under it that their claims will need.
+    pub under_limits: BTreeMap<RolePath, mete_model::quota::Charge>,
+    /// By role with a reserve: what their victims hold of it. The reserve is idle once these leave.
+    pub leaving: BTreeMap<RolePath, mete_model::quota::Charge>,
+}
+
 /// One patch of the view. `None` removes.
 #[derive(Clone, Debug)]
 pub enum Change {
@@ -171,6 +181,8 @@ pub enum Change {
     /// Where the tasks of a claim are, offered ones among them; for claims whose tasks mind one
     /// another's places. Nowhere removes.
     Members(FrameworkId, ClaimId, BTreeMap<AgentId, u32>),
+    /// What open tickets count on.
+    Promised(Promised),
     /// The time now. It matters to what is kept for claims that have waited long enough, and to
     /// nothing else; a view without a time keeps nothing.
     Clock(Timestamp),

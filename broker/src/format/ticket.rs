@@ -2,7 +2,8 @@
 
 use std::str::FromStr;
 
-use mete_model::quota::{Cause, TicketId};
+use mete_model::quota::TicketId;
+use mete_model::text::BadText;
 use mete_model::{FrameworkId, Resources, RolePath, RunId, Span, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim_id, read_resources, read_role, write_resources, write_run,
@@ -12,8 +13,8 @@ use mete_proto::internal::v1::stored_said::Said as StoredSaid;
 use mete_proto::types::v1 as wire;
 use mete_state::command::{OpenTicket, PlacePlan};
 use mete_state::{
-    Answer, Claimant, Drain, Draining, Place, Reclaimed, Said, Ticket, TicketPhase, Victim,
-    VictimEnd,
+    Answer, Claimant, Drain, Draining, Place, QuotaKinds, Reclaimed, Said, Ticket, TicketPhase,
+    Victim, VictimEnd,
 };
 
 use super::command::{put_run_ref, read_run_ref, runs};
@@ -33,6 +34,7 @@ pub(super) fn put_open(open: &OpenTicket) -> stored::StoredOpenTicket {
         deadline_ms: open.deadline.0,
         kill_grace_ms: open.kill_grace.0,
         targets: open.targets,
+        frees_quota: put_kinds(&open.frees_quota),
     }
 }
 
@@ -57,7 +59,19 @@ pub(super) fn read_open(open: stored::StoredOpenTicket, faults: &mut Faults) -> 
         deadline: Timestamp(open.deadline_ms),
         kill_grace: Span(open.kill_grace_ms),
         targets: open.targets,
+        frees_quota: read_kinds(open.frees_quota, At::root("frees_quota"), faults)?,
     })
+}
+
+fn put_kinds(kinds: &QuotaKinds) -> Vec<String> {
+    kinds.0.iter().map(ToString::to_string).collect()
+}
+
+fn read_kinds(kinds: Vec<String>, at: At<'_>, faults: &mut Faults) -> Option<QuotaKinds> {
+    each(kinds, at, faults, |kind, at, faults| {
+        word(&kind, at, faults)
+    })
+    .map(QuotaKinds)
 }
 
 fn put_claimant(claimant: &Claimant) -> stored::StoredClaimant {
@@ -92,11 +106,9 @@ fn maybe_role(role: &str, at: At<'_>, faults: &mut Faults) -> Option<Option<Role
     read_role(role, at, faults).map(Some)
 }
 
-/// A cause by its name.
-fn word(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Cause> {
-    Cause::from_str(text)
-        .map_err(|bad| faults.add(at, bad))
-        .ok()
+/// A cause or a kind by its name.
+fn word<T: FromStr<Err = BadText>>(text: &str, at: At<'_>, faults: &mut Faults) -> Option<T> {
+    T::from_str(text).map_err(|bad| faults.add(at, bad)).ok()
 }
 
 fn read_slots(
@@ -198,6 +210,7 @@ pub(super) fn put_ticket(ticket: &Ticket) -> stored::SnapshotTicket {
         answers: answers.collect(),
         reason: ticket.reason.clone(),
         revision: ticket.revision,
+        frees_quota: put_kinds(&ticket.frees_quota),
     }
 }
 
@@ -251,6 +264,7 @@ pub(super) fn read_ticket(
         answers,
         reason: ticket.reason,
         revision: ticket.revision,
+        frees_quota: read_kinds(ticket.frees_quota, at.field("frees_quota"), faults)?,
     })
 }
 

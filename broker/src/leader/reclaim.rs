@@ -5,25 +5,32 @@
 //! ticket is judged again when it applies; what it means for runs and for capacity is the state's
 //! business.
 
+mod balance;
+mod cycles;
 mod excess;
 mod fairness;
 mod past;
 mod places;
+mod roles;
 mod sets;
 mod survey;
 mod trust;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mete_allocator::reclaim::{self, NoPlan, Rules};
+use mete_allocator::reclaim::{self, MOST_TASKS, NoPlan, Rules};
 use mete_allocator::{Placement, Short, Targets, Waiting as StillWaiting};
 use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy, RoleQuota, TicketId};
 use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources, RolePath, Span, Timestamp};
-use mete_state::{ClaimRecord, Claimant, Command, Preview, Role, State, Ticket, TicketPhase};
+use mete_state::{
+    ClaimRecord, Claimant, Command, OpenTicket, Preview, QuotaKinds, Role, State, Ticket,
+    TicketPhase,
+};
 
 use super::applied::Waiting;
 use super::offer_book::{How, OfferBook, Wanted};
 use super::{LeaderTerm, Now, round};
+pub(super) use balance::promised;
 use fairness::{Lacking, fair_wait, is_due, is_within};
 use past::Past;
 use places::Group;
@@ -154,7 +161,7 @@ impl Reclaim {
         let key = (waiting.framework, waiting.claim);
         let why = self.verdicts.get(&key).and_then(|it| it.why.as_ref());
         waiting.claim = key.1;
-        if let Some((code, short)) = why.filter(|_| wants_room(waiting.reason)) {
+        if let Some((code, short)) = why.filter(|(code, _)| overrides(*code, waiting.reason)) {
             waiting.reason = *code;
             waiting.short.clone_from(short);
             (waiting.behind, waiting.bound) = (None, None);
@@ -167,14 +174,23 @@ impl Reclaim {
     }
 }
 
-/// Reasons that more room would lift.
+/// Whether what the planner found says more than the allocator's reason.
+fn overrides(found: Code, reason: Code) -> bool {
+    wants_room(reason) && (reason, found) != (Code::QuotaLimit, Code::NoShape)
+}
+
+/// Whether every master can apply a ticket whose victims free quota and not only room.
+fn knows_quota_tickets(state: &State) -> bool {
+    state.level() >= QuotaKinds::LEVEL
+}
+
+/// Reasons that preemption could lift.
 fn wants_room(reason: Code) -> bool {
     !matches!(
         reason,
         Code::Offered
             | Code::FrameworkAway
             | Code::Infeasible
-            | Code::QuotaLimit
             | Code::Declined
             | Code::NoAgents
             | Code::NotDecided
@@ -344,34 +360,9 @@ impl LeaderTerm {
         for role in &limits {
             commands.extend(survey.over_limit(role).into_iter().map(Command::OpenTicket));
         }
-        let (mut verdicts, mut planned) = (Vec::new(), Vec::new());
-        for wish in &wishes {
-            let mut round = self.reclaim.rounds;
-            let why = match survey.plan(wish) {
-                Found::Ticket(open) => {
-                    planned.push((wish.record, *open));
-                    None
-                }
-                Found::Room => None,
-                Found::Ending => Some((Code::Ending, None)),
-                Found::Nothing(why) => {
-                    if why == NoPlan::Later {
-                        // It keeps its turn.
-                        round = wish.looked_at;
-                    }
-                    reason(&why, wish.is_owned)
-                }
-            };
-            let is_owned = wish.is_owned;
-            let verdict = Verdict {
-                why,
-                round,
-                is_owned,
-            };
-            verdicts.push((wish.key(), verdict));
-        }
-        self.reclaim.verdicts.extend(verdicts);
+        let (verdicts, planned) = plan_all(&mut survey, wishes, (state, self.reclaim.rounds));
         commands.extend(sets::enough_or_none(planned, state).map(Command::OpenTicket));
+        self.reclaim.verdicts.extend(verdicts);
         for command in commands {
             self.log_reclaim(command, state, now);
         }
@@ -402,6 +393,7 @@ impl LeaderTerm {
             doubts.lapsed(framework);
             self.stale.framework(framework);
         }
+        past.cycles.expire(state, self.published.revision, now.at);
     }
 
     fn log_reclaim(&mut self, command: Command, state: &State, now: Now) {
@@ -436,14 +428,30 @@ impl LeaderTerm {
             let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
                 continue;
             };
-            let (claim, band) = (&record.claim, state.terms_of(&record.claim).band);
+            let claim = &record.claim;
+            let is_paused =
+                (self.reclaim.past.cycles).is_paused(&(record.framework, claim.id.clone()));
+            let band = if is_paused {
+                Band::Spill
+            } else {
+                state.terms_of(claim).band
+            };
             let quota = state.role(&claim.role).map_or(&usual, |role| &role.quota);
             let task = Charge::of_shape(&claim.shape);
             let starves = record.submitted.after(quota.starve_after) <= now.at;
-            let is_below = targets.permits(&claim.role, &task)
+            let is_below = targets.is_due(&claim.role, &task)
                 || starves && targets.is_below(&claim.role, &task);
-            let lacks_part = quota.reclaim == ReclaimPolicy::Fair && is_below;
-            let is_owned = targets.owns(&claim.role, &task);
+            let lacks_part = quota.reclaim == ReclaimPolicy::Fair && is_below && !is_paused;
+            let is_limited = waiting.reason == Code::QuotaLimit;
+            if is_limited && !knows_quota_tickets(state) {
+                continue;
+            }
+            // At its own limit, a role gains nothing from what others give up.
+            let bound = waiting.bound.as_ref().filter(|_| is_limited);
+            let is_full = bound.is_some_and(|it| {
+                it.role == claim.role && !targets.own_work.contains_key(&it.role)
+            });
+            let is_owned = !is_full && targets.owns(&claim.role, &task);
             let is_owed = is_owned || state.runs_below(band);
             if !is_owed && !lacks_part {
                 continue;
@@ -478,10 +486,14 @@ impl LeaderTerm {
             if !is_owed && !is_turn {
                 continue;
             }
+            let together = state.start_together(record);
+            // A band preempts for a gang's minimum once.
+            let has_minimum = together > 0 && promised >= together;
+            let band = if has_minimum { Band::Spill } else { band };
             wishes.push(Wish {
                 record,
                 tasks,
-                together: state.start_together(record),
+                together,
                 grace: quota.grace,
                 rules,
                 band,
@@ -536,6 +548,70 @@ impl LeaderTerm {
     }
 }
 
+type Verdicts = Vec<(ClaimKey, Verdict)>;
+
+/// Plans for claims in order. What a claim wants beyond its role's part of an ancestor's guarantee
+/// comes after all others, so that children divide that guarantee by weight.
+fn plan_all<'a>(
+    survey: &mut Survey<'a>,
+    wishes: Vec<Wish<'a>>,
+    (state, now): (&State, u64),
+) -> (Verdicts, Vec<(&'a ClaimRecord, OpenTicket)>) {
+    let (mut verdicts, mut planned) = (Vec::new(), Vec::new());
+    let is_set = |wish: &Wish<'_>| state.missing_sets(wish.record) > 1;
+    let sets = wishes.iter().filter(|wish| is_set(wish)).count();
+    let mut queue: VecDeque<(Wish<'a>, bool)> = wishes.into_iter().map(|it| (it, true)).collect();
+    while let Some((mut wish, is_first)) = queue.pop_front() {
+        let (whole, end) = (wish, queue.len().saturating_sub(sets));
+        let part = survey.inherited_tasks(&wish);
+        if is_first && !is_set(&wish) && part < survey.owned_tasks(&wish).min(wish.tasks) {
+            if part < wish.together.max(1) {
+                queue.insert(end, (wish, false));
+                continue;
+            }
+            wish.tasks = part;
+        }
+        let mut round = now;
+        let why = match survey.plan(&wish) {
+            Found::Ticket(open) => {
+                // One plan follows one rule and scope. The rest of what is owned need not wait.
+                let slots = open
+                    .places
+                    .iter()
+                    .map(|place| place.slots.len())
+                    .sum::<usize>();
+                let tasks = (whole.tasks).saturating_sub(u32::try_from(slots).unwrap_or(u32::MAX));
+                let goes_on =
+                    tasks > 0 && slots < MOST_TASKS as usize && survey.owned_tasks(&wish) > 0;
+                if goes_on && !open.cause.is_fair() && !wish.record.claim.terms.mind_others() {
+                    queue.insert(end, (Wish { tasks, ..whole }, false));
+                }
+                planned.push((wish.record, *open));
+                None
+            }
+            Found::Room => None,
+            Found::Ending => Some((Code::Ending, None)),
+            Found::Nothing(why) => {
+                if why == NoPlan::Later {
+                    // It keeps its turn.
+                    round = wish.looked_at;
+                }
+                reason(&why, wish.is_owned)
+            }
+        };
+        let is_owned = wish.is_owned;
+        verdicts.push((
+            wish.key(),
+            Verdict {
+                why,
+                round,
+                is_owned,
+            },
+        ));
+    }
+    (verdicts, planned)
+}
+
 /// By which rules a claim may take, if by any.
 fn rules(lacks_part: bool, starves: bool, is_owed: bool) -> Option<Rules> {
     match (lacks_part, starves) {
@@ -588,11 +664,13 @@ impl Wish<'_> {
             role,
             band: if is_elastic { Band::Spill } else { self.band },
             shape: claim.shape.clone(),
-            count: self.tasks.min(group.most.unwrap_or(u32::MAX)),
+            count: self.tasks,
             min: self.together.max(1),
             grace: self.grace.0,
             agents: Some(group.agents),
-            on_each: group.on_each,
+            spread: group.spread,
+            unsuitable: group.unsuitable,
+            ..reclaim::Claimant::default()
         }
     }
 }
@@ -612,7 +690,7 @@ fn reason(why: &NoPlan, is_owned: bool) -> Option<(Code, Option<Short>)> {
         }
         // What it owns is with a sibling, in a unit too large to go for it. A fair part may come
         // from others, later.
-        NoPlan::NotEntitled(_) | NoPlan::Later if is_owned => Some((Code::LumpBlocked, None)),
+        NoPlan::Later if is_owned => Some((Code::LumpBlocked, None)),
         NoPlan::Later => Some((Code::FairWait, None)),
         NoPlan::Invalid(_) | NoPlan::Limit(_) | NoPlan::NotEntitled(_) | NoPlan::Unmanaged(_) => {
             None

@@ -18,6 +18,7 @@ use mete_state::{AgentCondition, Change, ClaimRecord, State};
 use super::declines::{Decline, Declines, Key};
 use super::free::Changes;
 use super::offer_book::{OfferBook, Touched};
+use super::reclaim::promised;
 
 /// What the view is worked out from, beside the state.
 #[derive(Clone, Copy)]
@@ -54,6 +55,7 @@ pub struct Stale {
     declines: BTreeSet<Key>,
     /// Frameworks that came back, changed their settings, or have less out than before.
     relieved: BTreeSet<FrameworkId>,
+    tickets: bool,
 }
 
 impl Stale {
@@ -85,7 +87,8 @@ impl Stale {
             }
             // A run's part in the view is its agent's, its framework's and its claim's; masters
             // offer nothing of their own.
-            Change::Run(..) | Change::Master(_) | Change::Ticket(_) => {}
+            Change::Run(..) | Change::Master(_) => {}
+            Change::Ticket(_) => self.tickets = true,
         }
     }
 
@@ -165,6 +168,9 @@ impl Kept {
     fn bring_up_to_date(&mut self, stale: Stale, facts: Facts<'_>) -> Dirty {
         let mut better = Dirty::default();
         let mut claims = stale.claims;
+        if stale.tickets || !stale.roles.is_empty() {
+            self.view.patch(Patch::Promised(promised(facts.state)));
+        }
         for role in stale.roles {
             let value = role_view(facts, &role);
             if highest_band(self.view.role(&role)) != highest_band(value.as_ref()) {
@@ -325,7 +331,10 @@ fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
 
 /// The whole view, piece by piece.
 pub fn everything(facts: Facts<'_>) -> Vec<Patch> {
-    let mut patches = vec![Patch::Counted(counted_view(facts))];
+    let mut patches = vec![
+        Patch::Counted(counted_view(facts)),
+        Patch::Promised(promised(facts.state)),
+    ];
     for role in facts.state.roles() {
         patches.push(Patch::Role(role.path.clone(), role_view(facts, &role.path)));
     }

@@ -289,6 +289,8 @@ pub struct OpenTicket {
     pub role: Option<RolePath>,
     /// By agent, each once, in order.
     pub places: Vec<PlacePlan>,
+    /// Kinds in which the victims must leave even if there is room without them.
+    pub frees_quota: crate::QuotaKinds,
     /// What still runs then is evicted; not before the command applies.
     pub deadline: Timestamp,
     /// The longest time from SIGTERM to SIGKILL at the eviction.

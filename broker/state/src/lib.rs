@@ -66,5 +66,5 @@ pub use snapshot::{BadParts, Part};
 pub use state::{Preview, State};
 pub use texts::Texts;
 pub use ticket::{
-    Answer, Claimant, Place, Reclaimed, Said, Ticket, TicketPhase, Victim, VictimEnd,
+    Answer, Claimant, Place, QuotaKinds, Reclaimed, Said, Ticket, TicketPhase, Victim, VictimEnd,
 };

@@ -4,7 +4,9 @@
 //! there. Their frameworks are told, may answer, and have until the deadline. What frees belongs to
 //! the ticket until its claim has taken it, or did not want it in time.
 
-use mete_model::quota::{Cause, TicketId};
+use std::hash::{Hash, Hasher};
+
+use mete_model::quota::{Cause, Kind, TicketId};
 use mete_model::{
     AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, RunId, Span, Timestamp,
 };
@@ -22,6 +24,8 @@ pub struct Ticket {
     pub role: Option<RolePath>,
     /// By agent, each once, in order.
     pub places: Vec<Place>,
+    /// Kinds in which its victims must leave even if there is room without them.
+    pub frees_quota: QuotaKinds,
     /// Where it is in its life.
     pub phase: TicketPhase,
     /// When it was opened.
@@ -46,6 +50,28 @@ pub struct Ticket {
     pub reason: String,
     /// Of the last change.
     pub revision: u64,
+}
+
+/// The kinds in which a ticket frees quota and not only room: under a limit, or beside a reserve.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuotaKinds(pub Vec<Kind>);
+
+impl QuotaKinds {
+    /// From this cluster level on, every master knows them.
+    pub const LEVEL: u32 = 2;
+
+    /// Whether the ticket frees room only.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Hash for QuotaKinds {
+    /// Adds nothing when empty, so that tickets of an earlier release keep their digest.
+    fn hash<H: Hasher>(&self, hash: &mut H) {
+        self.0.iter().for_each(|kind| kind.hash(hash));
+    }
 }
 
 /// Whom a ticket's capacity is for.
@@ -258,9 +284,14 @@ impl Ticket {
     /// from the first run on that was taken back: it shall not have ended in vain.
     pub(crate) fn keeps_idle(&self) -> bool {
         let wanted = self.places.iter().filter(|place| !place.slots.is_empty());
-        let is_owed = matches!(self.cause, Cause::R1 | Cause::R1L);
+        let is_owed = matches!(self.cause, Cause::R1 | Cause::R1L) || !self.frees_quota.is_empty();
         let has_taken = || self.victims().any(|(_, it)| it.end.is_reclaimed());
         self.phase >= TicketPhase::Releasing || is_owed || wanted.count() <= 1 || has_taken()
+    }
+
+    /// Whether its claim cannot start, whatever is free, because victims still hold its quota.
+    pub(crate) fn awaits_quota(&self) -> bool {
+        !self.frees_quota.is_empty() && self.live().next().is_some()
     }
 
     pub(crate) fn reclaim(&self) -> Reclaimed {

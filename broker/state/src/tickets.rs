@@ -256,7 +256,7 @@ impl State {
     /// ready.
     #[must_use]
     pub fn earmarks(&self, ticket: &Ticket) -> Vec<(AgentId, Vec<Resources>)> {
-        if ticket.claimant.is_none() || ticket.phase.is_over() {
+        if ticket.claimant.is_none() || ticket.phase.is_over() || ticket.awaits_quota() {
             return Vec::new();
         }
         let wanted = ticket.places.iter().filter(|it| !it.slots.is_empty());

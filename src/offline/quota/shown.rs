@@ -126,8 +126,8 @@ fn happens(step: &Step, role: &RolePath) -> String {
     let notices = notices.filter(|notice| notice.tasks.role == *role);
     let notices = notices.map(|notice| {
         let (tasks, claim) = (notice.tasks.tasks, &notice.tasks.claim);
-        let (cause, by) = (notice.cause, when(notice.deadline));
-        format!("{tasks} of {claim} to make room by {by} ({cause})")
+        let (cause, by) = (notice.cause.label(), when(notice.deadline));
+        format!("{tasks} of {claim} to make room by {by}: {cause}")
     });
     let all = started
         .map(|tasks| of(tasks, "start"))

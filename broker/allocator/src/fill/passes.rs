@@ -80,7 +80,7 @@ impl<'a> Fill<'a> {
             }
         }
         if let Some(standing) = &mut self.standing {
-            standing.keep_all();
+            standing.keep_all(view);
         }
     }
 

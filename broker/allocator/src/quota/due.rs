@@ -2,6 +2,8 @@
 
 use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
+use super::companions::{brings, is_in_proportion};
+use super::reserves::Reserves;
 use super::standing::Standing;
 use crate::round::{Bound, Pass};
 use crate::share::Share;
@@ -48,6 +50,9 @@ impl Room {
 /// share, and the age of the claim.
 pub(crate) type Turn = (bool, Share, u64);
 
+/// The view's number of a role, and what one task takes by kind.
+pub(crate) type Ask<'a> = (usize, &'a [(usize, u64)]);
+
 impl Standing {
     /// Says whether a kind has a say in a pass.
     pub(crate) fn counts(&self, kind: usize, pass: Pass) -> bool {
@@ -61,7 +66,7 @@ impl Standing {
     /// What is due to the role at a place in a pass, of one kind.
     fn due(&self, place: usize, kind: usize, pass: Pass) -> u64 {
         match pass {
-            Pass::Owned => self.owned.get(place, kind),
+            Pass::Owned => self.inherited.get(place, kind),
             Pass::Shared => self.target.get(place, kind),
             Pass::Spill => u64::MAX,
         }
@@ -77,13 +82,14 @@ impl Standing {
                 tight: None,
             };
         }
-        let mut least = (u64::MAX, None);
         let path = self.place(role).into_iter();
+        let owned = self.place(role).filter(|_| pass == Pass::Owned);
+        let mut least = owned.map_or((u64::MAX, None), |place| self.owned_room(place, task));
         for place in path.flat_map(|place| self.path(place)) {
             for (kind, want) in task {
                 let (kind, want) = (*kind, *want);
                 let mut most = self.limit(place, kind);
-                if self.counts(kind, pass) {
+                if pass == Pass::Shared && self.counts(kind, pass) {
                     most = most.min(self.due(place, kind, pass));
                 }
                 let left = most.saturating_sub(self.held.get(place, kind));
@@ -103,6 +109,45 @@ impl Standing {
             tasks: u32::try_from(least.0).unwrap_or(u32::MAX),
             tight: least.1,
         }
+    }
+
+    /// Tasks that a place owns, itself or through an ancestor, and the tightest kind.
+    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<Tight>) {
+        let tasks = |(kind, want): (usize, u64)| {
+            let left = |place, most: u64| most.saturating_sub(self.held.get(place, kind));
+            let levels = self.path(place);
+            let owned = levels.map(|place| left(place, self.owned.get(place, kind)));
+            let part = left(place, self.inherited.get(place, kind));
+            let left = owned.max().unwrap_or(0).min(part);
+            left.checked_div(want).unwrap_or(u64::MAX)
+        };
+        let guaranteed = task.iter().copied();
+        let guaranteed = guaranteed.filter(|(kind, _)| self.is_guaranteed(*kind));
+        let mut least = (u64::MAX, None);
+        for (kind, want) in guaranteed.clone() {
+            let leads = guaranteed.clone();
+            let leads = leads.filter(|lead| self.covers(*lead, (kind, want)));
+            let tasks = leads.map(tasks).fold(tasks((kind, want)), u64::max);
+            if tasks < least.0 {
+                let most = self.inherited.get(place, kind);
+                let tight = Tight {
+                    place,
+                    kind,
+                    want,
+                    most,
+                };
+                least = (tasks, Some(tight));
+            }
+        }
+        least
+    }
+
+    /// Whether one amount of a task comes with another. No node is chosen yet, so the ratio is the
+    /// cluster's.
+    fn covers(&self, lead: (usize, u64), other: (usize, u64)) -> bool {
+        let rank = |(kind, _): (usize, u64)| *self.ranks.get(kind)?;
+        let part = |(kind, want)| (want, amount(&self.capacity, kind));
+        brings(rank(lead), rank(other)) && is_in_proportion(part(lead), part(other))
     }
 
     /// Tasks that somebody who asks may still get beside what is kept in the role, and under the
@@ -168,10 +213,35 @@ impl Standing {
     }
 
     /// The first pass in which so many more tasks fit under its bounds.
-    pub(crate) fn pass(&self, role: usize, (task, least): (&[(usize, u64)], u32)) -> Pass {
+    pub(crate) fn pass(&self, (role, task): Ask<'_>, terms: &ClaimTerms, least: u32) -> Pass {
+        let is_firm = !terms.no_reclaim || self.firm_tasks((role, task)) >= u64::from(least);
         let fits = |pass: &Pass| self.room(role, task, *pass).tasks >= least;
-        let first = [Pass::Owned, Pass::Shared].into_iter().find(fits);
+        let passes = [Pass::Owned].into_iter().filter(|_| is_firm);
+        let first = passes.chain([Pass::Shared]).find(fits);
         first.unwrap_or(Pass::Spill)
+    }
+
+    /// Whether so many more tasks are within the role's own target, whatever its ancestors hold.
+    pub(crate) fn is_within_target(&self, (role, task): Ask<'_>, least: u32) -> bool {
+        let mut kinds = task.iter().filter(|(kind, _)| self.is_managed(*kind));
+        self.place(role).is_some_and(|place| {
+            kinds.all(|(kind, want)| {
+                let left = self.target.get(place, *kind);
+                let left = left.saturating_sub(self.held.get(place, *kind));
+                want.saturating_mul(u64::from(least)) <= left
+            })
+        })
+    }
+
+    /// Tasks that no other role could reclaim.
+    fn firm_tasks(&self, (role, task): Ask<'_>) -> u64 {
+        let kinds = task.iter().filter(|(kind, _)| self.is_guaranteed(*kind));
+        let tasks = kinds.filter_map(|(kind, want)| {
+            let place = self.place(role)?;
+            let left = (self.firm(place, *kind)).saturating_sub(self.held.get(place, *kind));
+            left.checked_div(*want)
+        });
+        tasks.min().unwrap_or(0)
     }
 
     /// The bound of a role that is guaranteed nothing of what it asks for.
@@ -188,11 +258,11 @@ impl Standing {
 
     /// Says whether others have a part of what a role asks for. If not, its target is all that
     /// there is, and the cluster is too small for it.
-    pub(crate) fn is_shared(&self, view: &View, role: usize, task: &[(usize, u64)]) -> bool {
+    pub(crate) fn is_shared(&self, role: usize, task: &[(usize, u64)]) -> bool {
         self.place(role).is_some_and(|place| {
             let mut kinds = task.iter().map(|(kind, _)| *kind);
             kinds.any(|kind| {
-                self.is_managed(kind) && self.target.get(place, kind) < view.active.get(kind)
+                self.is_managed(kind) && self.target.get(place, kind) < amount(&self.capacity, kind)
             })
         })
     }
@@ -219,22 +289,48 @@ impl Standing {
         let least = path.flat_map(|place| self.path(place)).map(left).min();
         least
             .unwrap_or(u64::MAX)
-            .min(self.unkept(view, taken, kind))
+            .min(self.unreserved(view, taken, (role, kind), Pass::Spill))
     }
 
-    /// What is free of one kind beside reserves; the largest number where nobody has one.
-    fn unkept(&self, view: &View, taken: &Sums, kind: usize) -> u64 {
-        let kept = amount(&self.reserved, kind);
-        if kept == 0 {
+    /// What a role may take of one kind in a pass, beside the reserves of others and what is
+    /// withheld for them; the largest number if nothing is.
+    pub(crate) fn unreserved(
+        &self,
+        view: &View,
+        taken: &Sums,
+        (role, kind): (usize, usize),
+        pass: Pass,
+    ) -> u64 {
+        let withheld = match pass {
+            Pass::Owned => 0,
+            Pass::Shared | Pass::Spill => amount(&self.withheld, kind),
+        };
+        if withheld == 0 && self.reserves.is_empty() {
             return u64::MAX;
         }
-        let free = view.free.get(kind).saturating_sub(taken.get(kind));
-        free.saturating_sub(kept)
+        let gone = [taken.get(kind), amount(&self.untolerated, kind), withheld];
+        let free = gone
+            .into_iter()
+            .fold(view.free.get(kind), u64::saturating_sub);
+        let reserves = self.reserves.iter();
+        let room = reserves
+            .filter_map(|it| it.room(self, self.place(role), (kind, free)))
+            .min();
+        room.unwrap_or(if withheld == 0 { u64::MAX } else { free })
     }
 
     /// Counts what a round gives to a role.
     pub(crate) fn hold(&mut self, role: usize, charge: &[(usize, u64)], times: u32) {
         let mut next = self.place(role);
+        if let Some(place) = next.filter(|_| !self.reserves.is_empty()) {
+            let mut all = std::mem::take(&mut self.reserves);
+            for reserves in &mut all {
+                for (kind, more) in charge {
+                    reserves.take(self, place, (*kind, more.saturating_mul(u64::from(times))));
+                }
+            }
+            self.reserves = all;
+        }
         while let Some(place) = next {
             for (kind, more) in charge {
                 let more = more.saturating_mul(u64::from(times));
@@ -254,11 +350,14 @@ impl Standing {
     }
 
     /// Keeps what was noted free from later passes.
-    pub(crate) fn keep_all(&mut self) {
+    pub(crate) fn keep_all(&mut self, view: &View) {
+        if self.waits.is_empty() {
+            return;
+        }
         for (role, task, times) in std::mem::take(&mut self.waits) {
             for (kind, amount) in task {
                 let amount = amount.saturating_mul(u64::from(times));
-                add(&mut self.reserved, kind, amount);
+                add(&mut self.withheld, kind, amount);
                 let mut next = self.place(role);
                 while let Some(place) = next {
                     if let Some(held) = self.held.cell(place, kind) {
@@ -268,6 +367,7 @@ impl Standing {
                 }
             }
         }
+        self.reserves = Reserves::of(self, view);
     }
 
     /// The role's place in the order of a pass, for one more task of a claim of this age; `None` in
@@ -284,7 +384,12 @@ impl Standing {
         match pass {
             Pass::Owned => {
                 let share = |(kind, _): &(usize, u64)| {
-                    Share::new(held(*kind), self.guarantee.get(place, *kind), 1000)
+                    let owned = self.inherited.get(place, *kind);
+                    Share::new(
+                        held(*kind),
+                        owned.max(self.guarantee.get(place, *kind)),
+                        1000,
+                    )
                 };
                 let share = kinds.map(share).max().unwrap_or(Share::ZERO);
                 Some((false, share, submitted))
@@ -318,52 +423,41 @@ impl Standing {
             .max(1)
     }
 
-    /// Tasks that may start in a pass on what is free: beside what lies idle as a reserve, and none
-    /// if the terms of the claim forbid it. Who owns what he asks for is asked nothing.
+    /// Tasks that may start in a pass on what is free: beside the reserves of others, and as far as
+    /// the terms of the claim allow.
     pub(crate) fn spare(
         &self,
-        view: &View,
-        taken: &Sums,
-        (task, terms): (&[(usize, u64)], &ClaimTerms),
+        (view, taken): (&View, &Sums),
+        (role, task): Ask<'_>,
+        terms: &ClaimTerms,
         pass: Pass,
     ) -> u32 {
-        if pass == Pass::Owned {
-            return u32::MAX;
-        }
-        if !self.permits(terms, task, pass) {
-            return 0;
-        }
-        let tasks = task.iter().map(|(kind, want)| {
-            let free = self.unkept(view, taken, *kind);
-            free.checked_div(*want).unwrap_or(u64::MAX)
+        let permitted = match pass {
+            Pass::Owned if terms.no_reclaim => self.firm_tasks((role, task)),
+            Pass::Shared | Pass::Spill if terms.no_reclaim => return 0,
+            Pass::Spill if !self.stops_in_time(terms, task) => return 0,
+            Pass::Owned | Pass::Shared | Pass::Spill => u64::MAX,
+        };
+        let tasks = task.iter().filter_map(|(kind, want)| {
+            let free = self.unreserved(view, taken, (role, *kind), pass);
+            (free < u64::MAX).then(|| free.checked_div(*want))?
         });
-        u32::try_from(tasks.min().unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
+        u32::try_from(tasks.fold(permitted, u64::min)).unwrap_or(u32::MAX)
     }
 
-    /// What must not be taken back starts on what is owned only; what takes longer to stop than an
-    /// owner waits is not started on what he may have lent. A task that names no time to stop is
-    /// stopped at once.
-    fn permits(&self, terms: &ClaimTerms, task: &[(usize, u64)], pass: Pass) -> bool {
-        if terms.no_reclaim || pass != Pass::Spill {
-            return !terms.no_reclaim;
-        }
+    /// Whether a task stops within the grace of every role that may have lent to it. A task that
+    /// names no time to stop is stopped at once.
+    fn stops_in_time(&self, terms: &ClaimTerms, task: &[(usize, u64)]) -> bool {
         let graces = task.iter().filter_map(|(kind, _)| *self.graces.get(*kind)?);
         let stop = terms.stop_time.unwrap_or(Span::ZERO);
         graces.min().is_none_or(|grace| stop <= grace)
     }
 
-    /// Adds up what lies idle as a reserve, and finds the shortest grace of those who have idle
-    /// guarantees, by kind.
+    /// Finds the shortest grace of the roles that have idle guarantees, by kind.
     pub(super) fn note_lenders(&mut self, view: &View) {
-        self.reserved = vec![0; self.kinds];
         self.graces = vec![None; self.kinds];
         for place in self.places() {
-            for (sum, kept) in self.reserved.iter_mut().zip(self.kept.row(place)) {
-                *sum = sum.saturating_add(*kept);
-            }
-            let entry = self
-                .number(place)
-                .and_then(|number| view.role_entries.at(number));
+            let entry = self.entry(view, place);
             let Some(promise) = entry.and_then(|entry| entry.promise.as_deref()) else {
                 continue;
             };

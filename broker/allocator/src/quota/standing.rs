@@ -1,14 +1,20 @@
 //! The role tree in numbers: what each role holds, wants and is promised, and what follows.
 //!
 //! Roles stand in the order of their paths, so that those above come before those below. Amounts
-//! are rows of a table, one for each role, with a column for each kind.
+//! are rows of a table, one for each role, with a column for each kind. Work that is charged to a
+//! role with children has a place of its own: a child without guarantee or limit.
 
-use mete_model::Span;
-use mete_model::quota::Kind;
+use std::collections::BTreeMap;
 
+use mete_model::quota::{Charge, Kind};
+use mete_model::{RolePath, Span};
+
+use super::companions::rank;
 use super::divide::{Member, divide};
+use super::reserves::Reserves;
 use crate::reasons::runs_when_empty;
-use crate::view::View;
+use crate::view::kinds::{Amounts, amount};
+use crate::view::{RoleEntry, View};
 
 /// What a framework that takes plain offers wants at the least, in milli-CPU.
 const PLAIN_CPU: u64 = 1000;
@@ -23,7 +29,7 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
-    fn new(roles: usize, kinds: usize) -> Self {
+    pub(super) fn new(roles: usize, kinds: usize) -> Self {
         Self {
             kinds,
             cells: vec![0; roles.saturating_mul(kinds)],
@@ -36,6 +42,10 @@ impl Rows {
             kinds: self.kinds,
             cells: vec![amount; self.cells.len()],
         }
+    }
+
+    pub(super) fn is_zero(&self) -> bool {
+        self.cells.iter().all(|cell| *cell == 0)
     }
 
     fn at(&self, role: usize) -> usize {
@@ -64,7 +74,7 @@ impl Rows {
         }
     }
 
-    fn set(&mut self, role: usize, kind: usize, amount: u64) {
+    pub(super) fn set(&mut self, role: usize, kind: usize, amount: u64) {
         if let Some(cell) = self.cell(role, kind) {
             *cell = amount;
         }
@@ -79,6 +89,8 @@ struct Node {
     above: Option<usize>,
     first_below: Option<usize>,
     next: Option<usize>,
+    /// The work of the role above, which has children too.
+    is_own_work: bool,
 }
 
 /// A role's number, what one task takes by kind, and how many tasks come later.
@@ -88,7 +100,7 @@ type Waits = (usize, Vec<(usize, u64)>, u32);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Standing {
     nodes: Vec<Node>,
-    /// By the view's number of a role: its place.
+    /// By the view's number of a role: the place that its work is charged to.
     places: Vec<Option<usize>>,
     first: Option<usize>,
     pub(super) kinds: usize,
@@ -102,16 +114,25 @@ pub(crate) struct Standing {
     pub(crate) kept: Rows,
     pub(crate) target: Rows,
     pub(crate) owned: Rows,
-    /// What claims of the role itself could use, those below not counted.
+    /// `owned` plus the role's part of what its ancestors own beyond their children's guarantees.
+    pub(crate) inherited: Rows,
+    /// What each role holds and waits for; empty for roles with children.
     own: Rows,
+    /// By kind: what is divided among the roles.
+    pub(super) capacity: Amounts,
+    /// By kind: what is free on tainted nodes that no waiting claim tolerates.
+    pub(super) untolerated: Amounts,
+    /// By kind: see [`rank`].
+    pub(super) ranks: Vec<Option<u8>>,
+    pub(super) reserves: Vec<Reserves>,
     guaranteed: Vec<bool>,
     managed: Vec<bool>,
     /// Held and waited for, within the limit.
     pub(crate) demand: Rows,
     /// Tasks that are due to roles and come later, while a pass is closed.
     pub(super) waits: Vec<Waits>,
-    /// By kind: what lies idle as a reserve, or for who has to answer first.
-    pub(super) reserved: Vec<u64>,
+    /// By kind: what is due to frameworks that must answer their offers first.
+    pub(super) withheld: Amounts,
     /// By kind: the shortest grace of a role that has idle guarantee to lend.
     pub(super) graces: Vec<Option<Span>>,
 }
@@ -126,6 +147,8 @@ impl Standing {
         standing.hand_down(view);
         if view.promises > 0 {
             standing.note_lenders(view);
+            standing.reserves = Reserves::of(&standing, view);
+            standing.lower_limits(view);
         }
         standing
     }
@@ -134,6 +157,7 @@ impl Standing {
         let kinds = view.kind_count();
         let mut places = vec![None; view.role_entries.end()];
         let mut nodes: Vec<Node> = Vec::new();
+        let mut own_work = Vec::new();
         for (_, number, entry) in view.role_entries.iter() {
             if let Some(place) = places.get_mut(number) {
                 *place = Some(nodes.len());
@@ -144,7 +168,26 @@ impl Standing {
                 above,
                 ..Node::default()
             });
+            if entry.below > 0 && (entry.has_work() || !view.takers.is_empty()) {
+                own_work.push((number, nodes.len()));
+                nodes.push(Node {
+                    number,
+                    above: nodes.len().checked_sub(1),
+                    is_own_work: true,
+                    ..Node::default()
+                });
+            }
         }
+        for (number, leaf) in own_work {
+            if let Some(place) = places.get_mut(number) {
+                *place = Some(leaf);
+            }
+        }
+        let untolerated = view.untolerated();
+        let capacity = |kind| {
+            let active = view.active.get(kind);
+            active.saturating_sub(amount(&untolerated, kind))
+        };
         let rows = Rows::new(nodes.len(), kinds);
         let mut standing = Self {
             places,
@@ -158,11 +201,16 @@ impl Standing {
             target: rows.clone(),
             owned: rows.clone(),
             demand: rows.clone(),
+            inherited: rows.clone(),
             own: rows,
+            capacity: (0..kinds).map(capacity).collect(),
+            untolerated,
+            ranks: (0..kinds).map(|kind| rank(view.kind_name(kind)?)).collect(),
+            reserves: Vec::new(),
             guaranteed: vec![false; kinds],
             managed: vec![false; kinds],
             waits: Vec::new(),
-            reserved: Vec::new(),
+            withheld: Vec::new(),
             graces: Vec::new(),
             nodes,
             first: None,
@@ -197,7 +245,28 @@ impl Standing {
         self.nodes.get(place).map(|node| node.number)
     }
 
-    /// The place of a role by its number in the view.
+    /// The settings and usage of the role at a place; own work has none of its own.
+    pub(super) fn entry<'v>(&self, view: &'v View, place: usize) -> Option<&'v RoleEntry> {
+        let node = self.nodes.get(place).filter(|node| !node.is_own_work)?;
+        view.role_entries.at(node.number)
+    }
+
+    pub(super) fn is_own_work(&self, place: usize) -> bool {
+        self.nodes.get(place).is_some_and(|node| node.is_own_work)
+    }
+
+    /// What no sibling can reclaim from a place: its effective guarantee or, for own work, the part
+    /// of the role's guarantee that its children do not own.
+    pub(super) fn firm(&self, place: usize, kind: usize) -> u64 {
+        let Some(role) = self.above(place).filter(|_| self.is_own_work(place)) else {
+            return self.owned.get(place, kind);
+        };
+        let children = self.below(Some(role));
+        let children = children.map(|child| self.guarantee.get(child, kind));
+        children.fold(self.guarantee.get(role, kind), u64::saturating_sub)
+    }
+
+    /// The place that a role's work is charged to, by the role's number in the view.
     pub(crate) fn place(&self, number: usize) -> Option<usize> {
         *self.places.get(number)?
     }
@@ -244,9 +313,7 @@ impl Standing {
         }
         let classes = view.class_pairs();
         for place in self.places().rev() {
-            let entry = self
-                .number(place)
-                .and_then(|number| view.role_entries.at(number));
+            let entry = self.entry(view, place);
             let promise = entry.and_then(|entry| entry.promise.as_deref());
             for (kind, amount) in promise
                 .map(|it| it.guarantee.as_slice())
@@ -289,9 +356,8 @@ impl Standing {
     /// What is held, and what waits and could run.
     fn demand(&mut self, view: &View) {
         for place in self.places() {
-            let entry = self
-                .number(place)
-                .and_then(|number| view.role_entries.at(number));
+            let number = self.number(place).filter(|_| self.is_leaf(place));
+            let entry = number.and_then(|number| view.role_entries.at(number));
             let held = entry.map(|entry| entry.held.as_slice()).unwrap_or_default();
             for (kind, held) in held.iter().enumerate() {
                 self.held.add(place, kind, *held);
@@ -378,50 +444,67 @@ impl Standing {
         }
     }
 
+    /// Place, kind and amount for each amount of a role with all below it.
+    pub(super) fn cells(
+        &self,
+        view: &View,
+        by_role: &BTreeMap<RolePath, Charge>,
+    ) -> Vec<(usize, usize, u64)> {
+        let mut cells = Vec::new();
+        for (role, amounts) in by_role {
+            let place = view.role_entries.find(role);
+            let place = place.and_then(|(_, number)| self.place(number));
+            let mut path = place.into_iter().flat_map(|place| self.path(place));
+            let place = path.find(|place| !self.is_own_work(*place));
+            let cell = |(kind, amount)| Some((place?, view.number(kind)?, amount));
+            cells.extend(amounts.iter().filter_map(cell));
+        }
+        cells
+    }
+
+    /// Takes what open tickets count on off the limits, or other claims would use it meanwhile.
+    fn lower_limits(&mut self, view: &View) {
+        for (place, kind, amount) in self.cells(view, &view.promised.under_limits) {
+            let limit = self.limit(place, kind).saturating_sub(amount);
+            self.limit.set(place, kind, limit);
+        }
+    }
+
     /// Divides what there is among the roles at the top, and what each gets among those below.
     fn hand_down(&mut self, view: &View) {
         for kind in 0..self.kinds {
-            self.divide_among(view, None, (kind, view.active.get(kind)));
+            self.divide_among(view, None, kind);
         }
         for place in self.places() {
-            if self
-                .nodes
-                .get(place)
-                .is_none_or(|node| node.first_below.is_none())
-            {
-                continue;
-            }
-            for kind in 0..self.kinds {
-                self.divide_among(view, Some(place), (kind, self.target.get(place, kind)));
+            if !self.is_leaf(place) {
+                for kind in 0..self.kinds {
+                    self.divide_among(view, Some(place), kind);
+                }
             }
         }
     }
 
-    fn divide_among(&mut self, view: &View, above: Option<usize>, (kind, amount): (usize, u64)) {
-        let mut at: Vec<Option<usize>> = Vec::new();
-        let mut members: Vec<Member> = Vec::new();
-        // What the role wants for itself stands beside those below it, and owns nothing of its own.
-        let own = above.map_or(0, |above| self.own.get(above, kind));
-        if own > 0 {
-            at.push(None);
-            members.push(Member {
-                useful: own,
-                guarantee: 0,
-                reserve: 0,
-                weight_milli: 1000,
-                tier: 0,
-            });
+    fn divide_among(&mut self, view: &View, above: Option<usize>, kind: usize) {
+        let (all, inherited) = match above {
+            Some(above) => (
+                self.target.get(above, kind),
+                self.inherited.get(above, kind),
+            ),
+            None => (amount(&self.capacity, kind), 0),
+        };
+        if all == 0 {
+            return;
         }
+        let mut at: Vec<usize> = Vec::new();
+        let mut members: Vec<Member> = Vec::new();
         for place in self.below(above) {
             let (useful, kept) = (self.useful.get(place, kind), self.kept.get(place, kind));
             if useful == 0 && kept == 0 {
                 continue;
             }
-            let entry = self
-                .number(place)
-                .and_then(|number| view.role_entries.at(number));
+            let entry = self.entry(view, place);
             let promise = entry.and_then(|entry| entry.promise.as_deref());
-            at.push(Some(place));
+            at.push(place);
             members.push(Member {
                 useful,
                 guarantee: self.guarantee.get(place, kind),
@@ -430,10 +513,16 @@ impl Standing {
                 tier: promise.map_or(0, |promise| promise.tier),
             });
         }
-        for (place, part) in at.into_iter().zip(divide(amount, &members)) {
-            if let Some(place) = place {
-                self.target.set(place, kind, part.target);
-                self.owned.set(place, kind, part.owned);
+        let mut owned: u64 = 0;
+        for (place, part) in at.iter().zip(divide(all, &members)) {
+            self.target.set(*place, kind, part.target);
+            self.owned.set(*place, kind, part.owned);
+            self.inherited.set(*place, kind, part.owned);
+            owned = owned.saturating_add(part.owned);
+        }
+        if inherited > owned {
+            for (place, part) in at.iter().zip(divide(inherited, &members)) {
+                self.inherited.set(*place, kind, part.target);
             }
         }
     }

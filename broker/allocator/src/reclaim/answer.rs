@@ -12,6 +12,11 @@ pub struct Plan {
     pub rule: Option<Cause>,
     /// Places of the units to take, in order.
     pub victims: Vec<usize>,
+    /// Kinds in which the victims must leave even if there is room without them: for a limit, or to
+    /// keep a reserve idle.
+    pub frees_quota: Vec<Kind>,
+    /// A victim's role falls below its guarantee.
+    pub takes_guarantee: bool,
     /// Tasks that get a place.
     pub tasks: u32,
     /// Where, agent by agent, in order.
@@ -41,7 +46,7 @@ pub enum NoPlan {
     /// It would pass what its role, or one above it, may take back (`FAIR_WAIT`, or
     /// `QUOTA_BORROW_EXHAUSTED` if it is above the target too).
     NotEntitled(Bound),
-    /// Only kinds are short that nobody has a guarantee or limit for (`NO_CAPACITY`).
+    /// Only kinds are short that nobody has a guarantee for (`NO_CAPACITY`).
     Unmanaged(Kind),
     /// Its role lacks a fair part and may take it, but not so much in so short a time
     /// (`FAIR_WAIT`).

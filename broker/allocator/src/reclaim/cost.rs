@@ -14,17 +14,20 @@ use super::trial::Trial;
 pub(super) struct Cost {
     /// Gangs that end.
     gangs: usize,
-    /// Size of what is within guarantees, and within targets.
+    /// Size of what is within guarantees.
     owned: u64,
+    /// The highest band.
+    band: Band,
+    size: u64,
+    /// Units on agents that get no task. The task then needs idle room, which may be a reserve.
+    remote: usize,
+    /// Size of what is within targets.
     shared: u64,
-    /// Size × band.
-    urgency: u64,
     /// The fullest roles give first: the least that one of them keeps of its target.
     keeps: Reverse<Fraction>,
     /// Size × ms of work that is lost.
     lost: u64,
     units: usize,
-    size: u64,
     restarts: u64,
     places: Vec<usize>,
 }
@@ -35,7 +38,8 @@ pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
         gangs: 0,
         owned: 0,
         shared: 0,
-        urgency: 0,
+        band: Band::Spill,
+        remote: 0,
         keeps: Reverse(Fraction::new(1, 0)),
         lost: 0,
         units: 0,
@@ -47,14 +51,15 @@ pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
         cost.gangs = cost.gangs.saturating_add(usize::from(pick.len() > 1));
         for &place in pick {
             let unit = judge.planner.unit(place);
-            let size = judge.size(place, &trial.short);
-            match judge.standing(place, &trial.short) {
+            let size = judge.size(&trial.contest.short, |kind| judge.amount(place, kind));
+            match judge.standing(place, &trial.contest) {
                 Standing::Owned => cost.owned = cost.owned.saturating_add(size),
                 Standing::Shared => cost.shared = cost.shared.saturating_add(size),
                 Standing::Spill => {}
             }
-            let urgency = size.saturating_mul(number(unit.band));
-            cost.urgency = cost.urgency.saturating_add(urgency);
+            cost.band = cost.band.max(unit.band);
+            let is_remote = trial.tasks_on(unit.agent) == 0;
+            cost.remote = cost.remote.saturating_add(usize::from(is_remote));
             let keeps = Reverse(judge.saturation(trial, unit.role));
             cost.keeps = cost.keeps.max(keeps);
             cost.lost = cost.lost.saturating_add(size.saturating_mul(unit.unsaved));
@@ -65,13 +70,4 @@ pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
         }
     }
     cost
-}
-
-fn number(band: Band) -> u64 {
-    match band {
-        Band::Spill => 0,
-        Band::Batch => 1,
-        Band::Production => 2,
-        Band::System => 3,
-    }
 }

@@ -8,7 +8,7 @@ use super::problem::Cluster;
 
 /// Places of the units that a role, or one below it, must give up to be within its limit again.
 ///
-/// Lowest band first; in it what ends no gang, then what the framework prefers to give up, then the
+/// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what the framework prefers to give up, then the
 /// youngest. A gang that would fall below its minimum goes whole; what is then not needed any more
 /// stays.
 #[must_use]
@@ -23,6 +23,7 @@ pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
         gangs: BTreeMap::new(),
     };
     let stay = cut.units_that_stay(role);
+    let stay = cut.borrowed_first(role, stay);
     let picks = cut.take(&stay);
     cut.keep_what_is_not_needed(picks)
 }
@@ -72,6 +73,41 @@ impl Cut<'_> {
             (unit.no_reclaim, unit.band, needed.contains(place))
         });
         stay
+    }
+
+    /// Moves the units to the front that can go, in this order, while each role below `top` keeps its
+    /// guarantee in the kinds that are above the limit.
+    fn borrowed_first(&self, top: usize, stay: Vec<usize>) -> Vec<usize> {
+        let (roles, units) = (&self.cluster.roles, &self.cluster.units);
+        let over = self
+            .limit
+            .iter()
+            .filter(|(kind, most)| self.used.get(kind) > **most);
+        let over: Vec<&Kind> = over.map(|(kind, _)| kind).collect();
+        let branch = |unit: usize| {
+            let path = std::iter::successors(Some(units[unit].role), |role| roles[*role].parent);
+            path.take_while(move |role| *role != top)
+        };
+        let mut used: BTreeMap<usize, Charge> = BTreeMap::new();
+        for &unit in &stay {
+            let charge = Charge::of(&units[unit].resources);
+            branch(unit).for_each(|role| used.entry(role).or_default().add(&charge));
+        }
+        let (mut borrowed, owned): (Vec<usize>, Vec<usize>) = stay.into_iter().partition(|&unit| {
+            let charge = Charge::of(&units[unit].resources);
+            let keeps = |role: usize, kind: &Kind| {
+                let left = used[&role].get(kind).saturating_sub(charge.get(kind));
+                left >= roles[role].guarantee.get(kind)
+            };
+            let mut kinds = over.iter().filter(|kind| charge.get(kind) > 0);
+            let is_borrowed = kinds.all(|kind| branch(unit).all(|role| keeps(role, kind)));
+            for role in branch(unit).filter(|_| is_borrowed) {
+                used.entry(role).or_default().subtract(&charge);
+            }
+            is_borrowed
+        });
+        borrowed.extend(owned);
+        borrowed
     }
 
     /// Takes units until all is within the limit; what only leaves together is one pick.

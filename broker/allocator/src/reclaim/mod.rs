@@ -3,17 +3,16 @@
 //! Pure: the same [`Problem`] gives the same [`Plan`]. The rules are those of
 //! [`Cause`], tried in this order; a plan follows one:
 //!
-//! - `R1` a role inside its guarantee takes from roles above theirs;
+//! - `R1` a role inside its own or an ancestor's guarantee takes from roles above theirs;
 //! - `R0` a claim takes from lower bands, for a gang's minimum only;
 //! - `R1L` a lump may push owners below their guarantee, by no more than the claim gains;
 //! - `R2` a role inside its target takes from those above their guarantee, if the worst off of them
 //!   is better off afterwards; `R2L` the same for a lump that passes the target. Only if
 //!   [`Rules`] say so, and no faster than the [`Pace`].
 //!
-//! Only kinds that are short where the tasks would run are judged: who has too much memory is not
-//! robbed of it for the sake of a processor. And only kinds for which somebody has a guarantee or a
-//! limit; fairness alone needs neither. Every set of victims is judged by the same functions
-//! (`judge`) while it grows and once more when what is not needed was put back.
+//! Only kinds that are short are judged, on the chosen agents or under a limit. `entitlement` has
+//! the rules for the claimant and `victims` those for the other side. Every set of victims is judged
+//! by them while it grows, and once more when what is not needed was put back.
 //!
 //! Where what is idle would do, but not on one agent, [`Planner::move_for`] finds units that may
 //! begin again elsewhere.
@@ -21,9 +20,10 @@
 //! A [`Planner`] is made once for a round. [`plan`] is for a single claim.
 
 mod answer;
+mod clear;
 mod cost;
 mod enforce;
-mod exact;
+mod entitlement;
 mod judge;
 mod moves;
 mod planner;
@@ -32,17 +32,18 @@ pub mod reference;
 mod search;
 mod short;
 mod trial;
+mod victims;
 
 use mete_model::quota::{Band, Cause};
 
 pub use answer::{Bound, Lump, NoPlan, Place, Plan};
 pub use enforce::over_limit;
 pub use planner::Planner;
-pub use problem::{Agent, Claimant, Cluster, Ending, Pace, Role, Rules, Unit};
+pub use problem::{Agent, Claimant, Cluster, Ending, Pace, Role, Rules, Spread, Unit};
 
+use entitlement::is_by_right;
 use judge::{Judge, Refusal};
 use search::{Search, agents_for, answer, fill};
-use short::short_at;
 use trial::Trial;
 
 /// Most tasks that one plan places; what remains of a larger claim is planned next time.
@@ -86,22 +87,25 @@ impl Planner<'_> {
         if idle.placed >= claim.most() {
             return Ok(answer(&judge, &idle));
         }
-        let (mut by_band, mut by_right) = (None, None);
+        let scopes = judge.scopes(idle.placed.saturating_add(1).max(claim.least()));
+        let (mut by_band, mut by_right) = (None, Vec::new());
         let mut is_too_fast = false;
         for &rule in rules.causes() {
             if rule == Cause::R0 && claim.band == Band::Spill {
                 continue;
             }
-            let mut search = Search::new(&judge, &agents, &idle, rule);
-            if search.take_back() {
-                return Ok(answer(&judge, search.trial()));
-            }
-            is_too_fast |= search.refusal == Some(Refusal::Pace);
-            // Of all rules for the entitled R1L is the most generous one.
-            if rule == Cause::R1L {
-                by_right = Some(search);
-            } else if rule == Cause::R0 && search.is_open {
-                by_band = Some(search);
+            for &scope in if is_by_right(rule) { &scopes[..] } else { &[0] } {
+                let mut search = Search::new(&judge, &agents, &idle, (rule, scope));
+                if search.take_back() {
+                    return Ok(answer(&judge, &search.into_needed()));
+                }
+                is_too_fast |= search.refusal() == Some(Refusal::Pace);
+                // Of all rules for the entitled R1L is the most generous one.
+                if rule == Cause::R1L {
+                    by_right.push(search);
+                } else if rule == Cause::R0 && search.is_open {
+                    by_band = Some(search);
+                }
             }
         }
         if idle.placed >= claim.least() {
@@ -110,45 +114,35 @@ impl Planner<'_> {
         if is_too_fast {
             return Err(NoPlan::Later);
         }
-        let refusal = by_right.as_ref();
-        let refusal = refusal.and_then(|search| why_not(&judge, search, &idle));
+        let lumps = by_right.iter().filter(|search| search.is_open);
+        let mut lumps = lumps.map(|search| search.trial().contest.scope);
+        if let Some(lump) = lumps.find_map(|scope| lump(&judge, &agents, &idle, scope)) {
+            return Err(lump);
+        }
         let is_final = |refusal: &Refusal| match refusal {
             Refusal::Limit { .. } => true,
             Refusal::NotEntitled { .. } | Refusal::Unmanaged { .. } => by_band.is_none(),
             Refusal::Lump(_) | Refusal::Owner | Refusal::Pace => false,
         };
-        if let Some(refusal) = refusal.filter(is_final) {
+        let refusals = by_right
+            .iter()
+            .map(|search| search.why_not(&idle).filter(is_final));
+        let refusals: Option<Vec<Refusal>> = refusals.collect();
+        if let Some(refusal) = refusals.and_then(|all| all.first().copied()) {
             return Err(judge.explain(refusal));
         }
-        let lump = lump(&judge, &agents, &idle);
-        Err(lump.unwrap_or_else(|| NoPlan::NoShape {
-            closest: by_band
-                .or(by_right)
+        Err(NoPlan::NoShape {
+            closest: (by_band.into_iter().chain(by_right).next())
                 .and_then(|search| Some(search.nearest?.1)),
             placed: idle.placed,
             tasks: claim.least(),
-        }))
+        })
     }
 }
 
-/// Why the claimant itself gets nothing, even where nobody had anything to give.
-fn why_not(judge: &Judge<'_>, search: &Search<'_>, idle: &Trial) -> Option<Refusal> {
-    let on_nearest = || {
-        let (agent, _) = search.nearest.as_ref()?;
-        let short = short_at(judge, *agent, idle.tasks_on(*agent).saturating_add(1));
-        judge.may_ask(Cause::R1L, &short).err()
-    };
-    let beyond_limits = || {
-        let mut whole = idle.clone();
-        whole.placed = judge.claim.least();
-        judge.may_take(&whole).err()
-    };
-    search.refusal.or_else(on_nearest).or_else(beyond_limits)
-}
-
 /// What owners would lose, if that alone is in the way: the search again without that rule.
-fn lump(judge: &Judge<'_>, agents: &[usize], idle: &Trial) -> Option<NoPlan> {
-    let mut search = Search::new(judge, agents, idle, Cause::R1L).without_net();
+fn lump(judge: &Judge<'_>, agents: &[usize], idle: &Trial, scope: usize) -> Option<NoPlan> {
+    let mut search = Search::new(judge, agents, idle, (Cause::R1L, scope)).without_net();
     if !search.take_back() {
         return None;
     }

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mete_model::quota::Cause;
+use mete_model::quota::{Cause, Charge};
 use mete_model::{Resources, Shape};
 
 use super::answer::{Place, Plan};
@@ -30,17 +30,17 @@ impl Planner<'_> {
             // What no agent has is a matter of limits.
             !judge.is_on_agents(kind) || self.idle(&judge.kinds[kind]) >= judge.shape[kind]
         };
-        if claim.least() > 1 || !judge.is_due() || !(0..judge.kinds.len()).all(is_idle) {
+        if claim.least() > 1 || !judge.is_due() || !(0..judge.shape.len()).all(is_idle) {
             return None;
         }
         let mut close: Vec<(Reverse<u64>, usize)> = Vec::new();
         for agent in agents_for(&judge) {
             let mut free = self.free(agent, claim.grace);
-            let before = judge.part(&free);
+            let before = part(&judge, &free);
             let movable = self.on_agent[agent].iter();
             let movable = movable.filter(|unit| self.may_move(**unit, claim));
             movable.for_each(|unit| free.to_mut().add(&self.unit(*unit).resources));
-            if self.carve(agent, (&claim.shape, &free), 1).1 > 0 {
+            if judge.count(agent, &free, 1) > 0 {
                 close.push((Reverse(before), agent));
             }
         }
@@ -63,7 +63,7 @@ impl Planner<'_> {
     fn move_from(&self, agent: usize, judge: &Judge<'_>, looks: &mut u32) -> Option<Plan> {
         let claim = judge.claim;
         let mut free = self.free(agent, claim.grace).into_owned();
-        let has_room = |free: &Resources| self.carve(agent, (&claim.shape, free), 1).1 > 0;
+        let has_room = |free: &Resources| judge.count(agent, free, 1) > 0;
         let units = self.on_agent[agent].iter().copied();
         let mut units: Vec<usize> = units.filter(|unit| self.may_move(*unit, claim)).collect();
         units.sort_by_key(|place| (self.unit(*place).band, self.unit(*place).unsaved, *place));
@@ -84,7 +84,7 @@ impl Planner<'_> {
                 free.add(resources);
             }
         }
-        let is_small = (0..judge.kinds.len()).all(|kind| {
+        let is_small = (0..judge.shape.len()).all(|kind| {
             let amounts = moved.iter().map(|unit| judge.amount(*unit, kind));
             amounts.fold(0, u64::saturating_add) <= judge.shape[kind]
         });
@@ -92,7 +92,7 @@ impl Planner<'_> {
             return None;
         }
         moved.sort_unstable();
-        let (resources, tasks) = self.carve(agent, (&claim.shape, &free), 1);
+        let (resources, tasks) = judge.carve(agent, (&claim.shape, &free), 1);
         Some(Plan {
             rule: Some(Cause::Move),
             victims: moved,
@@ -102,7 +102,7 @@ impl Planner<'_> {
                 tasks,
                 resources,
             }],
-            ready: 0,
+            ..Plan::default()
         })
     }
 
@@ -132,4 +132,16 @@ impl Planner<'_> {
             })
         })
     }
+}
+
+/// Thousandths of a task for which there is room, by the kind that is shortest.
+fn part(judge: &Judge<'_>, free: &Resources) -> u64 {
+    let free = Charge::of(free);
+    let kinds = (0..judge.shape.len()).filter(|kind| judge.is_on_agents(*kind));
+    let parts = kinds.filter_map(|kind| {
+        let want = judge.shape[kind];
+        let have = free.get(&judge.kinds[kind]).min(want).saturating_mul(1000);
+        have.checked_div(want)
+    });
+    parts.min().unwrap_or(0)
 }

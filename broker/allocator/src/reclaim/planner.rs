@@ -5,8 +5,8 @@ use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mete_model::fit::{Miss, carve_on, fit_on};
-use mete_model::quota::{Band, Cause, Charge, Kind};
+use mete_model::fit::carve_on;
+use mete_model::quota::{Amounts, Band, Cause, Charge, Kind};
 use mete_model::{Resources, Shape};
 
 use super::answer::{NoPlan, Plan};
@@ -33,6 +33,10 @@ pub struct Planner<'a> {
     /// By unit and by role, worked out when first asked for.
     charges: Vec<OnceCell<Charge>>,
     edges: Vec<OnceCell<Edges>>,
+    totals: Vec<OnceCell<Charge>>,
+    /// By role: room under its limit that tickets free beyond their need, and only at their deadline.
+    deferred: BTreeMap<usize, Charge>,
+    has_reserves: bool,
     /// Place of the role above all, where there is one.
     root: Option<usize>,
 }
@@ -74,6 +78,9 @@ impl<'a> Planner<'a> {
             lowest: cluster.units.iter().map(|unit| unit.band).min(),
             charges: vec![OnceCell::new(); units],
             edges: vec![OnceCell::new(); roles],
+            totals: vec![OnceCell::new(); cluster.totals.len()],
+            deferred: BTreeMap::new(),
+            has_reserves: cluster.roles.iter().any(|role| !role.reserve.is_zero()),
             root,
             cluster,
         };
@@ -118,7 +125,7 @@ impl<'a> Planner<'a> {
         &self.cluster
     }
 
-    /// Books a plan: its victims leave, and what its places take belongs to the role.
+    /// Books a plan: its victims leave, and what its places take is on its way to the role.
     ///
     /// Leave out of `plan.places` what is not kept for the claim. What victims free beyond its need
     /// is free only when they have left.
@@ -147,8 +154,7 @@ impl<'a> Planner<'a> {
         for place in &plan.places {
             let charge = Charge::of(&place.resources);
             for &role in &path {
-                self.used[role].add(&charge);
-                self.cluster.roles[role].used.add(&charge);
+                self.cluster.roles[role].promised.add(&charge);
             }
             let mut taken = place.resources.clone();
             if let Some(freed) = freed.get(&place.agent) {
@@ -177,6 +183,32 @@ impl<'a> Planner<'a> {
     /// needs more at once, or small ones would pass it for ever.
     pub fn stop_fairness(&mut self) {
         self.cluster.pace = Some(Pace::default());
+    }
+
+    /// Keeps later plans from counting on room under a role's limit, or in the cluster, that the
+    /// victims of a ticket still hold.
+    pub fn defer(&mut self, role: Option<usize>, amounts: &Charge) {
+        if let Some(role) = role.or(self.root) {
+            self.deferred.entry(role).or_default().add(amounts);
+        }
+    }
+
+    /// The limit that plans count on; the largest number if there is none.
+    pub(super) fn limit(&self, role: usize, kind: &Kind) -> u64 {
+        let limit = self.cluster.roles[role].limit.get(kind);
+        limit.map_or(u64::MAX, |limit| {
+            limit.saturating_sub(self.deferred.get(&role).map_or(0, |it| it.get(kind)))
+        })
+    }
+
+    pub(super) fn has_reserves(&self) -> bool {
+        self.has_reserves
+    }
+
+    /// What an agent has in all, if that is known.
+    pub(super) fn total(&self, agent: usize) -> Option<&Charge> {
+        let total = self.cluster.totals.get(agent)?;
+        Some(self.totals[agent].get_or_init(|| Charge::of(total)))
     }
 
     /// Says whether a role is the one above all: it is entitled to everything.
@@ -230,16 +262,6 @@ impl<'a> Planner<'a> {
         carve_on(shape, free, topology, most)
     }
 
-    /// The names of one task, or what is short.
-    pub(super) fn fit(
-        &self,
-        agent: usize,
-        shape: &Shape,
-        free: &Resources,
-    ) -> Result<Resources, Miss> {
-        fit_on(shape, free, self.cluster.agents[agent].topology.as_deref())
-    }
-
     fn rank(&self, place: usize) -> Rank {
         let unit = self.unit(place);
         let rank = (unit.no_reclaim, unit.band, unit.preference, unit.age);
@@ -290,10 +312,7 @@ impl<'a> Planner<'a> {
     #[must_use]
     pub fn may_reclaim(&self, claim: &Claimant) -> bool {
         let shape = Charge::of_shape(&claim.shape);
-        let kinds = shape.iter().map(|(kind, _)| kind);
-        let kinds: Vec<&Kind> = kinds
-            .filter(|kind| self.cluster.managed.contains(*kind))
-            .collect();
+        let kinds: Vec<&Kind> = shape.iter().map(|(kind, _)| kind).collect();
         let roles = self.cluster.roles.iter().enumerate();
         let mut roles = roles.filter(|(place, _)| !self.of_role[*place].is_empty());
         self.lowest.is_some_and(|lowest| lowest < claim.band)
@@ -305,29 +324,31 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// What no agent has is limited by its number alone: a limit of a role above all others, whose
-/// units may be anywhere.
+/// Kinds that no agent has, and kinds with a reserve, are bounded for the cluster as a whole: by the
+/// limit of a role above all others, whose units may be anywhere.
 fn add_root(cluster: &mut Cluster<'_>) -> Option<usize> {
-    if cluster.counted.is_empty() {
+    let reserved = cluster.roles.iter().flat_map(|role| role.reserve.iter());
+    let reserved = reserved.map(|(kind, _)| (kind.clone(), cluster.capacity.get(kind)));
+    let limit: Amounts = reserved.chain(cluster.counted.clone()).collect();
+    if limit.is_empty() {
         return None;
     }
     let root = cluster.roles.len();
-    let (mut used, mut offered) = (Charge::default(), Charge::default());
+    let mut all = Role {
+        limit,
+        ..Role::default()
+    };
     for role in cluster
         .roles
         .iter_mut()
         .filter(|role| role.parent.is_none())
     {
-        used.add(&role.used);
-        offered.add(&role.offered);
+        all.used.add(&role.used);
+        all.offered.add(&role.offered);
+        all.promised.add(&role.promised);
         role.parent = Some(root);
     }
-    cluster.roles.push(Role {
-        used,
-        offered,
-        limit: cluster.counted.clone(),
-        ..Role::default()
-    });
+    cluster.roles.push(all);
     Some(root)
 }
 

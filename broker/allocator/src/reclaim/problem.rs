@@ -2,23 +2,27 @@
 //! no clock, no ids of records.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::{Amounts, Band, Charge, Kind};
-use mete_model::{Resources, Shape, Topology};
+use mete_model::{DeviceId, Resources, Shape, Topology};
 
 /// Everything that claims are planned on; built once for a round, used for all its claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster<'a> {
     /// The tree of roles, parents before their children.
     pub roles: Vec<Role>,
-    /// Kinds for which some role has a guarantee above zero or a limit. Others veto nothing.
+    /// Kinds for which some role has a guarantee above zero. Others veto nothing.
     pub managed: BTreeSet<Kind>,
     /// How many there are of kinds that no agent has, for example licences.
     pub counted: Amounts,
+    /// What all roles together can use. Only kinds with a reserve matter.
+    pub capacity: Charge,
     /// The agents.
     pub agents: Vec<Agent>,
+    /// What each agent has in all. Without it, no kind comes with another there.
+    pub totals: Vec<&'a Resources>,
     /// Every live unit, in the order of their ids: the last tie is broken by it.
     pub units: Vec<Unit<'a>>,
     /// Minimum of each gang that units name; fewer of it do not run.
@@ -59,14 +63,18 @@ pub enum Rules {
 pub struct Role {
     /// Place of the parent, which is before this one; anything else counts as none.
     pub parent: Option<usize>,
-    /// Charge of the role and all below it: live units, and what open tickets will bring.
+    /// Charge of the role and all below it: live units.
     /// Units that are `leaving` are in it; the planner takes them off.
     pub used: Charge,
     /// What is out on offer to it and all below it. It counts as used when the role asks, and not
-    /// when it gives: what is on offer may never be taken.
+    /// when it gives: it may never come.
     pub offered: Charge,
+    /// What open tickets will bring it and all below it. That counts in the same way.
+    pub promised: Charge,
     /// The effective guarantee `E`.
     pub guarantee: Charge,
+    /// The part of the guarantee that is never lent.
+    pub reserve: Charge,
     /// The target `T`.
     pub target: Charge,
     /// The role's own limit; a kind that is absent is not limited.
@@ -140,14 +148,29 @@ pub struct Claimant {
     pub shape: Shape,
     /// Tasks that wait. A claim without a minimum gets as many as may be.
     pub count: u32,
-    /// Above one: a gang, of which exactly so many are placed, or none.
+    /// Above one: a gang, of which at least so many are placed, or none.
     pub min: u32,
     /// The grace `W` of its role, ms: ends that are certain within it are waited for.
     pub grace: u64,
     /// Places of the agents that may serve it; `None`: all.
     pub agents: Option<Vec<usize>>,
-    /// Tasks on one agent at the most; `None`: as many as have room.
-    pub on_each: Option<u32>,
+    /// How many tasks may share a node, a rack or another domain.
+    pub spread: Option<Spread>,
+    /// By agent: the devices that its constraints rule out.
+    pub unsuitable: BTreeMap<usize, BTreeSet<DeviceId>>,
+    /// An indivisible victim may lose any part of its guarantee for it.
+    pub insists: bool,
+    /// It invokes only the guarantees of so many roles from its own upwards; `None`: all.
+    pub levels: Option<usize>,
+}
+
+/// A bound on the tasks in each of some domains.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Spread {
+    /// By agent. One that is absent gets no task.
+    pub domains: BTreeMap<usize, usize>,
+    /// By domain: how many more tasks it may have.
+    pub room: Vec<u32>,
 }
 
 impl Claimant {
@@ -156,14 +179,8 @@ impl Claimant {
         self.min.max(1)
     }
 
-    /// Says whether so many tasks may be on one agent.
-    pub(super) fn may_have(&self, tasks: u32) -> bool {
-        self.on_each.is_none_or(|most| tasks <= most)
-    }
-
-    /// More tasks than this are not planned on one agent.
-    pub(super) fn most_on_each(&self) -> u32 {
-        self.on_each.unwrap_or(u32::MAX)
+    pub(super) fn domain_of(&self, agent: usize) -> Option<usize> {
+        self.spread.as_ref()?.domains.get(&agent).copied()
     }
 
     /// More tasks than this are not planned.

@@ -1,4 +1,4 @@
-//! The search: the cheapest victims for one task after another.
+//! Chooses the agents for a claim's tasks: one task after another, each where it costs least.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -8,8 +8,9 @@ use mete_model::fraction::Fraction;
 use mete_model::quota::Cause;
 
 use super::answer::{Place, Plan};
+use super::clear::{Clearing, missing};
 use super::cost::{Cost, cost};
-use super::exact;
+use super::entitlement::{Contest, is_by_right};
 use super::judge::{Judge, Refusal};
 use super::planner::Standing;
 use super::short::{Short, short_at};
@@ -17,12 +18,11 @@ use super::trial::Trial;
 
 /// Agents that are looked at closely, at least.
 const CLOSE_LOOKS: usize = 64;
-
 /// Choices that are worked out again because others were taken first; then they are good enough.
 const SECOND_LOOKS: u32 = 1024;
-
-/// Victims beside the agents of the plan that are considered when a limit is in the way, at most.
-const ELSEWHERE: usize = 2048;
+/// If the task-by-task search fails for a gang of at most this size, whole layouts are tried.
+const SMALL_GANG: u32 = 16;
+const LAYOUTS: u32 = 64;
 
 /// One more task on an agent, and who would leave for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,17 +36,17 @@ struct Choice {
     short: Short,
 }
 
+/// The search for one claim under one rule and scope.
 #[derive(Debug)]
 pub(super) struct Search<'a> {
     judge: &'a Judge<'a>,
     agents: &'a [usize],
     trial: Trial,
-    /// By role: units at or below it, the cheapest first.
-    elsewhere: BTreeMap<(usize, usize), Vec<usize>>,
+    clearing: Clearing<'a>,
+    /// Some role that could give anything runs on the agents.
+    has_givers: bool,
     /// There are units that the rule may take.
     pub(super) is_open: bool,
-    /// Why the claimant may not ask, or whom it may not ask.
-    pub(super) refusal: Option<Refusal>,
     /// The agent that comes closest, and what it is short of with all that may be taken from it.
     pub(super) nearest: Option<(usize, Miss)>,
 }
@@ -61,11 +61,9 @@ pub(super) fn fill(judge: &Judge<'_>, agents: &[usize]) -> Trial {
             break;
         }
         let free = judge.planner.free(agent, judge.claim.grace);
-        let rest = rest.min(judge.claim.most_on_each());
-        let asked = (&judge.claim.shape, &*free);
-        let count = judge.planner.carve(agent, asked, rest).1;
+        let count = judge.count(agent, &free, rest.min(trial.allowed_on(judge, agent)));
         if count > 0 {
-            trial.set_tasks(agent, count);
+            trial.set_tasks(judge, agent, count);
         }
     }
     trial
@@ -77,18 +75,18 @@ impl<'a> Search<'a> {
         judge: &'a Judge<'a>,
         agents: &'a [usize],
         idle: &Trial,
-        rule: Cause,
+        (rule, scope): (Cause, usize),
     ) -> Self {
         let mut trial = idle.clone();
-        trial.rule = rule;
+        trial.contest = judge.contest((rule, scope), trial.placed, trial.contest.short);
         trial.begun = trial.placed;
         Self {
             judge,
             agents,
             trial,
-            elsewhere: BTreeMap::new(),
+            clearing: Clearing::new(judge),
+            has_givers: false,
             is_open: false,
-            refusal: None,
             nearest: None,
         }
     }
@@ -103,49 +101,127 @@ impl<'a> Search<'a> {
         &self.trial
     }
 
-    /// Adds tasks with victims as long as it is legal; says whether the result is a plan.
-    pub(super) fn take_back(&mut self) -> bool {
-        let least = self.judge.claim.least();
-        // A lump that passes the target is served alone.
-        let most = if self.trial.rule == Cause::R2L {
-            least
-        } else {
-            self.judge.claim.most()
-        };
-        let close = self.closest(most);
-        if close.is_empty() {
-            return false;
-        }
-        let idle = self.trial.clone();
-        self.grow(&close, most);
-        let is_plan = self.trial.placed >= least && !self.trial.picks.is_empty() && {
+    /// The plan without the siblings that only keep an ancestor within its guarantee or target. That
+    /// they could leave is enough: they would free nothing that the claim needs.
+    pub(super) fn into_needed(mut self) -> Trial {
+        if self.judge.path.len() > 1 {
+            self.trial.bounds_ancestors = false;
             self.trial.trim(self.judge, 0);
-            // What was put back changes the shares: all that is kept is judged once more.
-            self.is_plan()
-        };
-        let greedy = is_plan.then_some(&self.trial);
-        if let Some(better) = exact::search(self.judge, &close, &idle, greedy) {
-            self.trial = better;
-            return true;
         }
-        is_plan
+        self.trial
     }
 
+    /// Why the claimant may not ask, or whom it may not ask.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        self.clearing.refusal
+    }
+
+    /// Adds tasks with victims as long as it is legal; says whether the result is a plan.
+    pub(super) fn take_back(&mut self) -> bool {
+        let (claim, rule) = (self.judge.claim, self.trial.contest.rule);
+        let most = if is_by_right(rule) {
+            // What a gang owns beyond its minimum comes in the same grace.
+            claim.count.min(super::MOST_TASKS).max(claim.most())
+        } else if rule == Cause::R2L {
+            // A lump that passes the target is served alone.
+            claim.least()
+        } else {
+            claim.most()
+        };
+        let idle = self.trial.clone();
+        let close = self.closest(most);
+        self.grow(&close, most);
+        if self.trial.placed >= claim.least() {
+            self.trial.trim(self.judge, 0);
+        }
+        if self.is_plan()
+            || !self.has_givers && close.is_empty()
+            || !(2..=SMALL_GANG).contains(&claim.min)
+        {
+            return self.is_plan();
+        }
+        self.trial = idle;
+        for agent in self.trial.tasks.clone().into_keys() {
+            self.trial.set_tasks(self.judge, agent, 0);
+        }
+        self.lay_out(&self.rooms(&close), &mut { LAYOUTS })
+    }
+
+    /// Agents for a gang, with their room if every role left that gives anything. What is short, and
+    /// so who may be taken, depends on the whole layout.
+    fn rooms(&self, close: &[usize]) -> Vec<(usize, u32)> {
+        let (judge, planner) = (self.judge, self.judge.planner);
+        let agents = if self.agents.len() > CLOSE_LOOKS {
+            close
+        } else {
+            self.agents
+        };
+        let rooms = agents.iter().map(|&agent| {
+            let mut free = planner.free(agent, judge.claim.grace);
+            let units = planner.on_agent[agent]
+                .iter()
+                .map(|unit| planner.unit(*unit));
+            for unit in units.filter(|it| !it.leaving && judge.gives(it.role, &self.trial.contest))
+            {
+                free.to_mut().add(&unit.resources);
+            }
+            (agent, judge.count(agent, &free, judge.claim.least()))
+        });
+        rooms.filter(|(_, room)| *room > 0).collect()
+    }
+
+    /// What was put back changes the shares, so all that is kept is judged once more.
     fn is_plan(&self) -> bool {
         let (judge, trial) = (self.judge, &self.trial);
-        !trial.picks.is_empty()
+        trial.placed >= judge.claim.least()
+            && !trial.picks.is_empty()
             && trial.is_legal(judge)
             && trial.victims_are_open(judge)
             && trial.rooms_hold(judge, trial.tasks.keys().copied())
+    }
+
+    /// Tries the ways to put the rest of a gang on agents with room for so many tasks.
+    fn lay_out(&mut self, rooms: &[(usize, u32)], layouts: &mut u32) -> bool {
+        let judge = self.judge;
+        let rest = judge.claim.least().saturating_sub(self.trial.placed);
+        if rest == 0 {
+            *layouts = layouts.saturating_sub(1);
+            let agents: Vec<usize> = self.trial.tasks.keys().copied().collect();
+            let short = vec![false; judge.shape.len()];
+            return self.clear(&agents, short) && !self.trial.picks.is_empty();
+        }
+        let Some((&(agent, room), others)) = rooms.split_first() else {
+            *layouts = layouts.saturating_sub(1);
+            return false;
+        };
+        let beyond = others
+            .iter()
+            .map(|(_, room)| *room)
+            .fold(0, u32::saturating_add);
+        let most = room.min(rest).min(self.trial.allowed_on(judge, agent));
+        for tasks in (rest.saturating_sub(beyond)..=most).rev() {
+            self.trial.set_tasks(judge, agent, tasks);
+            if *layouts > 0 && self.lay_out(others, layouts) {
+                return true;
+            }
+        }
+        self.trial.set_tasks(judge, agent, 0);
+        false
+    }
+
+    fn contest(&self, tasks: u32, short: Short) -> Contest {
+        let Contest { rule, scope, .. } = self.trial.contest;
+        self.judge.contest((rule, scope), tasks, short)
     }
 
     /// Agents with room for more if all went that may, the best first.
     fn closest(&mut self, most: u32) -> Vec<usize> {
         let (judge, planner) = (self.judge, self.judge.planner);
         let roles = 0..planner.cluster().roles.len();
-        let gives: Vec<bool> = roles.map(|r| judge.gives(r, self.trial.rule)).collect();
+        let gives: Vec<bool> = roles.map(|r| judge.gives(r, &self.trial.contest)).collect();
         let is_limited = judge.within_limits() <= self.trial.placed;
-        let mut verdicts: BTreeMap<Short, Result<(), Refusal>> = BTreeMap::new();
+        let next = self.trial.placed.saturating_add(1);
+        let mut contests: BTreeMap<Short, Contest> = BTreeMap::new();
         let mut ranked = Vec::new();
         let mut nearest = Fraction::ZERO;
         for &agent in self.agents {
@@ -155,27 +231,39 @@ impl<'a> Search<'a> {
             let mut units = units
                 .filter(|unit| gives[planner.unit(*unit).role])
                 .peekable();
-            let mut softest = Standing::Owned;
+            // An estimate of the cost, from the cheapest unit.
+            let mut cheapest = None;
             if units.peek().is_some() {
+                self.has_givers = true;
                 let short = short_at(judge, agent, tasks.saturating_add(1));
-                let ask = || judge.may_ask(self.trial.rule, &short);
-                if let Err(refusal) = *verdicts.entry(short.clone()).or_insert_with(ask) {
-                    self.note(refusal);
-                    continue;
+                let contest = contests.entry(short);
+                let contest = contest.or_insert_with_key(|short| self.contest(next, short.clone()));
+                if let Err(refusal) = judge.may_ask(contest, next, [agent].into_iter()) {
+                    self.clearing.note(refusal);
+                    if judge.count(agent, &free, 1) == 0 {
+                        continue;
+                    }
                 }
-                for unit in units.filter(|unit| judge.is_open(*unit, self.trial.rule, &short)) {
+                let missing = missing(judge, agent, &free, tasks.saturating_add(1));
+                let missing = judge.size(&contest.short, |kind| missing[kind]);
+                for place in units.filter(|unit| judge.is_open(*unit, contest)) {
+                    let (unit, standing) = (planner.unit(place), judge.standing(place, contest));
                     self.is_open = true;
-                    free.to_mut().add(&planner.unit(unit).resources);
-                    softest = softest.min(judge.standing(unit, &short));
+                    free.to_mut().add(&unit.resources);
+                    let size = judge.size(&contest.short, |kind| judge.amount(place, kind));
+                    let is_gang = self.trial.broken(judge, place) > 0;
+                    let is_owned = standing == Standing::Owned;
+                    let cost = (is_gang, is_owned, unit.band, size.max(missing), standing);
+                    cheapest = cheapest.into_iter().chain([cost]).min();
                 }
             } else if !is_limited && tasks > 0 {
                 continue;
             }
-            let most = most.min(judge.claim.most_on_each());
-            let (_, count) = planner.carve(agent, (&judge.claim.shape, &free), most);
+            let allowed = tasks.saturating_add(self.trial.allowed_on(judge, agent));
+            let count = judge.count(agent, &free, most.min(allowed));
             if count > tasks {
-                ranked.push((softest, Reverse(count), agent));
-            } else if let Err(miss) = planner.fit(agent, &judge.claim.shape, &free) {
+                ranked.push((0, cheapest.is_none(), cheapest, Reverse(count), agent));
+            } else if let Some(miss) = judge.miss(agent, &free) {
                 let (_, want, have) = miss.amounts();
                 if self.nearest.is_none() || Fraction::new(have, want) > nearest {
                     nearest = Fraction::new(have, want);
@@ -184,6 +272,15 @@ impl<'a> Search<'a> {
             }
         }
         ranked.sort_unstable();
+        if judge.claim.spread.is_some() {
+            // The best agent of each domain comes before the second best of any.
+            let mut seen: BTreeMap<Option<usize>, usize> = BTreeMap::new();
+            for (position, .., agent) in &mut ranked {
+                let seen = seen.entry(judge.claim.domain_of(*agent)).or_default();
+                *position = std::mem::replace(seen, seen.saturating_add(1));
+            }
+            ranked.sort_unstable();
+        }
         let most = usize::try_from(most).unwrap_or(usize::MAX);
         ranked.truncate(most.saturating_mul(2).max(CLOSE_LOOKS));
         ranked.into_iter().map(|(.., agent)| agent).collect()
@@ -191,6 +288,7 @@ impl<'a> Search<'a> {
 
     /// Places tasks, each where it costs least.
     fn grow(&mut self, close: &[usize], most: u32) {
+        let judge = self.judge;
         let first = close.iter().filter_map(|agent| self.look(*agent));
         let mut choices: BinaryHeap<Reverse<Choice>> = first.map(Reverse).collect();
         let mut looks = SECOND_LOOKS;
@@ -212,15 +310,13 @@ impl<'a> Search<'a> {
                 }
             }
             let tasks = self.trial.tasks_on(choice.agent).saturating_add(1);
-            self.trial.set_tasks(choice.agent, tasks);
-            self.trial.short = choice.short;
+            self.trial.set_tasks(judge, choice.agent, tasks);
+            self.trial.contest = self.contest(self.trial.placed, choice.short);
+            let agents = choice.picks.iter().flatten();
+            let agents = agents.map(|unit| judge.planner.unit(*unit).agent);
             let mut changed = BTreeSet::from([choice.agent]);
-            for pick in choice.picks {
-                let agents = pick.iter().map(|unit| self.judge.planner.unit(*unit).agent);
-                changed.extend(agents.filter(|agent| self.agents.binary_search(agent).is_ok()));
-                let end = self.trial.picks.len();
-                self.trial.take(self.judge, end, pick);
-            }
+            changed.extend(agents.filter(|agent| self.agents.binary_search(agent).is_ok()));
+            self.trial.take_all(judge, choice.picks);
             let again = changed.into_iter().filter_map(|agent| self.look(agent));
             choices.extend(again.map(Reverse));
         }
@@ -228,144 +324,69 @@ impl<'a> Search<'a> {
 
     /// What one more task on an agent would cost, if it is legal.
     fn look(&mut self, agent: usize) -> Option<Choice> {
-        let next = self.trial.tasks_on(agent).saturating_add(1);
-        if !self.judge.claim.may_have(next) {
+        let (judge, tasks) = (self.judge, self.trial.tasks_on(agent));
+        if self.trial.allowed_on(judge, agent) == 0 {
             return None;
         }
         let (mark, at) = (self.trial.picks.len(), self.trial.placed);
-        let short = self.trial.short.clone();
-        let choice = self.step(agent).then(|| Choice {
-            cost: cost(self.judge, &self.trial, mark),
+        let before = self.trial.contest.clone();
+        self.trial.set_tasks(judge, agent, tasks.saturating_add(1));
+        let choice = self.clear(&[agent], before.short.clone()).then(|| Choice {
+            cost: cost(judge, &self.trial, mark),
             agent,
             picks: self.trial.picks[mark..].to_vec(),
             at,
-            short: self.trial.short.clone(),
+            short: self.trial.contest.short.clone(),
         });
-        self.trial.put_back_from(self.judge, mark);
-        self.trial.short = short;
-        let tasks = self.trial.tasks_on(agent).saturating_sub(1);
-        self.trial.set_tasks(agent, tasks);
+        self.trial.put_back_from(judge, mark);
+        self.trial.contest = before;
+        self.trial.set_tasks(judge, agent, tasks);
         choice
     }
 
-    /// Makes room for one more task on an agent, and says whether that is legal.
-    fn step(&mut self, agent: usize) -> bool {
-        let (judge, mark) = (self.judge, self.trial.picks.len());
-        let tasks = self.trial.tasks_on(agent).saturating_add(1);
-        let before = self.trial.short.clone();
-        for (all, here) in (self.trial.short.iter_mut()).zip(short_at(judge, agent, tasks)) {
-            *all |= here;
+    /// Makes room for the tasks on some agents, if that is legal. `short` is what others lack.
+    fn clear(&mut self, agents: &[usize], mut short: Short) -> bool {
+        let judge = self.judge;
+        for &agent in agents {
+            let here = short_at(judge, agent, self.trial.tasks_on(agent));
+            short
+                .iter_mut()
+                .zip(here)
+                .for_each(|(all, here)| *all |= here);
         }
-        self.trial.set_tasks(agent, tasks);
-        let mut tried = BTreeSet::new();
-        loop {
-            let has_room = self.trial.has_room(judge, agent, tasks);
-            let unit = match (has_room, judge.may_take(&self.trial)) {
-                (true, Ok(())) => {
-                    self.trial.trim(judge, mark);
-                    // Each victim was open when it was taken; more kinds may be judged now.
-                    let is_open = before == self.trial.short || self.trial.victims_are_open(judge);
-                    return is_open && self.trial.is_legal(judge);
-                }
-                (false, _) => self.cheapest_on(agent, &tried),
-                (true, Err(refusal)) => self.cheapest_below(refusal, &tried),
-            };
-            let Some(unit) = unit else { return false };
-            tried.insert(unit);
-            let pick = self.trial.bundle(judge, unit);
-            let (rule, short) = (self.trial.rule, &self.trial.short);
-            if !pick.iter().all(|unit| judge.is_open(*unit, rule, short)) {
-                continue;
-            }
-            let end = self.trial.picks.len();
-            self.trial.take(judge, end, pick);
-            if let Err(refusal) = judge.may_be_taken(&self.trial) {
-                self.note(refusal);
-                self.trial.put_back(judge, end);
-            }
+        let contest = self.contest(self.trial.placed, short);
+        let before = std::mem::replace(&mut self.trial.contest, contest);
+        let Trial {
+            contest,
+            placed,
+            tasks,
+            ..
+        } = &self.trial;
+        if let Err(refusal) = judge.may_ask(contest, *placed, tasks.keys().copied()) {
+            self.clearing.note(refusal);
+            return false;
         }
+        // Each victim was open when it was taken; more kinds may be judged now.
+        (before == *contest || self.trial.victims_are_open(judge))
+            && self.clearing.clear(&mut self.trial, agents)
     }
 
-    /// The next victim that makes room on an agent.
-    fn cheapest_on(&self, agent: usize, tried: &BTreeSet<usize>) -> Option<usize> {
-        let helps = |unit: &usize| self.judge.size(*unit, &self.trial.short) > 0;
-        let units = self.judge.planner.on_agent[agent].iter().copied();
-        let open = units.filter(|unit| self.may_pick(*unit, tried) && helps(unit));
-        open.min_by_key(|unit| self.dearness(*unit))
-    }
-
-    /// The next victim, on whatever agent, that brings usage on the claimant's path down: there is
-    /// room, and a bound is in the way.
-    fn cheapest_below(&mut self, refusal: Refusal, tried: &BTreeSet<usize>) -> Option<usize> {
-        let (Refusal::Limit { role, kind, .. } | Refusal::NotEntitled { role, kind, .. }) = refusal
-        else {
-            return None;
+    /// Why the claimant itself gets nothing, even where nobody had anything to give.
+    pub(super) fn why_not(&self, idle: &Trial) -> Option<Refusal> {
+        let (judge, next) = (self.judge, idle.placed.saturating_add(1));
+        let on_nearest = || {
+            let (agent, _) = *self.nearest.as_ref()?;
+            let short = short_at(judge, agent, idle.tasks_on(agent).saturating_add(1));
+            let contest = self.contest(next, short);
+            judge.may_ask(&contest, next, [agent].into_iter()).err()
         };
-        self.trial.short[kind] = true;
-        let (judge, rule) = (self.judge, self.trial.rule);
-        if rule != Cause::R0 && !judge.counts(rule, kind) {
-            self.note(Refusal::Unmanaged { kind });
-            return None;
-        }
-        if rule != Cause::R0 && role == judge.claim.role {
-            self.note(refusal);
-            return None;
-        }
-        let known = self.elsewhere.remove(&(role, kind));
-        let units = known.unwrap_or_else(|| self.units_below(role, kind));
-        let open = units.iter().copied();
-        let open = open.filter(|unit| self.may_pick(*unit, tried));
-        let found = open.min_by_key(|unit| self.dearness(*unit));
-        self.elsewhere.insert((role, kind), units);
-        if found.is_none() {
-            self.note(refusal);
-        }
-        found
-    }
-
-    /// The cheapest that have some of a kind, of a role and those below it.
-    fn units_below(&self, top: usize, kind: usize) -> Vec<usize> {
-        let planner = self.judge.planner;
-        let roles = 0..planner.cluster().roles.len();
-        let below = roles.filter(|role| planner.up(*role).any(|above| above == top));
-        let units = below.flat_map(|role| planner.of_role[role].iter().copied());
-        let none = BTreeSet::new();
-        let units = units.filter(|unit| self.judge.amount(*unit, kind) > 0);
-        let mut units: Vec<usize> = units.filter(|unit| self.may_pick(*unit, &none)).collect();
-        units.sort_by_cached_key(|unit| self.dearness(*unit));
-        units.truncate(ELSEWHERE);
-        units
-    }
-
-    fn may_pick(&self, unit: usize, tried: &BTreeSet<usize>) -> bool {
-        !self.trial.taken.contains(&unit)
-            && !tried.contains(&unit)
-            && (self.judge).is_open(unit, self.trial.rule, &self.trial.short)
-    }
-
-    /// The order in which units are taken: whole gangs last, what is held least firmly first, then
-    /// lower bands, from the role that is fullest now.
-    fn dearness(&self, place: usize) -> impl Ord + use<> {
-        let (judge, trial) = (self.judge, &self.trial);
-        let unit = judge.planner.unit(place);
-        (
-            trial.broken(judge, place),
-            judge.standing(place, &trial.short),
-            unit.band,
-            Reverse(judge.saturation(trial, unit.role)),
-            unit.unsaved,
-            Reverse(judge.size(place, &trial.short)),
-            unit.restarts,
-            place,
-        )
-    }
-
-    /// Keeps the reason that says most about the claim.
-    fn note(&mut self, refusal: Refusal) {
-        let kept = self.refusal.map(Refusal::weight);
-        if kept.is_none_or(|kept| refusal.weight() < kept) {
-            self.refusal = Some(refusal);
-        }
+        let beyond_limits = || {
+            let mut whole = idle.clone();
+            whole.placed = judge.claim.least();
+            let refusal = judge.may_take(&whole).err();
+            refusal.filter(|refusal| matches!(refusal, Refusal::Limit { .. }))
+        };
+        self.refusal().or_else(on_nearest).or_else(beyond_limits)
     }
 }
 
@@ -373,14 +394,16 @@ impl<'a> Search<'a> {
 pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
     let shape = &judge.claim.shape;
     let mut plan = Plan {
-        rule: (!trial.picks.is_empty()).then_some(trial.rule),
+        rule: (!trial.picks.is_empty()).then_some(trial.contest.rule),
+        frees_quota: judge.quota_kinds(trial.placed),
+        takes_guarantee: !judge.falls(trial).0.is_empty(),
         victims: trial.taken.iter().copied().collect(),
         tasks: trial.placed,
         ..Plan::default()
     };
     for (&agent, &tasks) in &trial.tasks {
         let free = trial.free(judge, agent);
-        let (resources, _) = judge.planner.carve(agent, (shape, &free), tasks);
+        let (resources, _) = judge.carve(agent, (shape, &free), tasks);
         let endings = judge.planner.cluster().agents[agent].ending.iter();
         let counted: Vec<_> = endings
             .filter(|ending| ending.within <= judge.claim.grace)
@@ -390,7 +413,7 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
             for ending in &counted {
                 now.saturating_subtract(&ending.resources);
             }
-            if judge.planner.carve(agent, (shape, &now), tasks).1 < tasks {
+            if judge.count(agent, &now, tasks) < tasks {
                 let last = counted.iter().map(|ending| ending.within).max();
                 plan.ready = plan.ready.max(last.unwrap_or(0));
             }

@@ -12,16 +12,15 @@ pub(super) type Short = Vec<bool>;
 pub(super) fn short_at(judge: &Judge<'_>, agent: usize, tasks: u32) -> Short {
     let free = judge.planner.free(agent, judge.claim.grace);
     let shape = &judge.claim.shape;
-    let planner = judge.planner;
-    if planner.carve(agent, (shape, &free), tasks).1 >= tasks {
-        return vec![false; judge.kinds.len()];
+    if judge.count(agent, &free, tasks) >= tasks {
+        return vec![false; judge.shape.len()];
     }
-    let have = Charge::of(&free);
+    let have = Charge::of(&judge.suitable(agent, &free));
     let is_short = |kind: usize| {
         let want = judge.shape[kind].saturating_mul(u64::from(tasks));
         judge.is_on_agents(kind) && want > have.get(&judge.kinds[kind])
     };
-    let mut short: Short = (0..judge.kinds.len()).map(is_short).collect();
+    let mut short: Short = (0..judge.shape.len()).map(is_short).collect();
     // There may be enough of a class in sum and too little on each device.
     let devices = Shape {
         devices: shape.devices.clone(),
@@ -31,7 +30,7 @@ pub(super) fn short_at(judge: &Judge<'_>, agent: usize, tasks: u32) -> Short {
     let mut devices_short = judge.kinds.iter().zip(&short);
     if !shape.devices.is_empty()
         && !devices_short.any(|(kind, short)| *short && is_device(kind))
-        && planner.carve(agent, (&devices, &free), tasks).1 < tasks
+        && judge.carve(agent, (&devices, &free), tasks).1 < tasks
     {
         for (short, kind) in short.iter_mut().zip(&judge.kinds) {
             *short |= is_device(kind);
@@ -40,10 +39,10 @@ pub(super) fn short_at(judge: &Judge<'_>, agent: usize, tasks: u32) -> Short {
     // There may be enough of everything in sum, and not in one place: who leaves makes room there.
     if !short.contains(&true) {
         for (short, kind) in short.iter_mut().zip(0..) {
-            *short = judge.is_on_agents(kind) && judge.shape[kind] > 0;
+            *short = judge.is_on_agents(kind);
         }
     }
-    let spared: Vec<usize> = (0..judge.kinds.len())
+    let spared: Vec<usize> = (0..judge.shape.len())
         .filter(|kind| short[*kind] && is_elsewhere(judge, *kind, &short))
         .collect();
     for kind in spared {
@@ -62,8 +61,8 @@ fn is_elsewhere(judge: &Judge<'_>, kind: usize, short: &[bool]) -> bool {
         let kind = &judge.kinds[other];
         matches!(kind, Kind::Device(narrow) if narrow != class && narrow.is_within(class))
     };
-    let mut others = 0..judge.kinds.len();
+    let mut others = 0..judge.shape.len();
     let want = judge.shape[kind].saturating_mul(u64::from(judge.claim.least()));
-    others.any(|other| short[other] && judge.is_managed(other) && is_narrower(other))
+    others.any(|other| short[other] && judge.managed[other] && is_narrower(other))
         && judge.planner.idle(&judge.kinds[kind]) >= want
 }

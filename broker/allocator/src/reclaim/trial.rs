@@ -6,21 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::Resources;
 use mete_model::quota::Cause;
 
+use super::entitlement::Contest;
 use super::judge::Judge;
 
 /// What is taken and placed so far; every change can be taken back. Holds only what was touched.
 #[derive(Clone, Debug)]
 pub(super) struct Trial {
-    pub(super) rule: Cause,
+    pub(super) contest: Contest,
     /// Owners may lose no more than the claim gains. Without it only reasons are looked for.
     pub(super) is_net: bool,
-    /// By kind: it cannot be had without victims.
-    pub(super) short: Vec<bool>,
+    /// The claimant's ancestors may not grow beyond what the rule gives them.
+    pub(super) bounds_ancestors: bool,
     /// Tasks that have a place without anybody leaving.
     pub(super) begun: u32,
     /// Tasks placed, all and by agent.
     pub(super) placed: u32,
     pub(super) tasks: BTreeMap<usize, u32>,
+    /// By domain of the claim's spread constraint.
+    in_domain: BTreeMap<usize, u32>,
     /// By role, with all above it, what it loses in each kind.
     pub(super) removed: BTreeMap<usize, Vec<u64>>,
     /// Victims; what only leaves together is one pick.
@@ -28,6 +31,8 @@ pub(super) struct Trial {
     pub(super) taken: BTreeSet<usize>,
     /// By agent that loses units, all that tasks may use there.
     free: BTreeMap<usize, Resources>,
+    /// How many victims there are of each role that hold the same kinds.
+    classes: BTreeMap<(usize, Vec<bool>), u32>,
     /// By gang, units taken.
     gone: BTreeMap<usize, u32>,
 }
@@ -35,9 +40,11 @@ pub(super) struct Trial {
 impl Trial {
     pub(super) fn new(judge: &Judge<'_>) -> Self {
         Self {
-            rule: Cause::R1,
+            contest: judge.contest((Cause::R1, 0), 0, vec![false; judge.shape.len()]),
             is_net: true,
-            short: vec![false; judge.kinds.len()],
+            bounds_ancestors: true,
+            in_domain: BTreeMap::new(),
+            classes: BTreeMap::new(),
             begun: 0,
             placed: 0,
             tasks: BTreeMap::new(),
@@ -53,9 +60,37 @@ impl Trial {
         self.tasks.get(&agent).copied().unwrap_or(0)
     }
 
+    /// How many more tasks the claim's spread constraint allows on an agent.
+    pub(super) fn allowed_on(&self, judge: &Judge<'_>, agent: usize) -> u32 {
+        let Some(spread) = &judge.claim.spread else {
+            return u32::MAX;
+        };
+        judge.claim.domain_of(agent).map_or(0, |domain| {
+            let there = self.in_domain.get(&domain).copied().unwrap_or(0);
+            let room = spread.room.get(domain).copied().unwrap_or(0);
+            room.saturating_sub(there)
+        })
+    }
+
+    /// Each role with victims, once for each set of kinds that they hold.
+    pub(super) fn classes(&self) -> impl Iterator<Item = (usize, &[bool])> {
+        let classes = self.classes.iter().filter(|(_, units)| **units > 0);
+        classes.map(|((role, holds), _)| (*role, holds.as_slice()))
+    }
+
+    fn class_of(&mut self, judge: &Judge<'_>, unit: usize) -> &mut u32 {
+        let holds = (0..judge.kinds.len()).map(|kind| judge.amount(unit, kind) > 0);
+        let class = (judge.planner.unit(unit).role, holds.collect());
+        self.classes.entry(class).or_default()
+    }
+
     /// Places tasks, or takes them back, on an agent.
-    pub(super) fn set_tasks(&mut self, agent: usize, tasks: u32) {
+    pub(super) fn set_tasks(&mut self, judge: &Judge<'_>, agent: usize, tasks: u32) {
         let before = self.tasks_on(agent);
+        if let Some(domain) = judge.claim.domain_of(agent) {
+            let there = self.in_domain.entry(domain).or_default();
+            *there = there.saturating_sub(before).saturating_add(tasks);
+        }
         self.placed = self.placed.saturating_sub(before).saturating_add(tasks);
         if tasks == 0 {
             self.tasks.remove(&agent);
@@ -72,12 +107,10 @@ impl Trial {
         }
     }
 
-    pub(super) fn has_room(&self, judge: &Judge<'_>, agent: usize, tasks: u32) -> bool {
-        let free = self.free(judge, agent);
-        judge.claim.may_have(tasks) && {
-            let asked = (&judge.claim.shape, &*free);
-            judge.planner.carve(agent, asked, tasks).1 >= tasks
-        }
+    /// Whether the tasks on an agent fit.
+    pub(super) fn has_room(&self, judge: &Judge<'_>, agent: usize) -> bool {
+        let tasks = self.tasks_on(agent);
+        tasks == 0 || judge.count(agent, &self.free(judge, agent), tasks) >= tasks
     }
 
     /// The unit, or all that is left of its gang if that would fall below its minimum.
@@ -118,6 +151,8 @@ impl Trial {
         for &place in &pick {
             let unit = judge.planner.unit(place);
             self.taken.insert(place);
+            let class = self.class_of(judge, place);
+            *class = class.saturating_add(1);
             let grace = judge.claim.grace;
             let free = self.free.entry(unit.agent);
             free.or_insert_with(|| judge.planner.free(unit.agent, grace).into_owned())
@@ -143,6 +178,8 @@ impl Trial {
         for &place in &pick {
             let unit = judge.planner.unit(place);
             self.taken.remove(&place);
+            let class = self.class_of(judge, place);
+            *class = class.saturating_sub(1);
             if let Some(free) = self.free.get_mut(&unit.agent) {
                 free.saturating_subtract(&unit.resources);
             }
@@ -159,6 +196,13 @@ impl Trial {
             }
         }
         pick
+    }
+
+    /// Takes picks, after those that are there.
+    pub(super) fn take_all(&mut self, judge: &Judge<'_>, picks: Vec<Vec<usize>>) {
+        for pick in picks {
+            self.take(judge, self.picks.len(), pick);
+        }
     }
 
     /// Takes back all picks from the one at `mark` on.
@@ -190,13 +234,13 @@ impl Trial {
         judge: &Judge<'_>,
         mut agents: impl Iterator<Item = usize>,
     ) -> bool {
-        agents.all(|agent| self.has_room(judge, agent, self.tasks_on(agent)))
+        agents.all(|agent| self.has_room(judge, agent))
     }
 
     /// Says so of each victim alone.
     pub(super) fn victims_are_open(&self, judge: &Judge<'_>) -> bool {
         let mut units = self.taken.iter();
-        units.all(|unit| judge.is_open(*unit, self.rule, &self.short))
+        units.all(|unit| judge.is_open(*unit, &self.contest))
     }
 
     /// Puts back, last first and from the pick at `mark` on, what is not needed.

@@ -14,8 +14,10 @@ use super::queues::{Queue, ShapeEntry};
 use super::roles::RoleEntry;
 use super::shadows::Shadows;
 use super::site::{Site, Want};
+use super::taints::Taints;
 use super::tree::Tree;
 use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
+use crate::round::Short;
 
 /// Weight of a role that was never put, in thousandths.
 const WEIGHT: u32 = 1000;
@@ -32,12 +34,13 @@ pub struct View {
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
     pub(super) shadows: Shadows,
     pub(super) counted: CountedView,
+    pub(crate) promised: super::Promised,
     /// As it was told last.
     pub(crate) now: Timestamp,
 
     // Everything below follows from the above.
     /// Agents that keep some tasks away.
-    pub(super) tainted: BTreeSet<AgentId>,
+    pub(super) tainted: Taints,
     /// Agents with CPUs on which no shared task runs: there numbers do not say what fits.
     pub(super) isolated: BTreeSet<AgentId>,
     /// How many agents have devices that cannot all be had together: there numbers do not say how
@@ -263,13 +266,8 @@ impl View {
                 .map_or(0, |(_, amount)| *amount);
             let have = self.free.get(number).saturating_sub(taken.get(number));
             if have < want {
-                // Devices are charged in thousandths, and told of whole.
-                let one = if matches!(kind, Kind::Device(_)) {
-                    u64::from(WHOLE)
-                } else {
-                    1
-                };
-                return Some((kind.to_string(), want.div_ceil(one), have.checked_div(one)?));
+                let short = Short::of(kind, want, have);
+                return Some((short.kind, short.want, short.have));
             }
         }
         let cores = self.free_cores.saturating_sub(u128::from(taken_cores));
@@ -308,6 +306,7 @@ impl View {
             self.queue_count,
             self.takers,
         );
+        let _ = writeln!(text, "promised {:?}", self.promised);
         text += &(self.audit_of_places() + &self.audit_of_shadows());
         for (id, entry) in &self.frameworks {
             let _ = writeln!(text, "framework {id} {:?}", entry.view);

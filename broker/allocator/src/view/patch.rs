@@ -33,6 +33,7 @@ impl View {
                     self.members.insert((framework, id), members);
                 }
             }
+            Change::Promised(promised) => self.promised = promised,
             Change::Clock(now) => self.now = now,
             Change::Shadow(framework, id, shadow) => self.patch_shadow((framework, id), shadow),
         }
@@ -64,14 +65,11 @@ impl View {
     }
 
     fn patch_site(&mut self, id: AgentId, site: Option<Site>) {
-        self.tainted.remove(&id);
+        self.set_taints(id, site.as_ref().map(|site| &site.labels));
         self.isolated.remove(&id);
         if let Some(site) = site {
             if site.has_isolated() {
                 self.isolated.insert(id);
-            }
-            if site.is_tainted() {
-                self.tainted.insert(id);
             }
             self.sites.insert(id, site);
         } else {
@@ -119,6 +117,7 @@ impl View {
             let all = numbers;
             let numbers = Free::of(&agent.free);
             self.beside_devices.count(&all, &numbers, comes);
+            self.tainted.count(id, &free, comes);
             let cores = u128::from(numbers.cores);
             if comes {
                 self.free.add(&free);

@@ -51,8 +51,13 @@ impl RoleEntry {
         limits.next().map_or(u64::MAX, |(_, limit)| *limit)
     }
 
+    /// Whether anything is held or wanted in the role itself.
+    pub(crate) fn has_work(&self) -> bool {
+        self.queues > 0 || !self.sums.is_zero()
+    }
+
     fn is_idle(&self) -> bool {
-        !self.is_put && self.below == 0 && self.queues == 0 && self.sums.is_zero()
+        !self.is_put && self.below == 0 && !self.has_work()
     }
 }
 

@@ -7,8 +7,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::fit::carve_on;
-use mete_model::quota::{Band, Charge};
-use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Span, Timestamp};
+use mete_model::quota::{Band, Charge, Kind};
+use mete_model::{
+    AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Shape, Span, Timestamp,
+};
 
 use super::kinds::{Amounts, add, amount, set};
 use super::{ClaimView, View, urgency};
@@ -369,7 +371,7 @@ impl View {
                     .is_some_and(|end| end <= shadow.until)
             };
             let mut others = others.filter(|other| !asker.is(other) && !is_over(*other));
-            if others.any(|other| !self.takes_its_part(other, agent, &mut rest)) {
+            if others.any(|other| !self.leaves_its_part(asker, other, (agent, &mut rest))) {
                 return Some(key);
             }
         }
@@ -485,6 +487,42 @@ impl View {
         let mut of_role = self.shadows_of(asker.role);
         let first = of_role.find(is_in_the_way);
         first.or_else(|| self.shadows.by_claim.keys().find(is_in_the_way))
+    }
+
+    /// Like [`Self::takes_its_part`], but the asker is not blamed for kinds that it does not use.
+    /// Those can be missing because nobody knows when their holders end.
+    fn leaves_its_part(
+        &self,
+        asker: &Asker<'_>,
+        key: &Key,
+        (agent, rest): (AgentId, &mut Resources),
+    ) -> bool {
+        let before = rest.clone();
+        if self.takes_its_part(key, agent, rest) {
+            return true;
+        }
+        let shadow = self.shadows.by_claim.get(key);
+        let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
+        let (Some(shade), Some(claim), Some((_, own))) =
+            (shade, self.claim(key.0, &key.1), asker.claim)
+        else {
+            return false;
+        };
+        let tasks = u64::from(shade.tasks.min(claim.remaining));
+        let (need, have) = (Charge::of_shape(&claim.shape), Charge::of(&before));
+        let need = |kind: &Kind| need.get(kind).saturating_mul(tasks);
+        let less = |have: u64, kind| have.saturating_sub(need(&kind));
+        rest.cpu.0 = less(before.cpu.0, Kind::Cpu);
+        rest.memory.0 = less(before.memory.0, Kind::Memory);
+        rest.disk.0 = less(before.disk.0, Kind::Disk);
+        let is_missing = |shape: &Shape| {
+            let task = Charge::of_shape(shape);
+            let mut kinds = task
+                .iter()
+                .filter(|(kind, _)| !matches!(kind, Kind::Counted(_)));
+            kinds.any(|(kind, _)| have.get(kind) < need(kind))
+        };
+        is_missing(&claim.shape) && !is_missing(&own.shape)
     }
 
     /// Takes out of `rest` what a claim will need of an agent; says whether it was there.

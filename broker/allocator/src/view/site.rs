@@ -65,14 +65,6 @@ impl Site {
         let cores = self.topology.iter().flat_map(|topology| &topology.cores);
         cores.into_iter().any(|core| core.isolated)
     }
-
-    /// Says whether some tasks are kept away.
-    pub(super) fn is_tainted(&self) -> bool {
-        let mut after = self.labels.range(TAINT.to_owned()..);
-        after
-            .next()
-            .is_some_and(|(name, _)| name.starts_with(TAINT))
-    }
 }
 
 /// What one task of a claim asks of an agent. Claims that ask the same share what a round finds
@@ -102,8 +94,12 @@ impl Want {
 impl View {
     /// The part of [`View::audit`] that is about places.
     pub(super) fn audit_of_places(&self) -> String {
-        let (sites, tainted, members) = (&self.sites, &self.tainted, &self.members);
-        format!("sites {sites:?}\ntainted {tainted:?}\nmembers {members:?}\n")
+        let (sites, members) = (&self.sites, &self.members);
+        format!(
+            "sites {sites:?}
+members {members:?}
+"
+        ) + &self.audit_of_taints()
     }
 
     /// The site of an agent.

@@ -15,12 +15,13 @@ use super::free::Free;
 /// Agents of one leaf, and leaves of one block, at the most.
 const WIDTH: usize = 64;
 
-/// The order of best fit: the fullest devices first, then the least CPU, then the least memory.
+/// The order of best fit: the fullest devices first, then the least CPU, memory and disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     devices: u64,
     cpu: u64,
     memory: u64,
+    disk: u64,
     /// The agent's id as a number, which is in the order of ids; zero is below every agent.
     agent: u128,
 }
@@ -38,6 +39,7 @@ impl Key {
             devices: free.devices,
             cpu: free.cpu,
             memory: free.memory,
+            disk: free.disk,
             agent: 0,
         }
     }

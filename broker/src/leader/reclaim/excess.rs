@@ -1,5 +1,5 @@
 //! Tickets that became too large: their role was served elsewhere meanwhile, and would now get more
-//! by them than it owns.
+//! by them than it or any of its ancestors owns.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use mete_state::{Command, Run, State, Ticket, TicketPhase};
 /// Why such a ticket becomes smaller.
 const SERVED: &str = "its role has found elsewhere what it owns";
 
-/// What makes those tickets smaller, the last of a role first. Runs that are being ended already
+/// What makes those tickets smaller, the last first. Runs that are being ended already
 /// are not brought back by it, so tickets that have come that far stay as they are.
 pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     let by_right = |ticket: &&Ticket| {
@@ -22,21 +22,28 @@ pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     let mut tickets: Vec<&Ticket> = state.open_tickets().filter(by_right).collect();
     tickets.reverse();
     let mut commands = Vec::new();
-    let mut seen: Option<(&RolePath, Charge)> = None;
+    let mut held: BTreeMap<RolePath, Charge> = BTreeMap::new();
     let leaving = OnceCell::new();
-    tickets.sort_by_key(|ticket| ticket.role.as_ref());
     for ticket in tickets {
-        let Some(role) = &ticket.role else { continue };
-        let known = seen.take().filter(|(of, _)| *of == role);
-        let will_hold = || will_hold(state, (targets, &leaving), role);
-        let mut held = known.map_or_else(will_hold, |(_, held)| held);
+        let path = ticket.role.iter().flat_map(RolePath::with_ancestors);
+        let path: Vec<RolePath> = path.filter_map(|path| RolePath::new(path).ok()).collect();
+        for role in &path {
+            let known = held.entry(role.clone());
+            known.or_insert_with(|| will_hold(state, (targets, &leaving), role));
+        }
         let mut keep = ticket.slots();
         let slots = ticket.places.iter().flat_map(|place| &place.slots);
         for slot in slots.map(Charge::of) {
-            if !is_beyond(targets, role, &held, &slot) {
+            let is_beyond = |role| {
+                held.get(role)
+                    .is_some_and(|it| is_beyond(targets, role, it, &slot))
+            };
+            if !path.iter().all(is_beyond) {
                 break;
             }
-            held.subtract(&slot);
+            for role in &path {
+                held.entry(role.clone()).or_default().subtract(&slot);
+            }
             keep = keep.saturating_sub(1);
         }
         if keep < ticket.slots() {
@@ -47,7 +54,6 @@ pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
                 actor: String::new(),
             });
         }
-        seen = Some((role, held));
     }
     commands
 }
@@ -62,7 +68,9 @@ fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &Rol
     let mut held = state.used_by_role(role);
     let own = state.open_tickets();
     let own = own.filter(|it| {
-        it.claimant.is_some() && !it.cause.is_fair() && it.role.as_ref() == Some(role)
+        it.claimant.is_some()
+            && !it.cause.is_fair()
+            && it.role.as_ref().is_some_and(|it| it.is_within(role))
     });
     for place in own.flat_map(|ticket| &ticket.places) {
         held.add(&Charge::of(&place.need()));

@@ -154,8 +154,8 @@ pub(super) fn fair_wait(
     let (kind, want) = wanted
         .iter()
         .find(|(kind, want)| free.get(kind) < *want)
-        .filter(|_| targets.permits(&claim.role, &wanted))?;
-    let role = targets.roles.get(&claim.role)?;
+        .filter(|_| targets.is_due(&claim.role, &wanted))?;
+    let role = targets.of_work(&claim.role)?;
     Some(Bound {
         role: claim.role.clone(),
         kind: kind.clone(),

@@ -10,6 +10,7 @@ use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Span, TaskId, Timestamp};
 use mete_state::{Claimant, State, Ticket};
 
+use super::cycles::Cycles;
 use super::sets::are_one;
 use super::trust::is_lapse;
 
@@ -46,6 +47,7 @@ pub(super) struct Past {
     last: Option<TicketId>,
     /// Pairs that are known to take turns, so that each is said once.
     said: BTreeSet<(RolePath, RolePath)>,
+    pub(super) cycles: Cycles,
 }
 
 impl Past {
@@ -70,6 +72,7 @@ impl Past {
         let is_news = !new.is_empty() || !self.said.is_empty();
         for ticket in new.into_iter().rev() {
             self.add(ticket, state);
+            self.cycles.add(ticket, state);
         }
         self.last = newest.or(self.last);
         let surplus = self.taken.len().saturating_sub(MOST);

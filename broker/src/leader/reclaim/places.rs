@@ -1,115 +1,111 @@
 //! On which agents room may be made for a claim: those that its constraints admit, and, where its
-//! tasks have to be in one place or spread over several, place by place.
+//! tasks have to be in one domain, domain by domain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::View;
-use mete_model::AgentId;
-use mete_model::constraints::NODE;
+use mete_allocator::reclaim::Spread;
+use mete_model::{AgentId, DeviceId};
 use mete_state::{ClaimRecord, State};
 
-/// Places that are tried for one claim in one round, the largest first.
-const PLACES: usize = 16;
+/// Domains that are tried for one claim in one round. If there are more, they take turns.
+const DOMAINS: usize = 16;
 
-/// Agents on which a claim's tasks may be at once.
-#[derive(Debug, PartialEq, Eq)]
+/// Agents on which a claim's tasks may be at once, by their places in the survey.
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Group {
-    /// Places of the agents in the survey.
     pub(super) agents: Vec<usize>,
-    /// Tasks in the whole group at the most; `None` = no bound.
-    pub(super) most: Option<u32>,
-    /// Tasks on one of its agents at the most; `None` = no bound.
-    pub(super) on_each: Option<u32>,
+    pub(super) spread: Option<Spread>,
+    /// Devices that the claim's constraints rule out.
+    pub(super) unsuitable: BTreeMap<usize, BTreeSet<DeviceId>>,
 }
 
-/// Says whether a claim's tasks may run on an agent, with any of the devices that it has. Devices
-/// are freed by name, and which ones is not known beforehand.
-fn is_admitted(state: &State, view: &View, record: &ClaimRecord, agent: AgentId) -> bool {
-    let terms = &record.claim.terms;
-    let devices = state.agent(agent).map(|known| &known.inventory.devices);
-    view.admits(terms, agent)
-        && devices.is_some_and(|devices| terms.constraints.admit_all_devices(devices))
+/// Where the tasks of a claim are or will be: live, offered, or in a ticket.
+fn members(state: &State, view: &View, record: &ClaimRecord) -> Vec<(AgentId, u32)> {
+    let (framework, claim) = (record.framework, &record.claim.id);
+    let there = view.members(framework, claim).into_iter().flatten();
+    let places = state
+        .tickets_of_claim(framework, claim)
+        .flat_map(|it| &it.places);
+    let places = places.map(|it| (it.agent, u32::try_from(it.slots.len()).unwrap_or(u32::MAX)));
+    let all = there.map(|(agent, tasks)| (*agent, *tasks)).chain(places);
+    all.filter(|(_, tasks)| *tasks > 0).collect()
 }
 
-/// The groups of agents to try for a claim, the largest first.
+/// The groups of agents to try for a claim in a round.
 pub(super) fn groups(
     (state, view): (&State, &View),
     record: &ClaimRecord,
-    agents: &[AgentId],
-    declined: &BTreeSet<AgentId>,
+    (agents, declined): (&[AgentId], &BTreeSet<AgentId>),
+    round: u64,
 ) -> Vec<Group> {
     let constraints = &record.claim.terms.constraints;
-    let members = state.places_of(record.framework, &record.claim.id);
-    let admitted = agents.iter().enumerate().filter(|(_, agent)| {
-        !declined.contains(agent) && is_admitted(state, view, record, **agent)
-    });
-    let mut groups = vec![Group {
-        agents: admitted.map(|(place, _)| place).collect(),
-        most: None,
-        on_each: None,
-    }];
-    // Tasks of the claim where a label has one value.
-    let there = |label: &str, value: &str| {
-        let members = members.into_iter().flatten();
-        let here = members.filter(|(agent, _)| view.label(**agent, label) == Some(value));
-        here.fold(0_u32, |sum, (_, tasks)| sum.saturating_add(*tasks))
-    };
-    if let Some(level) = constraints.together.iter().find(|level| level.required) {
-        groups = split(view, agents, groups, &level.label);
-        if members.is_some_and(|members| !members.is_empty()) {
-            groups.retain(|group| {
-                let value = value_of(view, agents, group, &level.label);
-                value.is_some_and(|value| there(&level.label, value) > 0)
-            });
+    let members = members(state, view, record);
+    let together = constraints.together.iter().find(|level| level.required);
+    let domain_of = |agent: AgentId| together.map_or(Some(""), |it| view.label(agent, &it.label));
+    let taken: BTreeSet<&str> = members.iter().filter_map(|it| domain_of(it.0)).collect();
+    let mut groups: BTreeMap<&str, Group> = BTreeMap::new();
+    for (place, &agent) in agents.iter().enumerate() {
+        let domain = domain_of(agent).filter(|it| taken.is_empty() || taken.contains(it));
+        let is_admitted = !declined.contains(&agent) && view.admits(&record.claim.terms, agent);
+        let Some(domain) = domain.filter(|_| is_admitted) else {
+            continue;
+        };
+        let group = groups.entry(domain).or_default();
+        group.agents.push(place);
+        if !constraints.devices.is_empty() {
+            let devices = state
+                .agent(agent)
+                .into_iter()
+                .flat_map(|it| &it.inventory.devices);
+            let devices = devices.filter(|it| !constraints.admit_device(&it.class, &it.attributes));
+            let devices: BTreeSet<DeviceId> = devices.map(|device| device.id.clone()).collect();
+            group
+                .unsuitable
+                .extend((!devices.is_empty()).then_some((place, devices)));
         }
     }
-    if let Some(spread) = constraints.spread.as_ref().filter(|spread| spread.most > 0) {
-        if spread.label == NODE {
-            let is_empty = |place: &usize| {
-                let agent = agents.get(*place);
-                !agent.is_some_and(|agent| members.is_some_and(|all| all.contains_key(agent)))
-            };
-            for group in &mut groups {
-                group.agents.retain(is_empty);
-                group.on_each = Some(spread.most);
-            }
-        } else {
-            groups = split(view, agents, groups, &spread.label);
-            for group in &mut groups {
-                let value = value_of(view, agents, group, &spread.label);
-                let taken = value.map_or(0, |value| there(&spread.label, value));
-                group.most = Some(spread.most.saturating_sub(taken));
-            }
-        }
-    }
-    groups.retain(|group| !group.agents.is_empty() && group.most != Some(0));
+    let mut groups: Vec<Group> = groups.into_values().collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.agents.len()));
-    groups.truncate(PLACES);
+    if groups.len() > DOMAINS {
+        let skipped = usize::try_from(round).unwrap_or(0).wrapping_mul(DOMAINS);
+        let skipped = skipped.checked_rem(groups.len()).unwrap_or(0);
+        groups.rotate_left(skipped);
+        groups.truncate(DOMAINS);
+    }
+    if let Some(spread) = &constraints.spread {
+        let value_of = |agent: AgentId| view.label(agent, &spread.label);
+        let most = Some(spread.most)
+            .filter(|most| *most > 0)
+            .unwrap_or(u32::MAX);
+        for group in &mut groups {
+            let values = group.agents.iter();
+            let values = values.filter_map(|place| Some((*place, value_of(*agents.get(*place)?)?)));
+            let members = members.iter();
+            let members = members.filter_map(|(agent, tasks)| Some((value_of(*agent)?, *tasks)));
+            group.spread = Some(spread_over(values, members, most));
+        }
+    }
     groups
 }
 
-/// What a label is on the agents of a group that was split by it.
-fn value_of<'v>(view: &'v View, agents: &[AgentId], group: &Group, label: &str) -> Option<&'v str> {
-    let first = group.agents.first().and_then(|place| agents.get(*place))?;
-    view.label(*first, label)
-}
-
-/// Each group by the values of a label; agents without it are in none.
-fn split(view: &View, agents: &[AgentId], groups: Vec<Group>, label: &str) -> Vec<Group> {
-    let mut parts = Vec::new();
-    for group in groups {
-        let mut by_value: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        for place in group.agents {
-            let agent = agents.get(place);
-            if let Some(value) = agent.and_then(|agent| view.label(*agent, label)) {
-                by_value.entry(value).or_default().push(place);
-            }
+/// At most `most` tasks for each value of a label, given the agents' values and the members'.
+fn spread_over<'a>(
+    agents: impl Iterator<Item = (usize, &'a str)>,
+    members: impl Iterator<Item = (&'a str, u32)>,
+    most: u32,
+) -> Spread {
+    let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
+    let domains = agents.map(|(place, value)| {
+        let next = numbers.len();
+        (place, *numbers.entry(value).or_insert(next))
+    });
+    let domains = domains.collect();
+    let mut room = vec![most; numbers.len()];
+    for (value, tasks) in members {
+        if let Some(room) = numbers.get(value).and_then(|domain| room.get_mut(*domain)) {
+            *room = room.saturating_sub(tasks);
         }
-        parts.extend(
-            by_value
-                .into_values()
-                .map(|agents| Group { agents, ..group }),
-        );
     }
-    parts
+    Spread { domains, room }
 }

@@ -14,11 +14,13 @@ use mete_model::{
     AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Shape, Span, Timestamp, Topology,
 };
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
-use mete_state::{Claimant, OpenTicket, PlacePlan, Run, State};
+use mete_state::{Claimant, OpenTicket, PlacePlan, QuotaKinds, Run, State};
 
+use super::balance::Balance;
 use super::fairness::{PATIENCE, moves, pace};
 use super::places::{Group, groups};
-use super::{Reclaim, Wish};
+use super::roles::Roles;
+use super::{Reclaim, Wish, knows_quota_tickets};
 use crate::leader::declines::Declines;
 use crate::leader::offer_book::OfferBook;
 
@@ -58,7 +60,7 @@ pub(super) struct Survey<'a> {
     sources: Sources<'a>,
     planner: Planner<'a>,
     /// Names of what the planner knows by place.
-    roles: Vec<&'a RolePath>,
+    roles: Roles<'a>,
     agents: Vec<AgentId>,
     units: Vec<(FrameworkId, &'a RunId)>,
     /// What may still be moved to make room.
@@ -69,21 +71,22 @@ pub(super) struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     pub(super) fn of(sources: Sources<'a>) -> Self {
+        let mut cluster = Cluster {
+            counted: sources.state.root_quota().counted.clone(),
+            capacity: sources.targets.capacity.clone(),
+            ..Cluster::default()
+        };
         let mut survey = Self {
             sources,
             planner: Planner::default(),
-            roles: sources.targets.roles.keys().collect(),
+            roles: Roles::of(sources, &mut cluster),
             agents: Vec::new(),
             units: Vec::new(),
             moves: Pace::default(),
             given: BTreeSet::new(),
         };
-        let mut cluster = Cluster {
-            counted: sources.state.root_quota().counted.clone(),
-            ..Cluster::default()
-        };
-        survey.take_roles(&mut cluster);
         survey.take_units(&mut cluster);
+        survey.roles.protect_own_work(sources.targets, &mut cluster);
         survey.set_apart(&mut cluster);
         let capacity = sources.view.capacity();
         cluster.pace = Some(pace(sources.state, &capacity, sources.now));
@@ -92,73 +95,23 @@ impl<'a> Survey<'a> {
             Ok(planner) => survey.planner = planner,
             Err(why) => tracing::error!(?why, "the reclaim planner refuses the cluster"),
         }
+        for ticket in sources.state.open_tickets() {
+            survey.defer_surplus(&Balance::of(ticket, sources.state));
+        }
         survey
     }
 
-    fn role(&self, path: &str) -> Option<usize> {
-        let found = self.roles.binary_search_by(|role| role.as_str().cmp(path));
-        found.ok()
-    }
-
-    fn take_roles(&self, cluster: &mut Cluster<'a>) {
-        let Sources { state, targets, .. } = self.sources;
-        for (path, numbers) in &targets.roles {
-            let quota = state.role(path).map(|role| &role.quota);
-            let limit = quota.map(|quota| quota.limit.clone()).unwrap_or_default();
-            let limited = limit.keys().cloned();
-            cluster.managed.extend(limited);
-            let above = path.as_str().rsplit_once('/');
-            cluster.roles.push(Role {
-                parent: above.and_then(|(above, _)| self.role(above)),
-                used: state.used_by_role(path),
-                offered: Charge::default(),
-                guarantee: numbers.owned.clone(),
-                target: numbers.target.clone(),
-                limit,
-                strict_owner: quota.is_some_and(|quota| quota.strict_owner),
-            });
-        }
-        let guaranteed = targets.guaranteed.iter().cloned();
-        cluster.managed.extend(guaranteed);
-        self.take_promised(cluster);
-    }
-
-    /// What is on its way to roles, and so to all above them: to be freed for them by tickets, or
-    /// out on offer. What a ticket has set aside is its role's, offered or not.
-    fn take_promised(&self, cluster: &mut Cluster<'a>) {
-        let Sources {
-            state,
-            book,
-            reclaim,
-            ..
-        } = self.sources;
-        let mut on_path = |path: &RolePath, change: &dyn Fn(&mut Role)| {
-            let mut next = self.role(path.as_str());
-            while let Some(role) = next.and_then(|place| cluster.roles.get_mut(place)) {
-                change(role);
-                next = role.parent;
-            }
-        };
-        for (path, charge) in book.offered_by_role() {
-            on_path(path, &|role| role.offered.add(charge));
-        }
-        for ticket in state.open_tickets().filter(|it| it.claimant.is_some()) {
-            let Some(path) = &ticket.role else { continue };
-            for place in &ticket.places {
-                let need = Charge::of(&place.need());
-                on_path(path, &|role| role.used.add(&need));
-                if let Some(offered) = reclaim.offered(ticket.id, place.agent) {
-                    let offered = Charge::of(offered);
-                    on_path(path, &|role| role.offered.subtract(&offered));
-                }
-            }
+    fn defer_surplus(&mut self, balance: &Balance<'a>) {
+        for (top, surplus) in balance.surplus(self.sources.state) {
+            let top = top.and_then(|top| self.roles.place(top.as_str()));
+            self.planner.defer(top, &surplus);
         }
     }
 
     /// Says between which roles fairness rests.
     fn set_apart(&self, cluster: &mut Cluster<'a>) {
         for (by, from) in self.sources.reclaim.past.turns(self.sources.now) {
-            if let Some((by, from)) = self.role(by.as_str()).zip(self.role(from.as_str())) {
+            if let Some((by, from)) = self.roles.leaf(by).zip(self.roles.leaf(from)) {
                 cluster.apart.extend([(by, from), (from, by)]);
             }
         }
@@ -167,7 +120,7 @@ impl<'a> Survey<'a> {
     fn take_units(&mut self, cluster: &mut Cluster<'a>) {
         let Sources { state, view, .. } = self.sources;
         let spared = self.sources.reclaim.past.spared();
-        let quotas = self.roles.iter().map(|role| state.role(role));
+        let quotas = self.roles.paths().iter().map(|role| state.role(role));
         let quotas: Vec<Option<&RoleQuota>> = quotas.map(|role| Some(&role?.quota)).collect();
         let mut gangs: BTreeMap<(FrameworkId, &'a ClaimId), usize> = BTreeMap::new();
         for agent in state.agents() {
@@ -177,7 +130,7 @@ impl<'a> Survey<'a> {
             let place = self.agents.len();
             let mut ending = Vec::new();
             for run in state.runs_on(agent.id) {
-                let Some(role) = self.role(run.role.as_str()) else {
+                let Some(role) = self.roles.place(run.role.as_str()) else {
                     continue;
                 };
                 let is_asked = state.ticket_of_run(run.framework, &run.id).is_some();
@@ -204,8 +157,11 @@ impl<'a> Survey<'a> {
                 if is_fresh || was_hit {
                     cluster.settling.insert(cluster.units.len());
                 }
+                if !seen.schedulable && !is_asked && ends.is_none() {
+                    cluster.capacity.add(&Charge::of(&run.resources));
+                }
                 cluster.units.push(Unit {
-                    role,
+                    role: self.roles.leaf_of(role),
                     agent: place,
                     resources: Cow::Borrowed(&run.resources),
                     band: run.terms.band,
@@ -220,7 +176,12 @@ impl<'a> Survey<'a> {
                 });
                 self.units.push((run.framework, &run.id));
             }
+            // Of an agent that takes no tasks, only what stays there counts.
+            if seen.active && !seen.schedulable {
+                cluster.capacity.subtract(&Charge::of(&seen.total));
+            }
             self.agents.push(agent.id);
+            cluster.totals.push(&seen.total);
             cluster.agents.push(Agent {
                 free: seen.free.clone(),
                 ending,
@@ -256,7 +217,7 @@ impl<'a> Survey<'a> {
     /// Looks for room for a claim, and books what its ticket takes.
     pub(super) fn plan(&mut self, wish: &Wish<'a>) -> Found {
         let claim = &wish.record.claim;
-        let Some(role) = self.role(claim.role.as_str()) else {
+        let Some(role) = self.roles.leaf(&claim.role) else {
             return Found::Room;
         };
         let Some((claimant, plan)) = self.search(wish, role) else {
@@ -276,13 +237,24 @@ impl<'a> Survey<'a> {
         };
         let is_set = self.sources.state.missing_sets(wish.record) > 1;
         let together = claimant.min > 1 || is_set;
+        let mut frees_quota = QuotaKinds::default();
+        if plan.rule.is_some() && knows_quota_tickets(self.sources.state) {
+            frees_quota.0.clone_from(&plan.frees_quota);
+            if self.needs_all_victims(wish, &plan) {
+                let task = Charge::of_shape(&claim.shape);
+                frees_quota.0 = task.iter().map(|(kind, _)| kind.clone()).collect();
+            }
+        }
         let (cause, places) = match plan.rule {
             Some(cause) => {
-                let mut places = self.places(&plan, &claim.shape, together);
+                let everywhere = together || !frees_quota.is_empty();
+                let mut places = self.places(&plan, &claim.shape, everywhere);
                 if matches!(cause, Cause::R1 | Cause::R1L) {
                     self.name_stopping(&mut places, wish.grace);
                 }
-                (cause, places)
+                // The planner says so also of a victim that only ranks among the owned tasks.
+                let is_plain = cause == Cause::R1L && !plan.takes_guarantee;
+                (if is_plain { Cause::R1 } else { cause }, places)
             }
             // The other sets must not count on the same room. The cause is theirs in the end.
             None if plan.ready == 0 && is_set => {
@@ -290,7 +262,7 @@ impl<'a> Survey<'a> {
             }
             None if plan.ready == 0 => return Found::Room,
             None => {
-                let owned = self.owned_tasks(role, &claim.shape).min(claimant.count);
+                let owned = self.owned_tasks(wish).min(claimant.count);
                 if owned < claimant.min.max(1) {
                     return Found::Ending;
                 }
@@ -302,7 +274,7 @@ impl<'a> Survey<'a> {
                 (Cause::R1, places)
             }
         };
-        self.book(&plan, &claim.role, &places);
+        self.book(&plan, (&claim.role, role), &places);
         Found::Ticket(Box::new(OpenTicket {
             cause,
             claimant: Some(Claimant {
@@ -311,10 +283,33 @@ impl<'a> Survey<'a> {
             }),
             role: Some(claim.role.clone()),
             places,
+            frees_quota,
             deadline: self.sources.now.after(wish.grace),
             kill_grace: EVICTION_GRACE,
             targets: self.sources.revision,
         }))
+    }
+
+    /// Whether an owner's ticket must keep its idle room and its victims whatever else becomes free.
+    /// One for a band would give the idle room of several places away. One for a guarantee would
+    /// spare a victim whenever a task of the owner ends beside it, which brings the owner nothing.
+    fn needs_all_victims(&self, wish: &Wish<'_>, plan: &Plan) -> bool {
+        let Sources { state, book, .. } = self.sources;
+        let mut agents = plan
+            .places
+            .iter()
+            .filter_map(|it| self.agents.get(it.agent));
+        let has_own = |agent: &AgentId| {
+            let mut runs = state.runs_on(*agent);
+            runs.any(|run| run.role == wish.record.claim.role)
+                || book.offered_of_agent(*agent).is_some()
+        };
+        if plan.rule == Some(Cause::R0) {
+            return wish.is_owned && plan.places.len() > 1;
+        }
+        matches!(plan.rule, Some(Cause::R1 | Cause::R1L))
+            && wish.tasks > plan.tasks
+            && agents.any(has_own)
     }
 
     /// Plans in each place where the tasks of a claim may be together; the plan with the fewest
@@ -323,12 +318,17 @@ impl<'a> Survey<'a> {
         let mut best: Option<Planned> = None;
         for group in self.groups_for(wish) {
             let mut claimant = wish.claimant(role, group);
+            claimant.insists = self.sources.state.insists(&wish.record.claim.role);
+            if wish.record.claim.terms.no_reclaim {
+                // What a parent owns, a sibling could take back.
+                let is_own_work = role >= self.roles.paths().len();
+                claimant.levels = Some(if is_own_work { 2 } else { 1 });
+            }
             if claimant.count < claimant.min {
                 continue;
             }
             let mut plan = self.planner.plan(&claimant, wish.rules);
-            let all = self.owned_tasks(role, &wish.record.claim.shape);
-            let all = all.min(claimant.count);
+            let all = self.owned_tasks(wish).min(claimant.count);
             if plan.is_err() && claimant.min <= 1 && all > 1 {
                 // One task gains too little for a large unit that has to go; all of them may not.
                 let least = std::mem::replace(&mut claimant.min, all);
@@ -353,21 +353,44 @@ impl<'a> Survey<'a> {
         best
     }
 
-    /// Tasks that a role still owns beside what it holds and what is on its way to it.
-    fn owned_tasks(&self, role: usize, shape: &Shape) -> u32 {
-        let Some(known) = self.planner.cluster().roles.get(role) else {
-            return 0;
-        };
+    /// Tasks for which a role has room within a bound, beside what it holds and what is on its way to
+    /// it. It may own something of one kind and nothing of another.
+    fn tasks_within(&self, role: &Role, shape: &Shape, more: &Charge) -> u32 {
         let task = Charge::of_shape(shape);
         let guaranteed = &self.sources.targets.guaranteed;
         let kinds = task.iter().filter(|(kind, _)| guaranteed.contains(kind));
-        // It may own something of one kind and nothing of another.
-        let tasks = kinds.map(|(kind, want)| {
-            let has = known.used.get(kind).saturating_add(known.offered.get(kind));
-            let lacks = known.guarantee.get(kind).saturating_sub(has);
-            lacks.checked_div(want).unwrap_or(0)
+        let tasks = kinds.filter_map(|(kind, want)| {
+            let has = [&role.used, &role.offered, &role.promised].map(|it| it.get(kind));
+            let has = has.into_iter().fold(0, u64::saturating_add);
+            let most = role.guarantee.get(kind).saturating_add(more.get(kind));
+            most.saturating_sub(has).checked_div(want)
         });
         u32::try_from(tasks.max().unwrap_or(0)).unwrap_or(u32::MAX)
+    }
+
+    /// The claim's role and its ancestors.
+    fn path(&self, wish: &Wish<'_>) -> impl Iterator<Item = &Role> {
+        let role = |place: Option<usize>| self.planner.cluster().roles.get(place?);
+        let leaf = role(self.roles.leaf(&wish.record.claim.role));
+        std::iter::successors(leaf, move |below| role(below.parent))
+    }
+
+    /// Tasks of a claim that its role or an ancestor still owns.
+    pub(super) fn owned_tasks(&self, wish: &Wish<'_>) -> u32 {
+        let owned = |role| self.tasks_within(role, &wish.record.claim.shape, &Charge::default());
+        self.path(wish).map(owned).max().unwrap_or(0)
+    }
+
+    /// Tasks of a claim that its role gets when the ancestors' guarantees are divided by weight.
+    pub(super) fn inherited_tasks(&self, wish: &Wish<'_>) -> u32 {
+        let claim = &wish.record.claim;
+        let both = self
+            .path(wish)
+            .next()
+            .zip(self.sources.targets.of_work(&claim.role));
+        both.map_or(0, |(role, it)| {
+            self.tasks_within(role, &claim.shape, &it.inherited)
+        })
     }
 
     /// Room for one task of a claim that has waited, by moving others within the budget.
@@ -400,7 +423,8 @@ impl<'a> Survey<'a> {
         let declined = declined.filter(|(key, _)| key.1 == *role);
         let declined: BTreeSet<AgentId> = declined.map(|(key, _)| key.2).collect();
         let Sources { state, view, .. } = self.sources;
-        groups((state, view), wish.record, &self.agents, &declined)
+        let round = self.sources.reclaim.rounds;
+        groups((state, view), wish.record, (&self.agents, &declined), round)
     }
 
     /// A plan by names: what each task takes on each agent, and who makes room there. Where tasks
@@ -531,21 +555,25 @@ impl<'a> Survey<'a> {
 
     /// Books a ticket, so that the next claim of the round does not count on the same. Places that
     /// are left to the usual offers are not kept.
-    fn book(&mut self, plan: &Plan, role: &RolePath, places: &[PlacePlan]) {
+    fn book(&mut self, plan: &Plan, (path, role): (&'a RolePath, usize), places: &[PlacePlan]) {
         let is_kept = |agent: usize| {
             let agent = self.agents.get(agent);
             places.iter().any(|place| agent == Some(&place.agent))
         };
         let mut plan = plan.clone();
         plan.places.retain(|place| is_kept(place.agent));
-        if let Some(role) = self.role(role.as_str()) {
-            self.planner.book(role, &plan);
-        }
+        self.planner.book(role, &plan);
+        let state = self.sources.state;
+        let victims = plan.victims.iter().filter_map(|unit| self.units.get(*unit));
+        let victims = victims.filter_map(|(framework, run)| state.run(*framework, run));
+        let slots = places.iter().flat_map(|place| &place.slots);
+        let balance = Balance::new(Some(path), slots, victims);
+        self.defer_surplus(&balance);
     }
 
     /// Tickets that bring a role back under its limit.
-    pub(super) fn over_limit(&mut self, path: &RolePath) -> Vec<OpenTicket> {
-        let Some(role) = self.role(path.as_str()) else {
+    pub(super) fn over_limit(&mut self, path: &'a RolePath) -> Vec<OpenTicket> {
+        let Some(role) = self.roles.place(path.as_str()) else {
             return Vec::new();
         };
         let victims = over_limit(self.planner.cluster(), role);
@@ -558,12 +586,13 @@ impl<'a> Survey<'a> {
                 ..Plan::default()
             };
             let places = self.places(&plan, &Shape::default(), false);
-            self.book(&plan, path, &places);
+            self.book(&plan, (path, role), &places);
             tickets.push(OpenTicket {
                 cause: Cause::Limit,
                 claimant: None,
                 role: Some(path.clone()),
                 places,
+                frees_quota: QuotaKinds::default(),
                 deadline: self.sources.now.after(grace),
                 kill_grace: EVICTION_GRACE,
                 targets: self.sources.revision,

@@ -187,9 +187,13 @@ fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entit
     let idle = grant("a", at, vec![task("t1", 6000)]);
     assert_eq!(codes(&launched(world.call(&mut guest, idle))), [Code::Ok]);
 
-    let unclaimed = grant("b", at, vec![task("t2", 1000)]);
-    let verdicts = launched(world.call(&mut owner, unclaimed));
+    let reserved = grant("a", at, vec![task("t2", 1000)]);
+    let verdicts = launched(world.call(&mut guest, reserved));
     assert_eq!(codes(&verdicts), [Code::QuotaBorrowExhausted]);
+    // A role may use its own reserve without a claim.
+    let unclaimed = grant("b", at, vec![task("t1", 500)]);
+    let verdicts = launched(world.call(&mut owner, unclaimed));
+    assert_eq!(codes(&verdicts), [Code::Ok]);
     world.demand(&mut owner, vec![claim("c", "b", 1000, 4)]);
     let claimed = vec![launch("t2", "c", 1000), launch("t3", "c", 1000)];
     let verdicts = launched(world.call(&mut owner, grant("b", at, claimed)));

@@ -10,6 +10,7 @@ use mete_model::{
     AgentId, Code, Constraints, FrameworkId, Resources, RolePath, RunId, Shape, Topology,
 };
 
+use super::freed_quota::shortfall;
 use super::settle::{finish, look_again};
 use super::tickets::victims;
 use super::validate::Faults;
@@ -61,8 +62,10 @@ pub(crate) fn answer(
     };
     let places = match said {
         Said::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
-        Said::Counter(agents) => elsewhere(state, framework, ticket, agents),
-        Said::Accept(_) | Said::Decline(_) => ticket.places.clone(),
+        Said::Counter(agents) if ticket.frees_quota.is_empty() => {
+            elsewhere(state, framework, ticket, agents)
+        }
+        Said::Accept(_) | Said::Counter(_) | Said::Decline(_) => ticket.places.clone(),
     };
     Ok(Answering {
         framework,
@@ -173,6 +176,10 @@ fn chosen(
             Some(shape) => refit(state, ticket.id, place, (shape, &after))?,
             None => as_much(place.agent, &before, &after)?,
         }
+    }
+    if let Some((role, kind)) = shortfall(state, ticket, &places) {
+        let fault = format!("give back less {kind} of role {role} than is asked");
+        return Err(Rejection::field("victims", fault));
     }
     Ok(places)
 }

@@ -137,6 +137,7 @@ pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
                 claimant: None,
                 role: None,
                 places: vec![place],
+                frees_quota: crate::QuotaKinds::default(),
                 phase: TicketPhase::Planned,
                 opened: turn.at,
                 deadline: drain.deadline.max(turn.at),

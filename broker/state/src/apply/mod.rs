@@ -10,6 +10,7 @@ pub(crate) mod deactivate;
 pub(crate) mod demand;
 pub(crate) mod drain;
 pub(crate) mod frameworks;
+mod freed_quota;
 pub(crate) mod gangs;
 pub(crate) mod gates;
 pub(crate) mod kill;

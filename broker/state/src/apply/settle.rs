@@ -10,12 +10,13 @@ use mete_model::quota::{Cause, TicketId};
 use mete_model::{AgentId, Code, Counts, FrameworkId, Resources};
 
 use super::Turn;
+use super::freed_quota::FreedQuota;
 use crate::due::Lapse;
 use crate::effect::{Change, Effect};
 use crate::limits::EARMARK;
 use crate::record::Run;
 use crate::state::State;
-use crate::ticket::{Claimant, Place, Ticket, TicketPhase, Victim, VictimEnd};
+use crate::ticket::{Claimant, Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 
 /// Looks at every open ticket again that the turn has touched.
 pub(crate) fn settle(state: &mut State, turn: &mut Turn) {
@@ -292,11 +293,16 @@ fn is_without_slots(ticket: &mut Ticket, reason: &str) -> bool {
     true
 }
 
+/// Below the level at which tickets say that they free quota, one for a higher band may have done
+/// so: it makes room in its own role too.
+fn may_spare(state: &State, ticket: &Ticket) -> bool {
+    ticket.cause != Cause::R0 || state.meta.level >= QuotaKinds::LEVEL
+}
+
 /// Leaves runs alone without which there is room enough: capacity has appeared, or less is wanted.
 /// The last in the plan's order first. Runs that start and end together are taken together.
 fn spare(state: &State, ticket: &mut Ticket) {
-    // Such a claim makes room in its own role, where a limit may be what is short.
-    if ticket.cause == Cause::R0 {
+    if !may_spare(state, ticket) {
         return;
     }
     // Pieces that no agent has may come from anywhere.
@@ -307,6 +313,7 @@ fn spare(state: &State, ticket: &mut Ticket) {
         state.counted_available()
     };
     pieces.add(&state.counted_of_live(ticket));
+    let mut quota = FreedQuota::of(state, ticket);
     for place in &mut ticket.places {
         let (need, mut pool) = (place.need(), pool(state, place));
         for victim in place.victims.iter_mut().rev() {
@@ -323,7 +330,7 @@ fn spare(state: &State, ticket: &mut Ticket) {
             without.saturating_subtract(&run.resources);
             let mut others = pieces.clone();
             others.subtract(&run.resources.counted);
-            if without.contains(&need) && others.shortage(&wanted).is_none() {
+            if without.contains(&need) && others.shortage(&wanted).is_none() && quota.spare(run) {
                 (pool, pieces) = (without, others);
                 victim.end = VictimEnd::Spared;
             }
@@ -334,7 +341,7 @@ fn spare(state: &State, ticket: &mut Ticket) {
 /// Everything is free, also without those that still run: nobody waits for them to end, and what
 /// they hold does not count towards what is kept. Here whole gangs are left alone.
 fn spare_rest(state: &State, ticket: &mut Ticket) {
-    if ticket.cause == Cause::R0 {
+    if !may_spare(state, ticket) {
         return;
     }
     let victims = ticket.places.iter_mut().flat_map(|it| &mut it.victims);
@@ -359,7 +366,7 @@ fn move_on(state: &State, turn: &Turn, ticket: &mut Ticket) {
             ticket.phase = TicketPhase::Consumed;
             return;
         }
-    } else if is_free(state, ticket) {
+    } else if !ticket.awaits_quota() && is_free(state, ticket) {
         if ticket.phase < TicketPhase::Earmarked {
             spare_rest(state, ticket);
             ticket.phase = TicketPhase::Earmarked;

@@ -9,7 +9,7 @@ use mete_model::{Code, FrameworkId, Resources, RunId, Span};
 use super::gangs::too_few_to_go_on;
 use super::settle::{finish, is_told, look_again, shrink};
 use super::validate::Faults;
-use super::{Plan, Turn, launch, preview_of, roles, runs};
+use super::{Plan, Turn, launch, masters, preview_of, roles, runs};
 use crate::command::{OpenTicket, PlacePlan};
 use crate::counted::counted_of;
 use crate::due::Lapse;
@@ -18,7 +18,7 @@ use crate::limits::{ITEMS_OF_A_CALL, TICKETS};
 use crate::record::{Kill, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
-use crate::ticket::{Place, Ticket, TicketPhase, Victim, VictimEnd};
+use crate::ticket::{Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 
 /// A ticket whose plan holds.
 #[derive(Debug)]
@@ -50,6 +50,9 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     }
     faults.result()?;
     roles::known_to_all(state)?;
+    if !open.frees_quota.is_empty() {
+        masters::all_know(state, QuotaKinds::LEVEL, "preemption under a limit")?;
+    }
     if state.tickets.open.len() >= TICKETS {
         return Err(Rejection::new(
             Code::Busy,
@@ -172,6 +175,7 @@ impl Plan for Open<'_> {
             claimant: open.claimant.clone(),
             role: open.role.clone(),
             places: places.collect(),
+            frees_quota: open.frees_quota.clone(),
             phase: TicketPhase::Planned,
             opened: turn.at,
             deadline: open.deadline.max(turn.at),
@@ -239,7 +243,20 @@ pub(crate) fn launched(state: &mut State, turn: &mut Turn, run: &Run) {
         let mut places = ticket.places.iter().filter(|it| it.agent == run.agent);
         places.any(|place| place.live().next().is_none())
     };
-    let own = || state.tickets_of_claim(run.framework, claim).filter(here);
+    // An owner's task that replaces one of its own brings it nothing, so it must not use up a slot:
+    // short tasks would never get their guarantee back. The leader shrinks such a ticket instead.
+    let may_use = |ticket: &&Ticket| {
+        let is_owed = matches!(ticket.cause, Cause::R1 | Cause::R1L);
+        !is_owed
+            || state.meta.level < QuotaKinds::LEVEL
+            || is_ready(ticket) && !ticket.awaits_quota()
+    };
+    let own = || {
+        state
+            .tickets_of_claim(run.framework, claim)
+            .filter(here)
+            .filter(may_use)
+    };
     let found = own().find(is_ready).or_else(|| own().next());
     let Some(id) = found.map(|ticket| ticket.id) else {
         return;

@@ -255,6 +255,7 @@ fn commands(dice: &mut Dice) -> Vec<Command> {
             deadline: time(dice),
             kill_grace: dice.long(),
             targets: dice.roll(),
+            frees_quota: quota_kinds(dice),
         }),
         Command::AnswerReclaim {
             caller: caller(dice),
@@ -289,6 +290,15 @@ fn commands(dice: &mut Dice) -> Vec<Command> {
             size: Box::new(dice.size()),
         },
     ]
+}
+
+fn quota_kinds(dice: &mut Dice) -> mete_state::QuotaKinds {
+    let kind = |dice: &mut Dice| {
+        dice.of(&["cpu", "gpu/a100", "count/matlab"])
+            .parse()
+            .unwrap()
+    };
+    mete_state::QuotaKinds(dice.list(3, kind))
 }
 
 fn claimant(dice: &mut Dice) -> Claimant {
@@ -331,6 +341,7 @@ fn ticket(dice: &mut Dice) -> Ticket {
         ended: dice.maybe(time),
         launched: dice.small(0, 9),
         targets: dice.roll(),
+        frees_quota: quota_kinds(dice),
         answers: dice.list(3, |dice| Answer {
             framework: dice.framework(),
             at: time(dice),

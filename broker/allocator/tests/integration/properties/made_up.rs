@@ -260,7 +260,11 @@ impl Model {
                 put(&mut self.refusals, (framework, role, agent), refusal);
             }
             // None of these is made up here: `places.rs` has them.
-            Change::Site(..) | Change::Members(..) | Change::Clock(_) | Change::Shadow(..) => {}
+            Change::Site(..)
+            | Change::Members(..)
+            | Change::Clock(_)
+            | Change::Promised(_)
+            | Change::Shadow(..) => {}
         }
     }
 

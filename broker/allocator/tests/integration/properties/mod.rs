@@ -66,6 +66,7 @@ fn dirtied(change: &Change) -> Dirty {
         | Change::Site(..)
         | Change::Members(..)
         | Change::Clock(_)
+        | Change::Promised(_)
         | Change::Shadow(..) => dirty.all = true,
     }
     dirty

@@ -144,7 +144,10 @@ fn w19_two_owners_take_from_one_borrower() {
     assert_eq!((first.rule, first.victims.len()), (Some(Cause::R1), 1));
     assert_eq!((second.rule, second.victims.len()), (Some(Cause::R1L), 1));
     assert_ne!(first.victims, second.victims);
-    let used = |role: usize| planner.cluster().roles[role].used.get(&Kind::Cpu);
+    let used = |role: usize| {
+        let role = &planner.cluster().roles[role];
+        role.used.get(&Kind::Cpu) + role.promised.get(&Kind::Cpu)
+    };
     // The 12 of the first role still run; both victims are asked to leave.
     assert_eq!((used(0), used(1), used(2)), (12, 4, 4));
 }

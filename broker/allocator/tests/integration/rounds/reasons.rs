@@ -177,7 +177,10 @@ fn remedy(view: &mut View, waiting: &Waiting, claim: &ClaimView) {
         Code::Infeasible | Code::NoCapacity | Code::NoShape => {
             let short = waiting.short.as_ref().unwrap();
             assert!(short.have < short.want, "{waiting:?}");
-            with_node(view, size);
+            // Idle reserves are filled first.
+            let roles = mete_allocator::targets(view).roles.into_values();
+            let reserves: u64 = roles.map(|role| role.reserve.get(&Kind::Cpu)).sum();
+            with_node(view, size + reserves);
         }
         Code::FairWait | Code::QuotaBorrowExhausted => {
             let bound = waiting.bound.as_ref().unwrap();

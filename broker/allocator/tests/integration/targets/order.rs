@@ -334,7 +334,9 @@ proptest! {
         let taken = (0..=idle).take_while(|_| direct.take(&view, taking).is_ok());
         let taken = u64::try_from(taken.count()).unwrap();
         if roles.iter().any(|role| role.quota != Default::default()) {
-            prop_assert_eq!(taken, if kept == 0 { idle + 1 } else { idle.saturating_sub(kept) });
+            let mut all = targets.roles.values();
+            let is_short = all.any(|role| role.reserve.get(&Kind::Cpu) > role.held.get(&Kind::Cpu));
+            prop_assert_eq!(taken, if kept == 0 && !is_short { idle + 1 } else { idle.saturating_sub(kept) });
         }
     }
 

@@ -101,6 +101,11 @@ pub(crate) fn open_ticket(args: &Args) -> Command {
         deadline: Timestamp(args.number("deadline", 30_000)),
         kill_grace: args.span("grace").unwrap_or(Span::seconds(10)),
         targets: 1,
+        frees_quota: mete_state::QuotaKinds(
+            args.all("quota")
+                .map(|kind| kind.parse().unwrap())
+                .collect(),
+        ),
     })
 }
 

@@ -99,6 +99,7 @@ fn open(state: &State, cause: u8, agent: u8, runs: u8) -> Option<Command> {
             slots,
             victims,
         }],
+        frees_quota: mete_state::QuotaKinds::default(),
         deadline: state.clock().after(Span::seconds(30)),
         kill_grace: Span::seconds(10),
         targets: 0,

@@ -1,0 +1,264 @@
+//! Chooses the victims for tasks that have their agents: depth first, the cheapest unit first.
+//!
+//! The first descent is the greedy choice. The search backtracks if that fails or frees more than
+//! is missing, as long as its budget lasts.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use mete_model::quota::Charge;
+
+use super::cost::{Cost, cost};
+use super::entitlement::is_by_right;
+use super::judge::{Judge, Refusal};
+use super::planner::Standing;
+use super::trial::Trial;
+
+/// Backtracking steps for one claim and rule.
+const BACKTRACKS: u32 = 2048;
+/// Units on other agents that are considered when a limit is in the way, and how many of them are
+/// compared for one pick.
+const ELSEWHERE: usize = 4096;
+const COMPARED: usize = 16;
+
+/// What the next victim has to free.
+#[derive(Debug)]
+struct Need {
+    /// By kind; all zero if the amounts are there but not in one place.
+    missing: Vec<u64>,
+    /// Room on this agent, or else quota below a role.
+    place: Result<usize, Refusal>,
+}
+
+/// The search for victims, with what it keeps from one task to the next.
+#[derive(Debug)]
+pub(super) struct Clearing<'a> {
+    judge: &'a Judge<'a>,
+    /// By role and kind: units at or below the role, the cheapest first.
+    elsewhere: BTreeMap<(usize, usize), Vec<usize>>,
+    backtracks: u32,
+    /// Why the claimant may not ask, or whom it may not ask.
+    pub(super) refusal: Option<Refusal>,
+}
+
+impl<'a> Clearing<'a> {
+    pub(super) fn new(judge: &'a Judge<'a>) -> Self {
+        Self {
+            judge,
+            elsewhere: BTreeMap::new(),
+            backtracks: BACKTRACKS,
+            refusal: None,
+        }
+    }
+
+    /// Keeps the reason that says most about the claim.
+    pub(super) fn note(&mut self, refusal: Refusal) {
+        let kept = self.refusal.map(Refusal::weight);
+        if kept.is_none_or(|kept| refusal.weight() < kept) {
+            self.refusal = Some(refusal);
+        }
+    }
+
+    /// Adds the cheapest victims that make the trial's tasks on these agents fit and the trial
+    /// legal. Adds none if it finds no such set.
+    pub(super) fn clear(&mut self, trial: &mut Trial, agents: &[usize]) -> bool {
+        let (judge, mark) = (self.judge, trial.picks.len());
+        let mut best: Option<(Cost, Vec<Vec<usize>>)> = None;
+        // Units that are not tried in this branch, nor any like them.
+        let mut excluded: Vec<usize> = Vec::new();
+        // For each pick: its unit, how many were excluded before it, and whether it wastes anything.
+        let mut branch: Vec<(usize, usize, bool)> = Vec::new();
+        loop {
+            if let Some(need) = self.need(trial, agents) {
+                if let Some(unit) = self.cheapest(trial, &need, (agents, &excluded)) {
+                    let is_wasteful = trial.broken(judge, unit) > 0 || self.overshoots(unit, &need);
+                    let bound = best.as_ref().map(|(cost, _)| (cost, mark));
+                    if self.pick(trial, unit, bound) {
+                        branch.push((unit, excluded.len(), is_wasteful));
+                    } else {
+                        excluded.push(unit);
+                    }
+                    continue;
+                }
+            } else {
+                let picks = trial.picks[mark..].to_vec();
+                trial.trim(judge, mark);
+                if trial.is_legal(judge) {
+                    if best.is_none() && branch.iter().all(|(.., is_wasteful)| !is_wasteful) {
+                        return true;
+                    }
+                    let found = (cost(judge, trial, mark), trial.picks[mark..].to_vec());
+                    best = best.into_iter().chain([found]).min();
+                }
+                trial.put_back_from(judge, mark);
+                trial.take_all(judge, picks);
+            }
+            let Some((unit, before, _)) = branch.pop().filter(|_| self.backtracks > 0) else {
+                break;
+            };
+            self.backtracks = self.backtracks.saturating_sub(1);
+            trial.put_back_from(judge, mark.saturating_add(branch.len()));
+            excluded.truncate(before);
+            excluded.push(unit);
+        }
+        trial.put_back_from(judge, mark);
+        best.map(|(_, picks)| trial.take_all(judge, picks))
+            .is_some()
+    }
+
+    /// Takes a unit, with its gang if that ends, unless that is illegal or costs as much as `bound`.
+    fn pick(&mut self, trial: &mut Trial, unit: usize, bound: Option<(&Cost, usize)>) -> bool {
+        let (judge, end) = (self.judge, trial.picks.len());
+        let pick = trial.bundle(judge, unit);
+        if !pick.iter().all(|unit| judge.is_open(*unit, &trial.contest)) {
+            return false;
+        }
+        trial.take(judge, end, pick);
+        let verdict = judge.may_be_taken(trial);
+        let is_cheaper = || bound.is_none_or(|(bound, mark)| cost(judge, trial, mark) < *bound);
+        if verdict.is_ok() && is_cheaper() {
+            return true;
+        }
+        verdict.unwrap_or_else(|refusal| self.note(refusal));
+        trial.put_back(judge, end);
+        false
+    }
+
+    /// What is missing next: room first, then quota.
+    fn need(&self, trial: &Trial, agents: &[usize]) -> Option<Need> {
+        let judge = self.judge;
+        if let Some(&agent) = agents.iter().find(|agent| !trial.has_room(judge, **agent)) {
+            let free = trial.free(judge, agent);
+            return Some(Need {
+                missing: missing(judge, agent, &free, trial.tasks_on(agent)),
+                place: Ok(agent),
+            });
+        }
+        let refusal = judge.may_take(trial).err()?;
+        let mut missing = vec![0; judge.shape.len()];
+        if let Refusal::Limit { kind, .. } | Refusal::NotEntitled { kind, .. } = refusal {
+            missing[kind] = judge.shape[kind];
+        }
+        Some(Need {
+            missing,
+            place: Err(refusal),
+        })
+    }
+
+    /// Whether a unit frees more than is missing, in every kind that is.
+    fn overshoots(&self, unit: usize, need: &Need) -> bool {
+        let mut kinds = need
+            .missing
+            .iter()
+            .enumerate()
+            .filter(|(_, missing)| **missing > 0);
+        kinds.all(|(kind, missing)| self.judge.amount(unit, kind) > *missing)
+    }
+
+    /// The next victim for a need.
+    fn cheapest(
+        &mut self,
+        trial: &Trial,
+        need: &Need,
+        (agents, excluded): (&[usize], &[usize]),
+    ) -> Option<usize> {
+        let judge = self.judge;
+        let is_scattered = need.missing.iter().all(|missing| *missing == 0);
+        let may_pick = |unit: &usize| {
+            let is_wanted = |kind: &usize| {
+                need.missing[*kind] > 0 || is_scattered && trial.contest.short[*kind]
+            };
+            let mut kinds = (0..judge.shape.len()).filter(is_wanted);
+            !trial.taken.contains(unit)
+                && kinds.any(|kind| judge.amount(*unit, kind) > 0)
+                && !excluded
+                    .iter()
+                    .any(|other| are_alike(judge, agents, *unit, *other))
+                && judge.is_open(*unit, &trial.contest)
+        };
+        let on = |agent: &usize| judge.planner.on_agent[*agent].iter().copied();
+        let dearness = |unit: &usize| dearness(judge, trial, &need.missing, *unit);
+        let refusal = match need.place {
+            Ok(agent) => return on(&agent).filter(may_pick).min_by_key(dearness),
+            Err(refusal) => refusal,
+        };
+        let (Refusal::Limit { role, kind, .. } | Refusal::NotEntitled { role, kind, .. }) = refusal
+        else {
+            return None;
+        };
+        let is_below = |unit: usize| judge.planner.up(unit).any(|above| above == role);
+        let elsewhere = self.elsewhere.entry((role, kind)).or_insert_with(|| {
+            let roles = (0..judge.planner.of_role.len()).filter(|role| is_below(*role));
+            let roles = roles.filter(|role| judge.gives(*role, &trial.contest));
+            let units = roles.flat_map(|role| judge.planner.of_role[role].iter().copied());
+            let mut units: Vec<usize> =
+                units.filter(|unit| judge.amount(*unit, kind) > 0).collect();
+            units
+                .sort_by_cached_key(|unit| (!judge.is_open(*unit, &trial.contest), dearness(unit)));
+            units.truncate(ELSEWHERE);
+            units
+        });
+        let here = agents.iter().flat_map(on);
+        let here = here.filter(|unit| is_below(judge.planner.unit(*unit).role));
+        let elsewhere = elsewhere.iter().copied().filter(may_pick).take(COMPARED);
+        let found = here.filter(may_pick).chain(elsewhere).min_by_key(dearness);
+        // An owner is entitled even if its siblings have nothing to give.
+        let is_limit = matches!(refusal, Refusal::Limit { .. });
+        if found.is_none() && (is_limit || !is_by_right(trial.contest.rule)) {
+            self.note(refusal);
+        }
+        found
+    }
+}
+
+/// By kind: what so many tasks lack of what is free on an agent.
+pub(super) fn missing(
+    judge: &Judge<'_>,
+    agent: usize,
+    free: &mete_model::Resources,
+    tasks: u32,
+) -> Vec<u64> {
+    let free = Charge::of(&judge.suitable(agent, free));
+    let missing = (0..judge.shape.len()).map(|kind| {
+        let want = if judge.is_on_agents(kind) {
+            judge.want(kind, tasks)
+        } else {
+            0
+        };
+        want.saturating_sub(free.get(&judge.kinds[kind]))
+    });
+    missing.collect()
+}
+
+/// Whether one unit is as good a victim as another for tasks on these agents.
+fn are_alike(judge: &Judge<'_>, agents: &[usize], one: usize, other: usize) -> bool {
+    let class = |place: usize| {
+        let unit = judge.planner.unit(place);
+        let agent = agents.contains(&unit.agent).then_some(unit.agent);
+        let has_names = !unit.resources.devices.is_empty() || !unit.resources.cores.is_empty();
+        let identity = agent.filter(|_| has_names).map(|_| place);
+        (unit.role, unit.band, unit.gang, agent, identity)
+    };
+    class(one) == class(other) && judge.planner.charge(one) == judge.planner.charge(other)
+}
+
+/// The order in which units are tried. It follows [`Cost`], with what a unit frees beyond the need
+/// in place of its size.
+fn dearness(judge: &Judge<'_>, trial: &Trial, missing: &[u64], place: usize) -> impl Ord + use<> {
+    let (unit, short) = (judge.planner.unit(place), &trial.contest.short);
+    let standing = judge.standing(place, &trial.contest);
+    let amount = |kind| judge.amount(place, kind);
+    (
+        trial.broken(judge, place),
+        standing == Standing::Owned,
+        unit.band,
+        judge.size(short, |kind| amount(kind).saturating_sub(missing[kind])),
+        trial.tasks_on(unit.agent) == 0,
+        standing,
+        Reverse(judge.saturation(trial, unit.role)),
+        unit.unsaved,
+        Reverse(judge.size(short, amount)),
+        unit.restarts,
+        place,
+    )
+}

@@ -1,0 +1,93 @@
+//! Tainted agents, and what is free on them. Free capacity that no waiting claim tolerates counts
+//! neither in targets nor towards reserves.
+
+use std::collections::BTreeMap;
+
+use mete_model::AgentId;
+use mete_model::constraints::TAINT;
+use mete_model::quota::Charge;
+
+use super::View;
+use super::kinds::{Amounts, Sums, add};
+
+/// The labels of a node that are taints.
+type TaintSet = BTreeMap<String, String>;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Taints {
+    of_agent: BTreeMap<AgentId, TaintSet>,
+    /// What is free on schedulable agents, by their taints. No entry is zero.
+    free: BTreeMap<TaintSet, Sums>,
+}
+
+impl Taints {
+    pub(super) fn is_empty(&self) -> bool {
+        self.of_agent.is_empty()
+    }
+
+    pub(super) fn contains(&self, agent: &AgentId) -> bool {
+        self.of_agent.contains_key(agent)
+    }
+
+    /// Counts what is free on a schedulable agent in or out.
+    pub(super) fn count(&mut self, agent: AgentId, free: &[(usize, u64)], comes: bool) {
+        let Some(taints) = self.of_agent.get(&agent) else {
+            return;
+        };
+        let sums = self.free.entry(taints.clone()).or_default();
+        if comes {
+            sums.add(free);
+        } else {
+            sums.subtract(free);
+        }
+        if sums.is_zero() {
+            self.free.remove(taints);
+        }
+    }
+}
+
+impl View {
+    /// Notes the taints among an agent's labels.
+    pub(super) fn set_taints(&mut self, id: AgentId, labels: Option<&BTreeMap<String, String>>) {
+        let labels = labels.into_iter().flatten();
+        let taints = labels.filter(|(name, _)| name.starts_with(TAINT));
+        let taints: TaintSet = taints
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect();
+        if taints.is_empty() && !self.tainted.contains(&id) {
+            return;
+        }
+        let agent = self.agent(id).filter(|agent| agent.schedulable);
+        let free = agent.map(|agent| Charge::of(&agent.free));
+        let free = self.kinds.pairs(&free.unwrap_or_default());
+        self.tainted.count(id, &free, false);
+        if taints.is_empty() {
+            self.tainted.of_agent.remove(&id);
+        } else {
+            self.tainted.of_agent.insert(id, taints);
+        }
+        self.tainted.count(id, &free, true);
+    }
+
+    /// By kind: what is free on agents whose taints no waiting claim tolerates.
+    pub(crate) fn untolerated(&self) -> Amounts {
+        let mut amounts = Amounts::new();
+        for (taints, free) in &self.tainted.free {
+            let mut waiting = self.shapes.iter().map(|(want, ..)| &want.terms.constraints);
+            if !waiting.any(|it| !it.tolerates.is_empty() && it.endures(taints)) {
+                for (kind, free) in free.amounts().into_iter().enumerate() {
+                    add(&mut amounts, kind, free);
+                }
+            }
+        }
+        amounts
+    }
+
+    /// The part of [`View::audit`] that is about taints.
+    pub(super) fn audit_of_taints(&self) -> String {
+        let free = self.tainted.free.iter();
+        let free = free.map(|(taints, free)| (taints, self.charge_of(|kind| free.get(kind))));
+        let free: Vec<_> = free.collect();
+        format!("tainted {:?} {free:?}\n", self.tainted.of_agent)
+    }
+}
