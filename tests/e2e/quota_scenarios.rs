@@ -8,16 +8,33 @@ use std::path::{Path, PathBuf};
 use crate::support::Site;
 use crate::support::ask::Answer;
 
-fn scenarios() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/scenarios")
-}
-
 #[test]
 fn every_scenario_ends_as_it_says() {
+    simulate_all("docs/operate/scenarios", 35);
+}
+
+/// Trees and workloads in which an owner could miss its guarantee.
+#[test]
+fn owners_get_their_guarantees_in_every_tree() {
+    simulate_all("tests/e2e/scenarios/trees", 15);
+}
+
+/// Failures that users of other schedulers have reported.
+#[test]
+fn preemption_takes_what_is_needed_and_no_more() {
+    simulate_all("tests/e2e/scenarios/preemption", 20);
+}
+
+fn simulate_all(directory: &str, at_least: usize) {
     let site = Site::new();
-    let files = std::fs::read_dir(scenarios()).expect("the scenarios");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+    let files = std::fs::read_dir(directory).expect("the scenarios");
     let files: BTreeSet<PathBuf> = files.flatten().map(|file| file.path()).collect();
-    assert!(files.len() >= 35, "there are {} scenarios", files.len());
+    assert!(
+        files.len() >= at_least,
+        "there are {} scenarios",
+        files.len()
+    );
     let mut wrong = Vec::new();
     for path in files {
         let answer = site.mete(&["quota", "simulate", &path.to_string_lossy()]);
