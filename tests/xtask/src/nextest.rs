@@ -45,7 +45,11 @@ pub(crate) fn run_long() -> Result<Tally> {
 pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
     nextest.arg("--filterset=not binary_id(mete::e2e)");
-    nextest.envs([("METE_SIMULATE_SEEDS", "100"), ("METE_QUOTA_SEEDS", "200")]);
+    nextest.envs([
+        ("METE_SIMULATE_SEEDS", "100"),
+        ("METE_QUOTA_SEEDS", "200"),
+        ("METE_TREES", "20000"),
+    ]);
     run(nextest, "gate")
 }
 

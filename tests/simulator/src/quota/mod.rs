@@ -5,6 +5,7 @@
 //! is late here is late by the rules, not by a network. What faults do to tickets is looked for in
 //! the worlds of [`run`](crate::run).
 
+mod oracle;
 mod plan;
 mod rest;
 mod watch;
@@ -12,6 +13,7 @@ mod watch;
 use crate::Violation;
 use crate::random::Dice;
 use crate::scenario::{Cluster, Deed, Stuck};
+pub use oracle::try_tree;
 use plan::Plan;
 use watch::Watch;
 

@@ -313,7 +313,14 @@ impl<'a> Watch<'a> {
         let gets = held.min(stays(state, role));
         let gets = gets.saturating_add(comes.min(promised(state, role, None)));
         let gets = gets.saturating_sub(brought_by_fairness(state, role));
-        let owned = owner.guarantee.saturating_mul(1000);
+        // Against outsiders, a team may invoke all that its department owns.
+        let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
+        let family = self
+            .plan
+            .owners
+            .iter()
+            .filter(|(other, _)| top(other) == top(role));
+        let owned = family.map(|(_, owner)| owner.guarantee * 1000).sum();
         // Of a gang's minimum comes all or nothing, though other claims of the role have found
         // something idle meanwhile: without it the role would have less than it owns.
         let without = gets.saturating_sub(indivisible(state, ticket));

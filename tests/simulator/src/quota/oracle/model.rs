@@ -1,0 +1,308 @@
+//! A small cluster in the oracle's own terms, and its translation for the master.
+
+use std::collections::BTreeMap;
+
+use mete_model::constraints::{Spread, Together};
+use mete_model::quota::{
+    Band, ExtrasChange, ExtrasPatch, Insist, Kind, ReclaimPolicy, RolePatch, RootPatch,
+};
+use mete_model::{
+    Bytes, Claim, ClaimId, ClaimTerms, Constraints, Device, DeviceShare, DeviceWant, Inventory,
+    MilliCpu, Resources, RolePath, Shape, Span,
+};
+
+use crate::scenario::{Deed, Work};
+
+/// GPUs, CPUs and GiB of memory. Each kind brings those after it along.
+pub(super) type Amounts = [u64; 3];
+
+pub(super) const GPU: usize = 0;
+pub(super) const CPU: usize = 1;
+pub(super) const MEMORY: usize = 2;
+
+pub(super) fn all_kinds() -> std::ops::Range<usize> {
+    0..3
+}
+
+/// One whole GPU, CPU and GiB in the master's units.
+const UNITS: Amounts = [1000, 1000, 1 << 30];
+
+#[derive(Clone, Debug)]
+pub(super) struct Node {
+    pub(super) has: Amounts,
+    pub(super) rack: usize,
+    pub(super) tainted: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Role {
+    pub(super) path: String,
+    pub(super) parent: Option<usize>,
+    pub(super) guarantee: [Option<u64>; 3],
+    pub(super) limit: [Option<u64>; 3],
+    pub(super) reserve: Amounts,
+    pub(super) weight: u32,
+    pub(super) grace: Span,
+    pub(super) strict_owner: bool,
+    pub(super) insist: Option<bool>,
+}
+
+/// How the tasks of a job lie relative to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    Anywhere,
+    OneRack,
+    PerNode(u32),
+    PerRack(u32),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Job {
+    pub(super) role: usize,
+    pub(super) task: Amounts,
+    pub(super) count: u32,
+    /// Above one: a gang.
+    pub(super) min: u32,
+    pub(super) band: Band,
+    pub(super) rack: Option<usize>,
+    pub(super) tolerates: bool,
+    pub(super) layout: Layout,
+    pub(super) stops: Span,
+    pub(super) hands_back: Option<Span>,
+}
+
+/// A change of demand, by job.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Event {
+    Submit(usize),
+    FinishOne(usize),
+    Cancel(usize),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct World {
+    pub(super) nodes: Vec<Node>,
+    /// Parents before their children.
+    pub(super) roles: Vec<Role>,
+    pub(super) jobs: Vec<Job>,
+    pub(super) events: Vec<(Span, Event)>,
+    pub(super) reclaim: ReclaimPolicy,
+    /// A cluster without a ticket for this long has settled.
+    pub(super) quiet: Span,
+}
+
+impl World {
+    /// A role and its ancestors.
+    pub(super) fn path(&self, role: usize) -> impl Iterator<Item = usize> + Clone + '_ {
+        std::iter::successors(Some(role), |role| self.roles[*role].parent)
+    }
+
+    /// Whether `role` is `top` or below it.
+    pub(super) fn is_under(&self, role: usize, top: usize) -> bool {
+        self.path(role).any(|role| role == top)
+    }
+
+    /// The children of a role, or the roles at the top.
+    pub(super) fn children(&self, role: Option<usize>) -> impl Iterator<Item = usize> + '_ {
+        (0..self.roles.len()).filter(move |child| self.roles[*child].parent == role)
+    }
+
+    /// What is set, or the children's sum.
+    pub(super) fn guarantee(&self, role: usize, kind: usize) -> u64 {
+        let sum = || {
+            self.children(Some(role))
+                .map(|it| self.guarantee(it, kind))
+                .sum()
+        };
+        self.roles[role].guarantee[kind].unwrap_or_else(sum)
+    }
+
+    pub(super) fn is_guaranteed(&self, kind: usize) -> bool {
+        self.children(None)
+            .any(|role| self.guarantee(role, kind) > 0)
+    }
+
+    pub(super) fn insists(&self, role: usize) -> bool {
+        self.path(role).find_map(|role| self.roles[role].insist) == Some(true)
+    }
+
+    /// The roles that protect a task of `victim` against `claimant`: those that do not contain it.
+    pub(super) fn branch(
+        &self,
+        victim: usize,
+        claimant: usize,
+    ) -> impl Iterator<Item = usize> + Clone + '_ {
+        self.path(victim)
+            .take_while(move |role| !self.is_under(claimant, *role))
+    }
+
+    /// The nodes and roles.
+    pub(super) fn setup(&self) -> Vec<Deed> {
+        let mut deeds: Vec<Deed> = self.nodes.iter().enumerate().map(join).collect();
+        let roles = self.roles.iter();
+        let patches = roles
+            .clone()
+            .map(|it| (name(&it.path), Some(it.patch(self.reclaim))));
+        let mut extras = ExtrasChange::default();
+        for (role, insists) in roles.filter_map(|it| Some((it, it.insist?))) {
+            let mut patch = ExtrasPatch::default();
+            patch.insist = Some(if insists { Insist::On } else { Insist::Off });
+            extras.roles.insert(name(&role.path), patch);
+        }
+        deeds.push(Deed::RolesWithExtras {
+            roles: patches.collect(),
+            root: RootPatch::default(),
+            extras,
+        });
+        deeds
+    }
+
+    pub(super) fn deed(&self, event: &Event) -> Deed {
+        match *event {
+            Event::Submit(job) => Deed::Claim(Box::new(self.work(job))),
+            Event::FinishOne(job) => Deed::Finish(claim_id(job), 1),
+            Event::Cancel(job) => Deed::Stop(claim_id(job)),
+        }
+    }
+
+    fn work(&self, number: usize) -> Work {
+        let job = &self.jobs[number];
+        let gpus = DeviceWant {
+            class: name("gpu"),
+            count: u32::try_from(job.task[GPU]).unwrap_or(0),
+            milli: 1000,
+        };
+        let terms = ClaimTerms {
+            min: job.min,
+            band: job.band,
+            constraints: job.constraints(),
+            ..ClaimTerms::default()
+        };
+        let claim = Claim {
+            id: claim_id(number),
+            role: name::<RolePath>(&self.roles[job.role].path),
+            shape: Shape {
+                cpu: MilliCpu(job.task[CPU] * UNITS[CPU]),
+                memory: Bytes(job.task[MEMORY] * UNITS[MEMORY]),
+                devices: (gpus.count > 0).then_some(gpus).into_iter().collect(),
+                ..Shape::default()
+            },
+            count: job.count,
+            priority: 0,
+            labels: BTreeMap::new(),
+            expected_runtime: None,
+            terms: terms.into(),
+        };
+        Work {
+            claim,
+            runs: Span::ZERO,
+            time_limit: None,
+            stops: job.stops,
+            hands_back: job.hands_back,
+        }
+    }
+}
+
+impl Role {
+    fn patch(&self, reclaim: ReclaimPolicy) -> RolePatch {
+        let kinds = [Kind::Device(name("gpu")), Kind::Cpu, Kind::Memory];
+        let patch = |amounts: [Option<u64>; 3]| {
+            let set =
+                all_kinds().filter_map(|k| Some((kinds[k].clone(), Some(amounts[k]? * UNITS[k]))));
+            set.collect()
+        };
+        RolePatch {
+            guarantee: patch(self.guarantee),
+            limit: patch(self.limit),
+            reserve: patch(self.reserve.map(|amount| (amount > 0).then_some(amount))),
+            weight_milli: Some(self.weight * 1000),
+            grace: Some(self.grace),
+            strict_owner: Some(self.strict_owner),
+            reclaim: Some(reclaim),
+            max_band: Some(Band::Production),
+            // Backfill reservations hold idle capacity back, and have their own tests.
+            starve_after: Some(Span::days(1)),
+            ..RolePatch::default()
+        }
+    }
+}
+
+impl Job {
+    fn constraints(&self) -> Constraints {
+        let spread = |label: &str, most| {
+            let label = label.to_owned();
+            Some(Spread { label, most })
+        };
+        let together = (self.layout == Layout::OneRack).then(|| name::<Together>("rack"));
+        Constraints {
+            nodes: self
+                .rack
+                .iter()
+                .map(|rack| name(&format!("rack={rack}")))
+                .collect(),
+            tolerates: self
+                .tolerates
+                .then(|| name("special"))
+                .into_iter()
+                .collect(),
+            together: together.into_iter().collect(),
+            spread: match self.layout {
+                Layout::PerNode(most) => spread("node", most),
+                Layout::PerRack(most) => spread("rack", most),
+                Layout::Anywhere | Layout::OneRack => None,
+            },
+            ..Constraints::default()
+        }
+    }
+}
+
+fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().expect("a generated name is valid")
+}
+
+fn claim_id(job: usize) -> ClaimId {
+    name(&format!("j{job}"))
+}
+
+/// The index in the name of a job or node.
+pub(super) fn index(name: &str) -> usize {
+    name[1..]
+        .parse()
+        .expect("a generated name ends in its index")
+}
+
+fn join((number, node): (usize, &Node)) -> Deed {
+    let devices: Vec<Device> = (0..node.has[GPU])
+        .map(|gpu| Device {
+            id: name(&format!("gpu-{gpu}")),
+            class: name("gpu"),
+            attributes: BTreeMap::new(),
+            healthy: true,
+        })
+        .collect();
+    let shares = devices.iter().map(|device| DeviceShare {
+        id: device.id.clone(),
+        class: device.class.clone(),
+        milli: 1000,
+    });
+    let mut labels = BTreeMap::from([("rack".to_owned(), node.rack.to_string())]);
+    labels.extend(
+        node.tainted
+            .then(|| ("taint/special".to_owned(), String::new())),
+    );
+    let inventory = Inventory {
+        total: Resources {
+            cpu: MilliCpu(node.has[CPU] * UNITS[CPU]),
+            memory: Bytes(node.has[MEMORY] * UNITS[MEMORY]),
+            devices: shares.collect(),
+            ..Resources::default()
+        },
+        devices,
+        labels,
+        ..Inventory::default()
+    };
+    Deed::Join {
+        node: format!("n{number}"),
+        inventory: Box::new(inventory),
+    }
+}

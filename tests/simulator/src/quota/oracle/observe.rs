@@ -1,0 +1,190 @@
+//! What an operator can see of a cluster: tasks, waiting jobs and tickets. Sums over them.
+
+use mete_model::Span;
+use mete_model::quota::{Cause, TicketId};
+use mete_state::{Run, State, Ticket, VictimEnd};
+
+use super::model::{Amounts, World, all_kinds, index};
+
+/// A task of a job on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Task {
+    pub(super) job: usize,
+    pub(super) node: usize,
+}
+
+/// A ticket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Notice {
+    pub(super) id: TicketId,
+    pub(super) cause: Cause,
+    pub(super) job: usize,
+    pub(super) grace: Span,
+    /// Tasks that it still makes room for.
+    pub(super) slots: Vec<Task>,
+    /// Those that have not ended.
+    pub(super) victims: Vec<Task>,
+    /// Those that have ended for it.
+    pub(super) gone: Vec<Task>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Seen {
+    /// Tasks that nobody has asked to end.
+    pub(super) staying: Vec<Task>,
+    /// Tasks that are being killed, and are in no ticket.
+    pub(super) stopping: Vec<Task>,
+    pub(super) notices: Vec<Notice>,
+    /// By job: how many tasks wait.
+    pub(super) waiting: Vec<u32>,
+}
+
+fn task(state: &State, run: &Run) -> Option<Task> {
+    Some(Task {
+        job: index(run.claim.as_ref()?.as_str()),
+        node: index(&state.agent(run.agent)?.node_name),
+    })
+}
+
+pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
+    let job = index(ticket.claimant.as_ref()?.claim.as_str());
+    let victims = |is_meant: fn(VictimEnd) -> bool| {
+        let victims = ticket
+            .victims()
+            .map(|(_, it)| it)
+            .filter(|it| is_meant(it.end));
+        let runs = victims.filter_map(|it| {
+            let live = state.run(it.framework, &it.run);
+            live.or_else(|| state.past_run(it.framework, &it.run))
+        });
+        // One that was stopping before the ticket is only named in it.
+        let own = runs.filter(|run| run.kill.as_ref().is_none_or(|it| it.reclaimed.is_some()));
+        own.filter_map(|run| task(state, run)).collect()
+    };
+    let mut slots = Vec::new();
+    for place in &ticket.places {
+        let node = index(&state.agent(place.agent)?.node_name);
+        slots.extend(place.slots.iter().map(|_| Task { job, node }));
+    }
+    Some(Notice {
+        id: ticket.id,
+        cause: ticket.cause,
+        job,
+        grace: ticket.deadline.since(ticket.opened),
+        slots,
+        victims: victims(|end| end == VictimEnd::Live),
+        gone: victims(VictimEnd::is_reclaimed),
+    })
+}
+
+impl Seen {
+    pub(super) fn of(world: &World, state: &State) -> Self {
+        let mut seen = Self {
+            notices: state
+                .open_tickets()
+                .filter_map(|it| notice(state, it))
+                .collect(),
+            waiting: vec![0; world.jobs.len()],
+            ..Self::default()
+        };
+        for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
+            let is_named = state.ticket_of_run(run.framework, &run.id).is_some();
+            match &run.kill {
+                Some(kill) if !is_named || kill.reclaimed.is_none() => {
+                    seen.stopping.extend(task(state, run))
+                }
+                None if !is_named => seen.staying.extend(task(state, run)),
+                Some(_) | None => {}
+            }
+        }
+        seen.staying.sort_unstable();
+        for record in state.frameworks().flat_map(|it| state.claims(it.id)) {
+            seen.waiting[index(record.claim.id.as_str())] = record.remaining();
+        }
+        seen
+    }
+
+    /// Every task that holds resources.
+    pub(super) fn running(&self) -> Vec<Task> {
+        let victims = self.notices.iter().flat_map(|notice| &notice.victims);
+        self.staying
+            .iter()
+            .chain(&self.stopping)
+            .chain(victims)
+            .copied()
+            .collect()
+    }
+}
+
+/// What some tasks use.
+#[derive(Clone, Debug)]
+pub(super) struct Usage {
+    /// By role, without its children.
+    own: Vec<Amounts>,
+    /// Charged to no role.
+    unowned: Amounts,
+    pub(super) nodes: Vec<Amounts>,
+}
+
+impl Usage {
+    pub(super) fn of<'a>(world: &World, tasks: impl IntoIterator<Item = &'a Task>) -> Self {
+        let empty = Self {
+            own: vec![[0; 3]; world.roles.len()],
+            unowned: [0; 3],
+            nodes: vec![[0; 3]; world.nodes.len()],
+        };
+        empty.with(world, tasks, [])
+    }
+
+    /// The same with more tasks, and without some.
+    pub(super) fn with<'a>(
+        &self,
+        world: &World,
+        more: impl IntoIterator<Item = &'a Task>,
+        less: impl IntoIterator<Item = &'a Task>,
+    ) -> Self {
+        let mut usage = self.clone();
+        let more = more.into_iter().map(|task| (task, true));
+        for (task, comes) in more.chain(less.into_iter().map(|task| (task, false))) {
+            let job = &world.jobs[task.job];
+            for sums in [&mut usage.own[job.role], &mut usage.nodes[task.node]] {
+                for kind in all_kinds() {
+                    let amount = job.task[kind];
+                    sums[kind] = if comes {
+                        sums[kind] + amount
+                    } else {
+                        sums[kind] - amount
+                    };
+                }
+            }
+        }
+        usage
+    }
+
+    /// Charges a task to the lowest ancestor that it shares with `role`, so that it fills no reserve
+    /// below that.
+    pub(super) fn lift(&mut self, world: &World, task: Task, role: usize) {
+        let job = &world.jobs[task.job];
+        let shared = world
+            .path(job.role)
+            .find(|above| world.is_under(role, *above));
+        for kind in all_kinds() {
+            self.own[job.role][kind] -= job.task[kind];
+            shared.map_or(&mut self.unowned, |it| &mut self.own[it])[kind] += job.task[kind];
+        }
+    }
+
+    /// What a role's subtree uses, with the idle reserves of its descendants. `None` is the cluster.
+    pub(super) fn committed(&self, world: &World, role: Option<usize>, kind: usize) -> u64 {
+        let children = world.children(role).map(|child| {
+            let reserve = world.roles[child].reserve[kind];
+            self.committed(world, Some(child), kind).max(reserve)
+        });
+        children.sum::<u64>() + role.map_or(self.unowned[kind], |role| self.own[role][kind])
+    }
+
+    /// Whether a node is short of a kind.
+    pub(super) fn overfills(&self, world: &World, node: usize, kind: usize) -> bool {
+        self.nodes[node][kind] > world.nodes[node].has[kind]
+    }
+}

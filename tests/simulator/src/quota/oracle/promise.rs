@@ -1,0 +1,344 @@
+//! Whether the manual promises a waiting job its next start, by brute force.
+
+use super::model::{Amounts, Job, Layout, World, all_kinds};
+use super::observe::{Seen, Task, Usage};
+
+/// How a job could start: where, and at whose cost.
+#[derive(Clone, Debug)]
+pub(super) struct Witness {
+    pub(super) tasks: Vec<Task>,
+    pub(super) victims: Vec<Task>,
+}
+
+/// The cluster as one waiting job finds it.
+struct Question<'a> {
+    world: &'a World,
+    job: &'a Job,
+    /// The job's own tasks.
+    members: Vec<Task>,
+    /// Possible victims, sorted.
+    staying: Vec<Task>,
+    /// What counts against nodes, limits, reserves and the job's own guarantees.
+    occupied: Usage,
+    /// What counts against the guarantees of victims.
+    charged: Usage,
+    capacity: Amounts,
+}
+
+/// One placement with the guarantee that it invokes.
+struct Contest<'a> {
+    tasks: &'a [Task],
+    scope: usize,
+    short: [bool; 3],
+    /// Short, and within the guarantee of `scope`.
+    owned: [bool; 3],
+}
+
+/// A start without victims if there is one, or else a start that the job's guarantees entitle it to.
+///
+/// The tickets of other jobs keep their deadlines, so the job must be owed its start at each stage
+/// of those.
+pub(super) fn witness(world: &World, seen: &Seen, number: usize) -> Option<Witness> {
+    let search = |stage| search(&Question::new(world, seen, number, stage), seen, number);
+    let is_alone = seen.stopping.is_empty() && seen.notices.iter().all(|it| it.job == number);
+    let holds = |_: &Witness| is_alone || search(Stage::Both).and(search(Stage::After)).is_some();
+    search(Stage::Before).filter(holds)
+}
+
+/// Who holds the room that the tickets of other jobs are about.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The victims.
+    Before,
+    /// Both, while the claimants' reserves are still idle.
+    Both,
+    /// The claimants.
+    After,
+}
+
+fn search(question: &Question<'_>, seen: &Seen, number: usize) -> Option<Witness> {
+    let world = question.world;
+    let running = u32::try_from(question.members.len()).unwrap_or(u32::MAX);
+    let next = question.job.min.saturating_sub(running).max(1);
+    if seen.waiting[number] < next {
+        return None;
+    }
+    let mut placements = vec![Vec::new()];
+    for _ in 0..next {
+        let longer = placements.iter().flat_map(|tasks: &Vec<Task>| {
+            let nodes = tasks.last().map_or(0, |last| last.node)..world.nodes.len();
+            nodes.map(|node| [tasks.as_slice(), &[Task { job: number, node }]].concat())
+        });
+        placements = longer.filter(|tasks| question.is_allowed(tasks)).collect();
+    }
+    let idle = placements
+        .iter()
+        .find(|tasks| question.short(tasks, &[]) == [false; 3]);
+    let idle = idle.map(|tasks| (tasks, Vec::new()));
+    let reclaimed = || {
+        placements
+            .iter()
+            .find_map(|it| Some((it, question.victims(it)?)))
+    };
+    let (tasks, victims) = idle.or_else(reclaimed)?;
+    let tasks = tasks.clone();
+    Some(Witness { tasks, victims })
+}
+
+impl<'a> Question<'a> {
+    fn new(world: &'a World, seen: &Seen, number: usize, stage: Stage) -> Self {
+        let (own, others): (Vec<_>, Vec<_>) = seen.notices.iter().partition(|it| it.job == number);
+        let mut staying = seen.staying.clone();
+        staying.extend(own.iter().flat_map(|notice| &notice.victims));
+        staying.sort_unstable();
+        let promised = others.iter().flat_map(|notice| &notice.slots);
+        let charged = Usage::of(world, &staying);
+        let leaving = others.iter().flat_map(|notice| &notice.victims);
+        let leaving = leaving
+            .chain(&seen.stopping)
+            .filter(|_| stage != Stage::After);
+        let promised = promised.filter(|_| stage != Stage::Before);
+        let mut occupied = charged.with(world, promised.clone().chain(leaving), []);
+        for task in promised.filter(|_| stage == Stage::Both) {
+            occupied.lift(world, *task, world.jobs[number].role);
+        }
+        // Free room on a tainted node counts only while a waiting job tolerates it.
+        let mut jobs = world.jobs.iter().zip(&seen.waiting);
+        let is_tolerated = jobs.any(|(job, waiting)| job.tolerates && *waiting > 0);
+        let mut capacity = [0; 3];
+        for (node, used) in world
+            .nodes
+            .iter()
+            .zip(&Usage::of(world, &seen.running()).nodes)
+        {
+            let counts = if node.tainted && !is_tolerated {
+                used
+            } else {
+                &node.has
+            };
+            all_kinds().for_each(|kind| capacity[kind] += counts[kind]);
+        }
+        let members = seen.running().into_iter().filter(|task| task.job == number);
+        Self {
+            world,
+            job: &world.jobs[number],
+            members: members.collect(),
+            staying,
+            occupied,
+            charged,
+            capacity,
+        }
+    }
+
+    /// Whether the job's constraints allow these further tasks.
+    fn is_allowed(&self, tasks: &[Task]) -> bool {
+        let (job, nodes) = (self.job, &self.world.nodes);
+        let all = || tasks.iter().chain(&self.members);
+        tasks.iter().all(|task| {
+            let node = &nodes[task.node];
+            let on_node = all().filter(|other| other.node == task.node).count();
+            let in_rack = all()
+                .filter(|other| nodes[other.node].rack == node.rack)
+                .count();
+            let is_laid_out = match job.layout {
+                Layout::Anywhere => true,
+                Layout::OneRack => in_rack == all().count(),
+                Layout::PerNode(most) => on_node <= most as usize,
+                Layout::PerRack(most) => in_rack <= most as usize,
+            };
+            is_laid_out
+                && job.rack.is_none_or(|it| it == node.rack)
+                && (job.tolerates || !node.tainted)
+        })
+    }
+
+    /// The kinds that tasks lack after some victims have gone: on a node, under a limit, or beside
+    /// the reserves.
+    fn short(&self, tasks: &[Task], victims: &[Task]) -> [bool; 3] {
+        let (world, before) = (self.world, &self.occupied);
+        let after = before.with(world, tasks, victims);
+        [0, 1, 2].map(|kind| {
+            let passes = |role, bound: u64| {
+                after.committed(world, role, kind) > bound.max(before.committed(world, role, kind))
+            };
+            let is_limited = |role: usize| {
+                world.roles[role].limit[kind].is_some_and(|limit| passes(Some(role), limit))
+            };
+            self.job.task[kind] > 0
+                && (tasks
+                    .iter()
+                    .any(|task| after.overfills(world, task.node, kind))
+                    || world.path(self.job.role).any(is_limited)
+                    || passes(None, self.capacity[kind]))
+        })
+    }
+
+    /// Victims that some guarantee on the job's path entitles these tasks to.
+    fn victims(&self, tasks: &[Task]) -> Option<Vec<Task>> {
+        let (world, job) = (self.world, self.job);
+        let (short, after) = (self.short(tasks, &[]), self.occupied.with(world, tasks, []));
+        world.path(job.role).find_map(|scope| {
+            let owns = |kind: usize| {
+                job.task[kind] > 0
+                    && after.committed(world, Some(scope), kind) <= world.guarantee(scope, kind)
+            };
+            let comes_with = |kind: usize, lead: usize| {
+                let mut nodes = tasks.iter().map(|task| world.nodes[task.node].has);
+                nodes.all(|has| job.task[kind] * has[lead] <= job.task[lead] * has[kind])
+            };
+            let is_due = |kind| owns(kind) || (0..kind).any(|it| owns(it) && comes_with(kind, it));
+            let mut kinds = all_kinds().filter(|kind| short[*kind]);
+            let is_entitled = kinds.clone().any(is_due)
+                && kinds.all(|kind| is_due(kind) || !world.is_guaranteed(kind));
+            let contest = Contest {
+                tasks,
+                scope,
+                short,
+                owned: [0, 1, 2].map(|kind| short[kind] && owns(kind)),
+            };
+            is_entitled.then(|| self.try_all(&contest))?
+        })
+    }
+
+    /// Tries every number of victims of each job on each node.
+    fn try_all(&self, contest: &Contest<'_>) -> Option<Vec<Task>> {
+        let world = self.world;
+        let groups = self.staying.chunk_by(|one, other| one == other);
+        let groups: Vec<&[Task]> = groups
+            .filter(|group| {
+                let role = world.jobs[group[0].job].role;
+                !world.is_under(role, contest.scope)
+                    && self.protected(contest, group[0].job, None).is_some()
+            })
+            .collect();
+        if self.short(contest.tasks, &groups.concat()) != [false; 3] {
+            return None;
+        }
+        let mut counts = vec![0; groups.len()];
+        loop {
+            let next = (0..groups.len()).find(|at| counts[*at] < groups[*at].len())?;
+            counts[..next].fill(0);
+            counts[next] += 1;
+            let victims = groups
+                .iter()
+                .zip(&counts)
+                .flat_map(|(group, count)| &group[..*count]);
+            let victims: Vec<Task> = victims.copied().collect();
+            if self.is_permitted(contest, &victims) {
+                return Some(victims);
+            }
+        }
+    }
+
+    /// The kinds in which a job's role must keep its guarantee if the job is a victim; `None` if it
+    /// does not borrow them.
+    fn protected(
+        &self,
+        contest: &Contest<'_>,
+        victim: usize,
+        after: Option<&Usage>,
+    ) -> Option<Vec<usize>> {
+        let (world, victim) = (self.world, &self.world.jobs[victim]);
+        let branch = world.branch(victim.role, self.job.role);
+        let exceeds = |usage: &Usage, kind: usize, by: u64| {
+            let mut roles = branch.clone();
+            roles.all(|it| usage.committed(world, Some(it), kind) >= world.guarantee(it, kind) + by)
+        };
+        let held = all_kinds().filter(|kind| victim.task[*kind] > 0 && world.is_guaranteed(*kind));
+        let is_unowned = |kind: usize| contest.short[kind] && !contest.owned[kind];
+        let mut kinds: Vec<usize> = held.clone().filter(|kind| is_unowned(*kind)).collect();
+        let owned: Vec<usize> = held.clone().filter(|kind| contest.owned[*kind]).collect();
+        if owned.is_empty() {
+            // What came with a kind that the victim owns yields only to its own owner.
+            kinds.extend(held.filter(|lead| (lead + 1..all_kinds().end).any(is_unowned)));
+        } else if !after.is_some_and(|after| owned.iter().any(|kind| exceeds(after, *kind, 0))) {
+            let borrowed = owned
+                .into_iter()
+                .filter(|kind| exceeds(&self.charged, *kind, 1));
+            let borrowed: Vec<usize> = borrowed.collect();
+            borrowed.first()?;
+            kinds.extend(borrowed);
+        }
+        kinds
+            .iter()
+            .all(|kind| exceeds(&self.charged, *kind, 1))
+            .then_some(kinds)
+    }
+
+    fn is_permitted(&self, contest: &Contest<'_>, victims: &[Task]) -> bool {
+        let (world, before) = (self.world, &self.occupied);
+        let Some(units) = self.units(victims) else {
+            return false;
+        };
+        if self.short(contest.tasks, victims) != [false; 3] {
+            return false;
+        }
+        let after = before.with(world, contest.tasks, victims);
+        // Within a family that borrows, the siblings pay.
+        let grows = |role: usize, kind: usize| {
+            let most = before
+                .committed(world, Some(role), kind)
+                .max(world.guarantee(role, kind));
+            contest.owned[kind] && after.committed(world, Some(role), kind) > most
+        };
+        if world
+            .path(contest.scope)
+            .any(|role| all_kinds().any(|kind| grows(role, kind)))
+        {
+            return false;
+        }
+        let after = self.charged.with(world, [], victims);
+        let mut lost = vec![[0; 3]; world.roles.len()];
+        for &(job, _) in &units {
+            let branch = world.branch(world.jobs[job].role, self.job.role);
+            for kind in self
+                .protected(contest, job, Some(&after))
+                .unwrap_or_default()
+            {
+                let mut is_strict = false;
+                for role in branch.clone() {
+                    is_strict |= world.roles[role].strict_owner;
+                    let left = after.committed(world, Some(role), kind);
+                    let loss = world.guarantee(role, kind).saturating_sub(left);
+                    let is_indivisible = units.iter().any(|&(job, tasks)| {
+                        let job = &world.jobs[job];
+                        world.is_under(job.role, role) && job.task[kind] * tasks > loss
+                    });
+                    if loss > 0 && (is_strict || !contest.owned[kind] || !is_indivisible) {
+                        return false;
+                    }
+                    lost[role][kind] = loss;
+                }
+            }
+        }
+        let gain = |kind: usize| self.job.task[kind] * contest.tasks.len() as u64;
+        world.insists(self.job.role)
+            || all_kinds().all(|kind| self.loss(&lost, None, kind) <= gain(kind))
+    }
+
+    /// What owners at or below a role lose. What a parent loses with its children counts once.
+    fn loss(&self, lost: &[Amounts], role: Option<usize>, kind: usize) -> u64 {
+        let children = self.world.children(role);
+        let below: u64 = children
+            .map(|child| self.loss(lost, Some(child), kind))
+            .sum();
+        below.max(role.map_or(0, |role| lost[role][kind]))
+    }
+
+    /// Each job with victims and how many of them end as one unit; `None` if a gang would be left
+    /// below its minimum.
+    fn units(&self, victims: &[Task]) -> Option<Vec<(usize, u64)>> {
+        let jobs = victims
+            .chunk_by(|one, other| one.job == other.job)
+            .map(|own| {
+                let job = own[0].job;
+                let all = self.staying.iter().filter(|task| task.job == job).count();
+                let (left, min) = (all - own.len(), self.world.jobs[job].min as usize);
+                match left {
+                    0 => Some((job, min.min(all) as u64)),
+                    _ => (left >= min).then_some((job, 1)),
+                }
+            });
+        jobs.collect()
+    }
+}

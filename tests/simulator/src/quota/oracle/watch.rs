@@ -1,0 +1,238 @@
+//! Applies the oracle's checks to every state of one cluster.
+
+use mete_model::Span;
+use mete_model::quota::TicketId;
+use mete_state::{State, Ticket};
+
+use super::model::{Event, GPU, Layout, MEMORY, World, all_kinds};
+use super::notice::fault;
+use super::observe::{Seen, Task, Usage, notice};
+use super::promise::{Witness, witness};
+use crate::Violation;
+use crate::quota::Tried;
+use crate::scenario::Cluster;
+
+/// Allowed on top of the grace: a second for tasks to stop, and three rounds.
+const SLACK: Span = Span::seconds(4);
+
+/// More tickets than this with constant demand, and preemption never stops.
+const MAX_TICKETS: usize = 50;
+
+#[derive(Debug)]
+pub(super) struct Watch<'a> {
+    world: &'a World,
+    tried: Tried,
+    with_story: bool,
+    revision: u64,
+    seen: Seen,
+    last_ticket: TicketId,
+    /// By job: since when it is owed a start, and one way to give it.
+    owed: Vec<Option<(Span, Witness)>>,
+    /// By job: the last change that its own tickets did not cause.
+    disturbed: Vec<Span>,
+    last_change: Span,
+    /// Tickets since demand last changed.
+    tickets: usize,
+}
+
+impl<'a> Watch<'a> {
+    pub(super) fn new(world: &'a World, with_story: bool) -> Self {
+        let mut watch = Self {
+            world,
+            tried: Tried::default(),
+            with_story,
+            revision: 0,
+            seen: Seen::default(),
+            last_ticket: TicketId(0),
+            owed: vec![None; world.jobs.len()],
+            disturbed: vec![Span::ZERO; world.jobs.len()],
+            last_change: Span::ZERO,
+            tickets: 0,
+        };
+        watch.log(|| format!("{:?}, {:?}", world.nodes, world.reclaim));
+        for (number, role) in world.roles.iter().enumerate() {
+            watch.log(|| format!("{number} {role:?}"));
+        }
+        watch
+    }
+
+    pub(super) fn finish(self) -> Tried {
+        self.tried
+    }
+
+    pub(super) fn violated(&mut self, checker: &'static str, detail: String) {
+        self.tried.violations.push(Violation { checker, detail });
+    }
+
+    fn log(&mut self, line: impl FnOnce() -> String) {
+        if self.with_story {
+            self.tried.story.push(line());
+        }
+    }
+
+    pub(super) fn happens(&mut self, at: Span, event: &Event) {
+        let jobs = &self.world.jobs;
+        self.log(|| match event {
+            Event::Submit(job) => format!("{at} {event:?} {:?}", jobs[*job]),
+            Event::FinishOne(_) | Event::Cancel(_) => format!("{at} {event:?}"),
+        });
+        // Room that a job frees itself can spare its victims, and then its grace starts again.
+        if let Event::FinishOne(job) = event {
+            self.owed[*job] = self.owed[*job].take().map(|(_, witness)| (at, witness));
+        }
+        self.tickets = 0;
+        self.disturbed.fill(at);
+        self.last_change = at;
+    }
+
+    /// Until when the cluster must be watched at least; `None` after a violation.
+    pub(super) fn settles_at(&self) -> Option<Span> {
+        let is_busy = !self.seen.notices.is_empty() || self.owed.iter().any(Option::is_some);
+        let quiet = if is_busy {
+            Span::minutes(1)
+        } else {
+            self.world.quiet
+        };
+        let until = Span(self.last_change.0 + quiet.0);
+        self.tried.violations.is_empty().then_some(until)
+    }
+
+    pub(super) fn look(&mut self, cluster: &mut Cluster) {
+        if !self.tried.violations.is_empty() {
+            return;
+        }
+        let at = cluster.now();
+        for refused in cluster.take_refused() {
+            self.violated("refused", refused.detail);
+        }
+        cluster.master().read_state(|state| {
+            if state.revision() != self.revision {
+                self.revision = state.revision();
+                self.changed(state, at);
+            }
+        });
+        let world = self.world;
+        let late =
+            self.owed
+                .iter()
+                .zip(&world.jobs)
+                .enumerate()
+                .find_map(|(number, (owed, job))| {
+                    let (since, Witness { tasks, victims }) = owed.as_ref()?;
+                    let allowed = world.roles[job.role].grace.0 + SLACK.0;
+                    let checker = if victims.is_empty() {
+                        "idle"
+                    } else {
+                        "promise"
+                    };
+                    let detail = || {
+                        format!(
+                            "at {at}, job {number} is owed {tasks:?} since {since}, by {victims:?}"
+                        )
+                    };
+                    (at.0 > since.0 + allowed).then(|| (checker, detail()))
+                });
+        if let Some((checker, detail)) = late {
+            self.violated(checker, detail);
+        }
+    }
+
+    fn changed(&mut self, state: &State, at: Span) {
+        let (world, seen) = (self.world, Seen::of(self.world, state));
+        let tickets = || state.closed_tickets().chain(state.open_tickets());
+        let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
+        for notice in new.into_iter().filter_map(|ticket| notice(state, ticket)) {
+            self.last_ticket = self.last_ticket.max(notice.id);
+            self.tried.tickets += 1;
+            self.tickets += 1;
+            if self.tickets > MAX_TICKETS {
+                self.violated("rest", "preemption does not stop".to_owned());
+            }
+            self.log(|| format!("{at}   {notice:?}"));
+            if let Some(fault) = fault(world, &notice, [&self.seen, &seen]) {
+                self.violated("owned", format!("{fault}: {notice:?}"));
+            }
+        }
+        self.tried.reclaimed = tickets().map(Ticket::reclaimed).sum();
+        if seen == self.seen {
+            return;
+        }
+        self.log(|| {
+            let open: Vec<_> = seen
+                .notices
+                .iter()
+                .map(|it| (it.id.0, it.slots.len()))
+                .collect();
+            let tasks: Vec<_> = seen.running().iter().map(|it| (it.job, it.node)).collect();
+            format!(
+                "{at}   running {tasks:?}, waiting {:?}, tickets {open:?}",
+                seen.waiting
+            )
+        });
+        self.last_change = at;
+        self.check_bounds(&seen);
+        for job in 0..world.jobs.len() {
+            self.update_debt(job, &seen, at);
+        }
+        self.seen = seen;
+    }
+
+    /// Limits hold, and reserves stay idle: in the cluster and under each limit.
+    fn check_bounds(&mut self, seen: &Seen) {
+        let (world, usage) = (self.world, Usage::of(self.world, &seen.running()));
+        let is_tolerated = world.jobs.iter().any(|job| job.tolerates);
+        let nodes = world
+            .nodes
+            .iter()
+            .filter(|node| is_tolerated || !node.tainted);
+        for kind in all_kinds() {
+            let capacity = nodes.clone().map(|node| node.has[kind]).sum();
+            if usage.committed(world, None, kind) > capacity {
+                self.violated("reserve", format!("a reserve of kind {kind} is lent"));
+            }
+            for (number, role) in world.roles.iter().enumerate() {
+                if role.limit[kind]
+                    .is_some_and(|it| usage.committed(world, Some(number), kind) > it)
+                {
+                    self.violated(
+                        "limit",
+                        format!("{} passes its limit in kind {kind}", role.path),
+                    );
+                }
+            }
+        }
+    }
+
+    /// A job is owed a start for as long as there is a witness. A start of its own does not restart
+    /// that clock, unless something else has happened meanwhile that may have brought it more, or
+    /// the start itself can: with several kinds, a gang or a layout.
+    fn update_debt(&mut self, job: usize, seen: &Seen, at: Span) {
+        let tasks = |seen: &Seen, own: bool| {
+            let staying = seen
+                .staying
+                .iter()
+                .filter(move |task| (task.job == job) == own);
+            staying.copied().collect::<Vec<Task>>()
+        };
+        let others = |seen: &Seen| {
+            let notices = seen.notices.iter().filter(|notice| notice.job != job);
+            (notices.cloned().collect::<Vec<_>>(), seen.stopping.clone())
+        };
+        let count = |tasks: &[Task], task: &Task| tasks.iter().filter(|it| *it == task).count();
+        let (before, now) = (tasks(&self.seen, false), tasks(seen, false));
+        if now.iter().any(|it| count(&now, it) > count(&before, it))
+            || others(seen) != others(&self.seen)
+        {
+            self.disturbed[job] = at;
+        }
+        let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
+        if tasks(seen, true) != tasks(&self.seen, true) {
+            let own = &self.world.jobs[job];
+            let is_plain = own.min == 1
+                && own.layout == Layout::Anywhere
+                && own.task[GPU] + own.task[MEMORY] == 0;
+            since = since.max(if is_plain { self.disturbed[job] } else { at });
+        }
+        self.owed[job] = witness(self.world, seen, job).map(|witness| (since, witness));
+    }
+}

@@ -1,0 +1,60 @@
+//! Checks the quota rules on random role trees.
+//!
+//! `METE_TREES` sets the number of trees, `METE_TREES_FROM` the first seed, and `METE_TREE` prints
+//! the history of one.
+#![expect(clippy::print_stdout, reason = "how much was tried, for people")]
+
+use mete_simulator::quota::try_tree;
+use mete_test_support::{env_number, seed};
+
+const TREES: u64 = 500;
+
+/// Checks every second tree, so that two tests share the work.
+fn check_half(half: u64) {
+    let count = env_number("METE_TREES").unwrap_or(TREES);
+    // The default test seed, 1, starts at 0.
+    let first = env_number("METE_TREES_FROM").unwrap_or_else(|| (seed() ^ 1) << 16);
+    let seeds = (first..first + count).filter(|seed| seed % 2 == half);
+    check(seeds, false);
+}
+
+fn check(seeds: impl Iterator<Item = u64>, with_story: bool) {
+    let (mut trees, mut tickets, mut preempted, mut broken) = (0, 0, 0, 0);
+    for seed in seeds {
+        let tried = try_tree(seed, with_story);
+        tried.story.iter().for_each(|line| println!("{line}"));
+        if let Some(violation) = tried.violations.first() {
+            println!("METE_TREE={seed} {violation}");
+            broken += 1;
+        }
+        trees += 1;
+        tickets += tried.tickets;
+        preempted += tried.reclaimed;
+    }
+    println!("{trees} trees, {tickets} tickets, {preempted} tasks preempted, {broken} broken");
+    assert_eq!(broken, 0, "the rules were broken");
+    assert!(with_story || preempted > 0, "nothing was preempted");
+}
+
+#[test]
+fn even_trees_keep_the_rules() {
+    check_half(0);
+}
+
+#[test]
+fn odd_trees_keep_the_rules() {
+    check_half(1);
+}
+
+/// Trees that once broke a rule.
+#[test]
+fn known_trees_keep_the_rules() {
+    const KNOWN: &[u64] = &[
+        5, 327, 732, 997, 1135, 2976, 4622, 5296, 6156, 7573, 7969, 9792, 105_502, 107_715,
+        109_377, 111_242,
+    ];
+    match env_number("METE_TREE") {
+        Some(seed) => check([seed].into_iter(), true),
+        None => check(KNOWN.iter().copied(), false),
+    }
+}
