@@ -96,6 +96,9 @@ pub struct Allocator {
     /// Roles are guaranteed and limited
     #[arg(long)]
     pub quota: bool,
+    /// Levels of the role tree, whose leaves are the roles
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=6))]
+    pub depth: u32,
 }
 
 /// `bench reclaim`.

@@ -23,6 +23,8 @@ pub struct Size {
     pub rounds: u32,
     /// Roles are guaranteed and limited.
     pub quota: bool,
+    /// Levels of the role tree.
+    pub depth: u32,
     /// Which cluster of this size.
     pub seed: u64,
 }
@@ -101,7 +103,8 @@ pub fn run(size: Size) -> Outcome<Figures> {
 }
 
 fn cluster(size: Size) -> View {
-    let mut view = reference::scenario(size.agents, size.roles, size.frameworks, size.seed);
+    let roles = (size.roles, size.depth);
+    let mut view = reference::scenario_in_tree(size.agents, roles, size.frameworks, size.seed);
     if size.quota {
         reference::promise(&mut view);
     }

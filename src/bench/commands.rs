@@ -36,6 +36,7 @@ pub async fn bench(bench: Bench, style: &Style) -> Outcome {
                 frameworks: flags.frameworks,
                 rounds: flags.rounds,
                 quota: flags.quota,
+                depth: flags.depth,
                 seed: 1,
             };
             allocator::run(size)?.print("BenchAllocator", style)
