@@ -106,7 +106,16 @@ impl Fill<'_> {
             (Code::QuotaLimit, under_limit.tight)
         } else {
             let spare = standing.spare((view, taken), (role, task), terms, entry.pass);
-            let is_kept_off = fits && spare < least;
+            let mut is_kept_off = fits && spare < least;
+            // Reserves are to blame only if the cluster has enough without them.
+            let free = |kind| view.free.get(kind).saturating_sub(taken.get(kind));
+            if is_kept_off
+                && entry.reason != Code::Offered
+                && let Some(short) = self.shortage((task, least), free)
+            {
+                (entry.reason, entry.short) = (Code::NoCapacity, Some(short));
+                is_kept_off = false;
+            }
             let is_managed = |kind| standing.is_managed(kind);
             let wants_room = entry.reason == Code::Order && !self.is_same_role(looked, entry)
                 || entry.reason == Code::NoCapacity
@@ -122,12 +131,8 @@ impl Fill<'_> {
                         // What is free is the reserve of another role.
                         let left =
                             |kind| standing.unreserved(view, taken, (role, kind), entry.pass);
-                        let short = together(task, least).into_iter();
-                        let short = { short }.find(|(kind, want)| left(*kind) < *want);
                         entry.reason = Code::NoCapacity;
-                        entry.short = short.and_then(|(kind, want)| {
-                            Some(Short::of(view.kind_name(kind)?, want, left(kind)))
-                        });
+                        entry.short = self.shortage((task, least), left);
                     }
                     return;
                 }
@@ -146,6 +151,17 @@ impl Fill<'_> {
         entry.reason = code;
         (entry.short, entry.behind) = (None, None);
         entry.bound = tight.and_then(|tight| standing.bound(view, tight.times(least)));
+    }
+
+    /// The first kind of which `least` tasks need more than is left.
+    fn shortage(
+        &self,
+        (task, least): (&[(usize, u64)], u32),
+        left: impl Fn(usize) -> u64,
+    ) -> Option<Short> {
+        let mut wanted = together(task, least).into_iter();
+        let (kind, want) = wanted.find(|(kind, want)| left(*kind) < *want)?;
+        Some(Short::of(self.view.kind_name(kind)?, want, left(kind)))
     }
 
     /// Says whether the claim that went first is of the same role.
