@@ -51,6 +51,7 @@ const LONG: &[Step] = &[
     ("setup-long", || setup::run(true)),
     ("long-tests", nextest::run_long),
     ("fresh-seeds", nextest::run_gate_with_fresh_seed),
+    ("oracle", nextest::run_oracle),
     ("conformance", conformance::run_subset),
     ("vm", vm::run),
     ("semver", semver::run),

@@ -44,12 +44,16 @@ pub(crate) fn run_long() -> Result<Tally> {
 /// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
 pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
-    nextest.arg("--filterset=not binary_id(mete::e2e)");
-    nextest.envs([
-        ("METE_SIMULATE_SEEDS", "100"),
-        ("METE_QUOTA_SEEDS", "200"),
-        ("METE_TREES", "20000"),
-    ]);
+    nextest.arg("--filterset=not (binary_id(mete::e2e) | binary(oracle))");
+    nextest.envs([("METE_SIMULATE_SEEDS", "100"), ("METE_QUOTA_SEEDS", "200")]);
+    run(nextest, "gate")
+}
+
+/// The quota oracle on fresh trees. Optimizing it takes less time than it saves.
+pub(crate) fn run_oracle() -> Result<Tally> {
+    let mut nextest = with_fresh_seed()?;
+    nextest.args(["--test=oracle", "--config=tests/simulator/fast.toml"]);
+    nextest.env("METE_TREES", "20000");
     run(nextest, "gate")
 }
 

@@ -2,7 +2,6 @@
 
 mod closed;
 mod load;
-mod oracle;
 mod quota;
 mod seeds;
 mod variants;

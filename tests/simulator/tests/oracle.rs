@@ -1,7 +1,7 @@
 //! Checks the quota rules on random role trees.
 //!
 //! `METE_TREES` sets the number of trees, `METE_TREES_FROM` the first seed, and `METE_TREE` prints
-//! the history of one.
+//! the history of one. This is a binary of its own so that the long suite can optimize it alone.
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
 use mete_simulator::quota::try_tree;
@@ -51,7 +51,7 @@ fn odd_trees_keep_the_rules() {
 fn known_trees_keep_the_rules() {
     const KNOWN: &[u64] = &[
         5, 327, 732, 997, 1135, 2976, 4622, 5296, 6156, 7573, 7969, 9792, 105_502, 107_715,
-        109_377, 111_242,
+        109_377, 111_242, 213_579,
     ];
     match env_number("METE_TREE") {
         Some(seed) => check([seed].into_iter(), true),
