@@ -429,8 +429,11 @@ impl LeaderTerm {
                 continue;
             };
             let claim = &record.claim;
-            let is_paused =
-                (self.reclaim.past.cycles).is_paused(&(record.framework, claim.id.clone()));
+            let pause = (self.reclaim.past.cycles).pause(&(record.framework, claim.id.clone()));
+            if pause == Some(cycles::Pause::All) {
+                continue;
+            }
+            let is_paused = pause.is_some();
             let band = if is_paused {
                 Band::Spill
             } else {

@@ -1,31 +1,80 @@
 //! Stops preemption that goes in circles.
 //!
-//! With several resource kinds, a claim can win room by its band or fair share, lose it to an owner
-//! of another kind, and win it again. A claim that has done so twice may use only its guarantee,
-//! for a while and then until the targets change.
+//! With several resource kinds, a claim can win room, lose it to an owner of another kind, and win
+//! it again. A claim that keeps doing so is paused for a while, and then until the targets change.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use mete_model::quota::Cause;
 use mete_model::{Span, Timestamp};
-use mete_state::{State, Ticket};
+use mete_state::{Run, State, Ticket};
 
 use super::ClaimKey;
 
-/// How often a claim may lose what it won, and how long each time is remembered.
+/// How often a claim may lose tasks after a win by band or fair share.
 const MAX_LOSSES: u32 = 2;
+/// How many tickets in a row a claim may lose whole.
+const MAX_WASTED: u32 = 4;
 const MEMORY: Span = Span::minutes(60);
 /// The shortest pause. Preemption itself moves the targets until it has settled.
 const MIN_PAUSE: Span = Span::minutes(10);
+
+/// The rules by which a claim may not preempt for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pause {
+    BandAndFairShare,
+    All,
+}
 
 #[derive(Debug, Default)]
 struct History {
     /// It has won room by band or fair share, and lost none since.
     has_won: bool,
     losses: u32,
+    /// When its last ticket was open, and how many of the tasks launched then were not preempted.
+    last_win: Option<(RangeInclusive<Timestamp>, u32)>,
+    wasted: u32,
     changed: Timestamp,
     /// The revision of the targets at the end of the shortest pause.
     targets: u64,
+}
+
+impl History {
+    fn win(&mut self, ticket: &Ticket, at: Timestamp) {
+        self.has_won |= ticket.cause == Cause::R0 || ticket.cause.is_fair();
+        let win = (ticket.opened..=at, ticket.launched);
+        if self.last_win.replace(win).is_some() {
+            self.wasted = 0;
+        }
+        if self.pause().is_none() {
+            self.changed = at;
+        }
+    }
+
+    fn lose(&mut self, run: &Run, at: Timestamp) {
+        if std::mem::take(&mut self.has_won) {
+            self.losses = self.losses.saturating_add(1);
+            self.changed = at;
+        }
+        if let Some((open, left)) = &mut self.last_win
+            && open.contains(&run.launched)
+        {
+            *left = left.saturating_sub(1);
+            if *left == 0 {
+                self.last_win = None;
+                self.wasted = self.wasted.saturating_add(1);
+                self.changed = at;
+            }
+        }
+    }
+
+    fn pause(&self) -> Option<Pause> {
+        if self.wasted >= MAX_WASTED {
+            return Some(Pause::All);
+        }
+        (self.losses >= MAX_LOSSES).then_some(Pause::BandAndFairShare)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -37,30 +86,23 @@ impl Cycles {
         let at = ticket.ended.unwrap_or_default();
         for (_, victim) in ticket.victims().filter(|(_, it)| it.end.is_reclaimed()) {
             let live = state.run(victim.framework, &victim.run);
-            let run = live.or_else(|| state.past_run(victim.framework, &victim.run));
-            let claim = run.and_then(|run| Some((run.framework, run.claim.clone()?)));
-            if let Some(history) = claim.and_then(|claim| self.0.get_mut(&claim))
-                && std::mem::take(&mut history.has_won)
+            if let Some(run) = live.or_else(|| state.past_run(victim.framework, &victim.run))
+                && let Some(claim) = run.claim.clone()
+                && let Some(history) = self.0.get_mut(&(run.framework, claim))
             {
-                history.losses = history.losses.saturating_add(1);
-                history.changed = at;
+                history.lose(run, at);
             }
         }
-        let is_optional = ticket.cause == Cause::R0 || ticket.cause.is_fair();
-        if let Some(by) = ticket
-            .claimant
-            .as_ref()
-            .filter(|_| is_optional && ticket.launched > 0)
-        {
+        if let Some(by) = ticket.claimant.as_ref().filter(|_| ticket.launched > 0) {
             let history = self.0.entry((by.framework, by.claim.clone())).or_default();
-            (history.has_won, history.changed) = (true, at);
+            history.win(ticket, at);
         }
     }
 
     /// Forgets what is old, and ends pauses. `targets` is their current revision.
     pub(super) fn expire(&mut self, state: &State, targets: u64, now: Timestamp) {
         self.0.retain(|(framework, claim), history| {
-            if history.losses < MAX_LOSSES {
+            if history.pause().is_none() {
                 return now < history.changed.after(MEMORY);
             }
             if now < history.changed.after(MIN_PAUSE) {
@@ -71,8 +113,7 @@ impl Cycles {
         });
     }
 
-    /// Whether a claim may not preempt by band or fair share.
-    pub(super) fn is_paused(&self, claim: &ClaimKey) -> bool {
-        self.0.get(claim).is_some_and(|it| it.losses >= MAX_LOSSES)
+    pub(super) fn pause(&self, claim: &ClaimKey) -> Option<Pause> {
+        self.0.get(claim)?.pause()
     }
 }

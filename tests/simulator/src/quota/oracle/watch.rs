@@ -18,6 +18,9 @@ const SLACK: Span = Span::seconds(4);
 /// More tickets than this with constant demand, and preemption never stops.
 const MAX_TICKETS: usize = 50;
 
+/// A job that has preempted and then been preempted this often may be paused.
+const MAX_SETBACKS: u32 = 4;
+
 #[derive(Debug)]
 pub(super) struct Watch<'a> {
     world: &'a World,
@@ -30,6 +33,8 @@ pub(super) struct Watch<'a> {
     owed: Vec<Option<(Span, Witness)>>,
     /// By job: the last change that its own tickets did not cause.
     disturbed: Vec<Span>,
+    /// By job: whether its last ticket was for it, and how often one against it followed.
+    setbacks: Vec<(bool, u32)>,
     last_change: Span,
     /// Tickets since demand last changed.
     tickets: usize,
@@ -46,6 +51,7 @@ impl<'a> Watch<'a> {
             last_ticket: TicketId(0),
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
+            setbacks: vec![(false, 0); world.jobs.len()],
             last_change: Span::ZERO,
             tickets: 0,
         };
@@ -149,6 +155,11 @@ impl<'a> Watch<'a> {
                 self.violated("rest", "preemption does not stop".to_owned());
             }
             self.log(|| format!("{at}   {notice:?}"));
+            for victim in notice.victims.iter().chain(&notice.gone) {
+                let (has_won, count) = &mut self.setbacks[victim.job];
+                *count += u32::from(std::mem::take(has_won));
+            }
+            self.setbacks[notice.job].0 = true;
             if let Some(fault) = fault(world, &notice, [&self.seen, &seen]) {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
@@ -233,6 +244,9 @@ impl<'a> Watch<'a> {
                 && own.task[GPU] + own.task[MEMORY] == 0;
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
-        self.owed[job] = witness(self.world, seen, job).map(|witness| (since, witness));
+        let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
+        let witness = witness(self.world, seen, job);
+        let witness = witness.filter(|it| may_preempt || it.victims.is_empty());
+        self.owed[job] = witness.map(|witness| (since, witness));
     }
 }
