@@ -63,13 +63,13 @@ pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
 type Leaving = OnceCell<BTreeMap<RolePath, Charge>>;
 
 /// What a role will have: what it uses and keeps, and what open tickets will bring it by right.
-/// What comes for its fair part comes later, and on top.
+/// What comes by band or fair share comes on top.
 fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &RolePath) -> Charge {
     let mut held = state.used_by_role(role);
     let own = state.open_tickets();
     let own = own.filter(|it| {
         it.claimant.is_some()
-            && !it.cause.is_fair()
+            && !(it.cause.is_fair() || it.cause == Cause::R0)
             && it.role.as_ref().is_some_and(|it| it.is_within(role))
     });
     for place in own.flat_map(|ticket| &ticket.places) {
