@@ -25,24 +25,28 @@ pub(crate) fn beside_reserves(available: u64, idle: u64, own: u64) -> u64 {
 }
 
 impl Reserves {
-    /// The reserves now and, if that differs, once the victims of open tickets have left. A task
-    /// must respect both. Empty if no role has a reserve.
+    /// The reserves now, once the victims of open tickets have left, and once their claims have
+    /// started. A task must respect all of them. Empty if no role has a reserve.
     pub(super) fn of(tree: &Standing, view: &View) -> Vec<Self> {
         if tree.reserve.is_zero() {
             return Vec::new();
         }
-        let mut leaving = Rows::new(tree.places().len(), tree.kinds);
-        let mut all = vec![Self::without(tree, &leaving)];
-        if !view.promised.leaving.is_empty() {
-            for (place, kind, amount) in tree.cells(view, &view.promised.leaving) {
-                leaving.set(place, kind, amount);
+        let mut held = tree.held.clone();
+        let mut all = vec![Self::beside(tree, &held)];
+        let changes = [
+            (&view.promised.leaving, u64::saturating_sub as fn(_, _) -> _),
+            (&view.promised.arriving, u64::saturating_add),
+        ];
+        for (by_role, change) in changes.into_iter().filter(|it| !it.0.is_empty()) {
+            for (place, kind, amount) in tree.cells(view, by_role) {
+                held.set(place, kind, change(held.get(place, kind), amount));
             }
-            all.push(Self::without(tree, &leaving));
+            all.push(Self::beside(tree, &held));
         }
         all
     }
 
-    fn without(tree: &Standing, leaving: &Rows) -> Self {
+    fn beside(tree: &Standing, held: &Rows) -> Self {
         let rows = Rows::new(tree.places().len(), tree.kinds);
         let mut reserves = Self {
             unused: rows.clone(),
@@ -52,8 +56,7 @@ impl Reserves {
         for place in tree.places().rev() {
             for kind in 0..tree.kinds {
                 let below = reserves.idle.get(place, kind);
-                let taken = tree.held.get(place, kind).saturating_add(below);
-                let taken = taken.saturating_sub(leaving.get(place, kind));
+                let taken = held.get(place, kind).saturating_add(below);
                 let unused = tree.reserve.get(place, kind).saturating_sub(taken);
                 reserves.unused.set(place, kind, unused);
                 reserves.idle.add(place, kind, unused);

@@ -71,7 +71,7 @@ impl<'a> Balance<'a> {
     }
 }
 
-/// What open tickets count on under limits, and which reserves they will leave idle.
+/// What open tickets count on under limits, and which reserves they will leave idle or use.
 pub(in crate::leader) fn promised(state: &State) -> Promised {
     let mut promised = Promised::default();
     for ticket in state.open_tickets() {
@@ -90,17 +90,22 @@ pub(in crate::leader) fn promised(state: &State) -> Promised {
                 .add(&need);
         }
         for (role, held) in &balance.victims {
-            for role in state
-                .roles_above(role)
-                .filter(|role| !role.quota.reserve.is_empty())
-            {
-                promised
-                    .leaving
-                    .entry(role.path.clone())
-                    .or_default()
-                    .add(held);
-            }
+            add_to_reserving(state, &mut promised.leaving, role, held);
+        }
+        if let Some(role) = ticket.role.as_ref().filter(|_| ticket.slots() > 0) {
+            add_to_reserving(state, &mut promised.arriving, role, &balance.need);
         }
     }
     promised
+}
+
+/// Adds an amount for a role and its ancestors, as far as they have a reserve.
+fn add_to_reserving(
+    state: &State,
+    sums: &mut BTreeMap<RolePath, Charge>,
+    role: &RolePath,
+    amount: &Charge,
+) {
+    let reserving = (state.roles_above(role)).filter(|it| !it.quota.reserve.is_empty());
+    reserving.for_each(|it| sums.entry(it.path.clone()).or_default().add(amount));
 }

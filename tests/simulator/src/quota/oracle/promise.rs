@@ -50,7 +50,7 @@ pub(super) fn witness(world: &World, seen: &Seen, number: usize) -> Option<Witne
 enum Stage {
     /// The victims.
     Before,
-    /// Both, while the claimants' reserves are still idle.
+    /// Both, while neither fills a reserve.
     Both,
     /// The claimants.
     After,
@@ -98,8 +98,8 @@ impl<'a> Question<'a> {
             .chain(&seen.stopping)
             .filter(|_| stage != Stage::After);
         let promised = promised.filter(|_| stage != Stage::Before);
-        let mut occupied = charged.with(world, promised.clone().chain(leaving), []);
-        for task in promised.filter(|_| stage == Stage::Both) {
+        let mut occupied = charged.with(world, promised.clone().chain(leaving.clone()), []);
+        for task in promised.chain(leaving).filter(|_| stage == Stage::Both) {
             occupied.lift(world, *task, world.jobs[number].role);
         }
         // Free room on a tainted node counts only while a waiting job tolerates it.
