@@ -220,7 +220,7 @@ impl LeaderTerm {
             let cancel = Command::CancelTicket {
                 ticket,
                 keep: 0,
-                reason: trust::DECLINED.to_owned(),
+                reason: trust::why_declined(ticket, state).to_owned(),
                 actor: String::new(),
             };
             self.log_reclaim(cancel, state, now);

@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{ClaimRecord, State, Ticket, TicketPhase};
 
 use super::sets::are_one;
 
 /// Why a ticket is cancelled whose claim gave back what was set aside for it.
-pub(super) const DECLINED: &str = "the claim declined what was set aside for it";
+const DECLINED: &str = "the claim declined what was set aside for it";
 
 /// Nobody is believed less than a thousandth part.
 const MOST_DOUBTS: u32 = 10;
@@ -106,6 +107,23 @@ impl<'a> Trust<'a> {
             let mut runs = state.runs(record.framework);
             runs.any(|run| run.launched > last)
         })
+    }
+}
+
+/// Why a ticket ends whose offer was declined. A gang that has lost its running members meanwhile
+/// cannot use room for fewer tasks than its minimum, and is not to blame.
+pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
+    let claimant = state.ticket(ticket).and_then(|it| it.claimant.as_ref());
+    let record = claimant.and_then(|it| state.claim(it.framework, &it.claim));
+    let is_too_small = record.is_some_and(|record| {
+        let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
+        let slots: usize = tickets.map(Ticket::slots).sum();
+        u32::try_from(slots).is_ok_and(|slots| slots < state.start_together(record))
+    });
+    if is_too_small {
+        "its gang now needs room for more tasks"
+    } else {
+        DECLINED
     }
 }
 
