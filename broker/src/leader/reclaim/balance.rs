@@ -99,13 +99,18 @@ pub(in crate::leader) fn promised(state: &State) -> Promised {
     promised
 }
 
-/// Adds an amount for a role and its ancestors, as far as they have a reserve.
+/// Adds an amount for a role and its ancestors, if one of them has a reserve.
 fn add_to_reserving(
     state: &State,
     sums: &mut BTreeMap<RolePath, Charge>,
     role: &RolePath,
     amount: &Charge,
 ) {
-    let reserving = (state.roles_above(role)).filter(|it| !it.quota.reserve.is_empty());
-    reserving.for_each(|it| sums.entry(it.path.clone()).or_default().add(amount));
+    if (state.roles_above(role)).any(|it| !it.quota.reserve.is_empty()) {
+        // A parent reserves at least what its children do.
+        let path = role
+            .with_ancestors()
+            .filter_map(|it| RolePath::new(it).ok());
+        path.for_each(|it| sums.entry(it).or_default().add(amount));
+    }
 }
