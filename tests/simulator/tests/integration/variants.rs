@@ -11,9 +11,9 @@ const MAX_SEED: u64 = 200;
 const LIKELY_SEEDS: [(Variant, u64); 8] = [
     (Variant::SendBeforePersist, 8),
     (Variant::NodeIdReused, 37),
-    (Variant::GrantUnchecked, 21),
+    (Variant::GrantUnchecked, 33),
     (Variant::StaleReads, 93),
-    (Variant::FenceSkipped, 21),
+    (Variant::FenceSkipped, 193),
     (Variant::StartedTwice, 7),
     (Variant::ActsBeforeRecord, 71),
     (Variant::LevelIgnored, 12),
