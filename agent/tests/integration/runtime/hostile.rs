@@ -127,7 +127,9 @@ fn every_exit_code_and_every_deadly_signal_is_told_as_it_was() {
 fn a_flood_in_one_stream_keeps_neither_the_other_nor_a_stop_waiting() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let mut launch = node.launch("flood", "yes 0123456789 & sleep 0.2; echo heard >&2; wait");
+        // The line is repeated, because the flood soon rotates it out of the log.
+        let script = "yes 0123456789 & while sleep 0.2; do echo heard >&2; done";
+        let mut launch = node.launch("flood", script);
         launch.log_file_bytes = 64 << 20;
         let (run, logs) = (launch.run.clone(), launch.log_directory.clone());
         node.runtime.prepare(launch);
