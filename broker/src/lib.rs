@@ -45,3 +45,6 @@ pub use config::{Config, Storage, Timing};
 pub use error::RunError;
 pub use handle::Handle;
 pub use server::{Listeners, run};
+
+/// Log lines that this process could not write. Its log writer counts them; the status shows them.
+pub static DROPPED_LOG_LINES: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);

@@ -531,7 +531,7 @@ struct AbortOnPanic;
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!("the loop has panicked; this master ends");
+            tracing::error!(fatal = true, "the loop has panicked; this master ends");
             std::process::abort();
         }
     }
@@ -545,8 +545,7 @@ fn end_process(fault: &Fault) -> ! {
         text.push_str(&below.to_string());
         cause = below.source();
     }
-    tracing::error!(fault = %text, "this master cannot go on and ends");
-    eprintln!("error: {text}");
+    tracing::error!(fatal = true, fault = %text, "this master cannot go on and ends");
     std::process::abort();
 }
 

@@ -77,10 +77,12 @@ pub fn start() -> ExitCode {
             (outcome, spoken_format(&arguments), Color::Auto, 0)
         }
     };
-    ExitCode::from(outcome.unwrap_or_else(|error| {
+    let code = outcome.unwrap_or_else(|error| {
         show_error(&error, format, color, verbose);
         error.exit
-    }))
+    });
+    support::stderr::flush();
+    ExitCode::from(code)
 }
 
 /// The format of a command line that could not be parsed: even then programs get JSON.
@@ -296,7 +298,6 @@ async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
 
 /// A panic is a defect of ours: said in the shape of every error, with how to report it.
 fn report_panics() {
-    let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if crate::daemon::answers_panics() {
             return;
@@ -328,8 +329,10 @@ fn report_panics() {
         .exit(exit::FAILED);
         show_error(&error, Format::Table, Color::Auto, 0);
         if std::env::var_os("RUST_BACKTRACE").is_some() {
-            usual(panic);
+            note(&std::backtrace::Backtrace::capture().to_string());
         }
+        // The process may be about to abort.
+        support::stderr::flush();
     }));
 }
 

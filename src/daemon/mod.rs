@@ -20,9 +20,12 @@ pub mod dev;
 pub mod kube;
 pub mod leave;
 pub mod leftovers;
+mod logging;
 pub mod machine;
 pub mod master;
 pub mod service;
+
+pub use logging::start_log;
 
 /// An address to listen on, loopback only unless told otherwise.
 ///
@@ -130,29 +133,6 @@ pub async fn stop_signal() {
 #[must_use]
 pub fn answers_panics() -> bool {
     mete_broker::guard::thread_is_guarded()
-}
-
-/// Starts the log: for people on a terminal, JSON otherwise; `METE_LOG` chooses what.
-pub fn start_log(verbose: u8) {
-    use std::io::IsTerminal;
-    let level = match verbose {
-        0 => "warn",
-        1 => "info",
-        2 => "debug",
-        _ => "trace",
-    };
-    let filter = std::env::var("METE_LOG").unwrap_or_else(|_| format!("mete={level},{level}"));
-    let filter = tracing_subscriber::EnvFilter::try_new(filter)
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(level));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    // A second start in one process (tests) keeps the first.
-    let _ = if std::io::stderr().is_terminal() {
-        builder.with_target(false).try_init()
-    } else {
-        builder.json().try_init()
-    };
 }
 
 /// Makes a directory, or says why not.

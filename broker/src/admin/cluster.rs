@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 
 use mete_model::quota::Charge;
 use mete_model::{AgentId, Span};
@@ -153,6 +154,10 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
         ("flushes", own.flushes),
         ("rejected", own.rejected),
         ("events", own.events),
+        (
+            "dropped_log_lines",
+            crate::DROPPED_LOG_LINES.load(Ordering::Relaxed),
+        ),
     ];
     if let Some(leader) = master.leader() {
         let (term, offers) = (leader.counters(), leader.book().counts());

@@ -51,7 +51,7 @@ unsafe extern "C" fn sync_file_range(
     // SAFETY: the caller lends an open descriptor; ManuallyDrop gives it back unclosed.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
     if let Err(error) = file.sync_data() {
-        tracing::error!(%error, "sync of the log failed; ending, since a retry would not be true");
+        tracing::error!(fatal = true, %error, "cannot sync the log, and a retry would be unsafe");
         std::process::abort();
     }
     SYNCS.fetch_add(1, Ordering::Release);

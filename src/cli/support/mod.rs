@@ -12,6 +12,7 @@ pub mod print;
 pub mod progress;
 mod reaching;
 pub mod schema;
+pub mod stderr;
 pub mod text_file;
 pub mod usage;
 pub mod verdicts;

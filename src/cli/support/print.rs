@@ -502,6 +502,8 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
         frame.extend_from_slice(bytes);
         return Ok(());
     }
+    // Keeps the order of notes and data on a terminal.
+    super::stderr::flush();
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
@@ -519,8 +521,7 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
 
 /// Says something to the person at the terminal, on stderr.
 pub fn note(text: &str) {
-    // Nobody to tell is no reason to fail.
-    let _ = writeln!(std::io::stderr().lock(), "{text}");
+    super::stderr::write(format!("{text}\n").into_bytes());
 }
 
 /// The known word that is closest to `text`, if one is close enough to have been meant.
