@@ -308,6 +308,18 @@ codes! {
         /// Other jobs go before it; or, as the reason of an end, cannot end as they would have to.
         Dependency "DEPENDENCY";
     }
+    Answer {
+        /// Two agents use one identity, because a state directory was copied.
+        DuplicateAgent "DUPLICATE_AGENT";
+    }
+    End {
+        /// The node is unreachable, so the outcome of its runs is unknown.
+        NodeUnreachable "NODE_UNREACHABLE";
+    }
+    Local {
+        /// Part of a task's output was lost.
+        LogIncomplete "LOG_INCOMPLETE";
+    }
 }
 
 impl Code {

@@ -253,7 +253,7 @@ fn guess(code: tonic::Code) -> String {
 /// The exit code that belongs to a code.
 #[must_use]
 pub fn exit_of(code: Code) -> u8 {
-    const EXITS: [(Code, u8); 15] = [
+    const EXITS: [(Code, u8); 16] = [
         (Code::CheckFailed, exit::CHECK),
         (Code::FrameworkAway, exit::UNREACHABLE),
         (Code::Usage, exit::USAGE),
@@ -267,6 +267,7 @@ pub fn exit_of(code: Code) -> u8 {
         (Code::Denied, exit::DENIED),
         (Code::Conflict, exit::CONFLICT),
         (Code::InUse, exit::CONFLICT),
+        (Code::DuplicateAgent, exit::CONFLICT),
         (Code::TimedOut, exit::TIMED_OUT),
         (Code::Infeasible, exit::INFEASIBLE),
     ];
