@@ -15,7 +15,7 @@ use crate::discover::part::{self, could_be_private, is_in_memory};
 use crate::discover::{Inventory, discover};
 use crate::isolate::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::runtime::{spawn, view};
-use crate::shell::{StartError, home, inventory, place};
+use crate::shell::{StartError, binding, home, inventory, place};
 
 /// Whether a row is as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +104,9 @@ pub fn run(config: &Config) -> Checked {
     let node = checked.node.as_deref().unwrap_or("agent");
     let directories = [state_directory(home, held), run_directory(config, node)];
     checked.rows.extend(directories);
+    if let Err(copied) = binding::Host::read(&config.roots).check(home) {
+        checked.rows.push(refused("identity", &copied.into()));
+    }
     checked.rows.extend(kernel());
     checked.rows.extend(cgroups(config));
     checked.rows.push(containers(config));

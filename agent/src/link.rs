@@ -134,7 +134,7 @@ impl Went {
 /// Keeps a stream open until the loop drops its ends.
 ///
 /// # Errors
-/// [`TurnedAway`] when an agent that was never registered cannot be.
+/// [`TurnedAway`] when this agent is a clone, or was never registered and cannot be.
 pub async fn link(
     identity: Identity,
     settings: LinkSettings,

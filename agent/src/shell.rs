@@ -3,6 +3,7 @@
 //! It carries out what the core decided and turns what the runtime tells into the core's words. It
 //! decides nothing about runs; the one thing it watches by itself is room on the disk.
 
+pub(crate) mod binding;
 mod ending;
 mod equipment;
 mod groups;

@@ -201,11 +201,18 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
     }
     let fix = "give this node another name with --name, or stop the other agent";
     match (holder.state.as_str(), registered) {
-        ("unreachable", _) => {
+        ("unreachable", _) if holder.tasks > 0 => {
             let fact = format!(
-                "{name} is unreachable as agent {id}: this one would take its place, and what ran \
-                 there counts as ended"
+                "{name} is unreachable as agent {id} and may still run tasks: this agent is \
+                 refused unless it listens on the same routable IP address"
             );
+            let fix =
+                format!("choose another --name, or if those tasks are gone: mete node rm {name}");
+            Check::new("name", Found::Warn, fact, fix)
+        }
+        ("unreachable", _) => {
+            let fact =
+                format!("{name} is unreachable as agent {id}: this one would take its place");
             Check::new("name", Found::Warn, fact, fix)
         }
         // One that was registered before goes on and asks again; a new one ends.

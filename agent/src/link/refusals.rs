@@ -51,9 +51,12 @@ impl Refusals {
 
     /// Takes a refusal in and says it. True if the agent is to end: it was never registered, so
     /// nothing of it runs, and nothing changes by asking again. One that was registered keeps on:
-    /// its tasks run, and somebody may mend what is wrong.
+    /// its tasks run, and somebody may mend what is wrong. A clone always ends.
     pub(super) fn heard(&mut self, refused: &TurnedAway, now: Instant) -> bool {
         let code = refused.code;
+        if code == Code::DuplicateAgent {
+            return true;
+        }
         if self.registered {
             tracing::error!(
                 %code,
@@ -88,6 +91,9 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
         let advice = "give this node another name with --name, or stop the other agent and start \
                       this one again";
         (facts, advice)
+    } else if code == Code::DuplicateAgent {
+        let advice = "its state directory is a copy: empty it to add this host as a new node";
+        (detail, advice)
     } else if code == Code::Invalid {
         (
             detail,

@@ -11,7 +11,15 @@ use crate::discover::Disk;
 use crate::driver::AgentState;
 
 /// What an agent makes there, and what file systems put at their roots.
-const OURS: [&str; 6] = ["lock", "tasks", DISK, REGISTERED, IDENTITY, "lost+found"];
+const OURS: [&str; 7] = [
+    "lock",
+    "tasks",
+    super::binding::FILE,
+    DISK,
+    REGISTERED,
+    IDENTITY,
+    "lost+found",
+];
 
 /// There once a master has welcomed the agent; it holds the agent's id, for people.
 const REGISTERED: &str = "registered";

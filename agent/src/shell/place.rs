@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::binding::Host;
 use super::start::{StartError, state};
 use super::{home, inventory};
 use crate::checkpoint::{Checkpoint, Recovered};
@@ -47,6 +48,11 @@ impl Place {
         std::fs::create_dir_all(&home).map_err(state("make the state directory", &home))?;
         home::check(&home).map_err(state("use the state directory", &home))?;
         let lock = lock(&home)?;
+        let host = Host::read(&config.roots);
+        host.check(&home)?;
+        if let Err(error) = host.bind(&home) {
+            tracing::warn!(%error, "cannot bind the state directory to this host");
+        }
         let mut machine = discover::discover(&config.roots, &home)?;
         let name = name_on(config, &machine)?;
         match inventory::check_reserved(config, &machine) {

@@ -20,6 +20,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::TcpListenerStream;
 use uuid::Uuid;
 
+use super::binding::{self, Copied};
 use super::equipment::Equipment;
 use super::hardware::Hardware;
 use super::inventory::ReserveError;
@@ -62,6 +63,9 @@ pub enum StartError {
     /// Another agent uses the state directory.
     #[error(transparent)]
     Locked(#[from] LockError),
+    /// The state directory is a copy.
+    #[error(transparent)]
+    Copied(#[from] Copied),
     /// The machine's other agents have what this one was given.
     #[error(transparent)]
     Part(#[from] PartError),
@@ -100,6 +104,7 @@ impl StartError {
         match self {
             Self::Name(_) | Self::Reserved(_) => Code::Usage,
             Self::TurnedAway(refused) => refused.code,
+            Self::Copied(_) => Code::DuplicateAgent,
             Self::Locked(LockError::Held { .. }) => Code::StateLocked,
             Self::Locked(LockError::Io { .. }) | Self::State { .. } => Code::StateDirectory,
             Self::Discover(_) | Self::Runtime(_) | Self::Part(PartError::Io { .. }) => Code::File,
@@ -289,6 +294,13 @@ async fn run_until(
         () = home::note_registered(home.clone(), registered) => Ok(()),
         () = sweeping => Ok(()),
     };
+    if result
+        .as_ref()
+        .is_err_and(|error| error.code() == Code::DuplicateAgent)
+        && let Err(error) = binding::mark_duplicate(&home)
+    {
+        tracing::warn!(%error, "cannot mark the state directory as a copy");
+    }
     // Tasks are left alone, and with them the groups that they are in.
     if runtimes.leave() {
         groups::leave(&isolation).await;

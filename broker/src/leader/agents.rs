@@ -14,6 +14,7 @@ use mete_state::{AgentCondition, Command, Effect, Preview, State};
 use super::applied::Waiting;
 use super::assurance::{Assurance, Poll};
 use super::dispatch::{Dispatched, discards};
+use super::fencing::Rivals;
 use super::offer_book::Why;
 use super::{LeaderTerm, Now, preflight};
 use crate::event::LinkId;
@@ -29,9 +30,6 @@ const STATUSES_OF_A_COMMAND: usize = 2_000;
 
 /// Runs to discard that stand in the welcome itself; more follow in messages of their own.
 const DISCARDS_OF_A_WELCOME: usize = 500;
-
-/// When an agent whose name another one may still hold comes again at the latest, in milliseconds.
-const NAME_AGAIN: u64 = 5_000;
 
 /// One open stream of an agent.
 #[derive(Debug)]
@@ -51,9 +49,16 @@ pub(super) struct Link {
     assured: u64,
     /// Statuses that came since the last turn.
     statuses: Vec<(FrameworkId, Status)>,
+    /// Other processes that asked for this agent's identity.
+    pub(super) rivals: Rivals,
 }
 
 impl Link {
+    /// Rises with each heartbeat.
+    pub(super) fn progress(&self) -> u64 {
+        self.progress.0
+    }
+
     /// What is covered by now may be told.
     fn settle(&mut self, assurance: &Assurance) {
         for (progress, poll) in [self.polled, self.progress] {
@@ -111,10 +116,8 @@ impl LeaderTerm {
         let known = known.filter(|known| known.condition != AgentCondition::Gone);
         let known = known.map(|known| known.id);
         hello.agent = known.unwrap_or_else(|| self.mint.agent());
-        if let Some(refusal) = self.name_is_held(&hello, state, now) {
-            tracing::warn!(
-                node = %hello.node_name, %refusal, "a second agent of this name is turned away"
-            );
+        if let Some(refusal) = self.fence_agent(&hello, state, now) {
+            tracing::warn!(node = %hello.node_name, %refusal, "refused a second agent for a node");
             end_outbox(&outbox, &refusal);
             return;
         }
@@ -128,6 +131,7 @@ impl LeaderTerm {
             polled: (0, Poll::default()),
             assured: 0,
             statuses: Vec::new(),
+            rivals: Rivals::default(),
         };
         self.links.insert(link, entry);
         if known.is_some() {
@@ -136,30 +140,6 @@ impl LeaderTerm {
         } else {
             self.admit(link, hello, state, now);
         }
-    }
-
-    /// The same name with another key is a node whose disk was wiped, or another machine that was
-    /// given the name by mistake. It is the second while the first is heard, and may be as long as
-    /// that one may still come back: whoever takes its place ends all its runs in the record.
-    fn name_is_held(&self, hello: &AdmitAgent, state: &State, now: Now) -> Option<Refusal> {
-        let holder = state.agent_of_node(&hello.node_name)?;
-        if holder.node_key == hello.node_key {
-            return None;
-        }
-        let left = self.presence.awaited_for(holder.id, now.monotonic)?;
-        let (name, id) = (&hello.node_name, holder.id);
-        if self.presence.link(id).is_some() {
-            let detail = format!(
-                "node name {name} belongs to agent {id}, which is connected; choose another --name"
-            );
-            return Some(Refusal::new(mete_model::Code::InUse, detail));
-        }
-        let detail = format!(
-            "node name {name} belongs to agent {id}, which may come back within {}; this agent \
-             asks again, or choose another --name",
-            Span(left)
-        );
-        Some(Refusal::busy(detail, Span(left.clamp(500, NAME_AGAIN))))
     }
 
     /// Logs the admission, unless nothing at all is new.

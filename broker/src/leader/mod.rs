@@ -29,6 +29,7 @@ mod assurance;
 mod calls;
 pub mod declines;
 pub mod dispatch;
+mod fencing;
 pub mod flapping;
 pub mod free;
 pub mod grants;

@@ -1,4 +1,4 @@
-//! Two machines of one name, of which one may be the other with an empty disk.
+//! Two agents for one node: a second host with its name, or a clone with its key.
 
 use mete_model::{Code, NodeKey, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;
@@ -56,7 +56,7 @@ fn while_an_agent_is_awaited_nobody_takes_its_place_and_it_comes_back_to_its_run
 }
 
 #[test]
-fn one_that_has_just_left_may_come_back_and_one_that_is_unreachable_is_replaced() {
+fn an_unreachable_node_with_runs_keeps_its_name() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     let told = refused(&second(&mut world, "n1")).expect("the first one is connected");
@@ -68,13 +68,95 @@ fn one_that_has_just_left_may_come_back_and_one_that_is_unreachable_is_replaced(
     assert_eq!(code, Code::Busy.as_str());
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 
-    // Whoever comes when it is told is in soon after the first one is lost.
     world.pass(again + 500);
     let condition = world
         .master
         .read_state(|state| state.agent_of_key(agent.key).unwrap().condition);
     assert_eq!(condition, AgentCondition::Unreachable);
+    let (code, _) = refused(&second(&mut world, "n1")).expect("its task may still run");
+    assert_eq!(code, Code::InUse.as_str());
+    assert_eq!(phase(&world, &framework), TaskPhase::Running);
+}
+
+#[test]
+fn an_unreachable_node_without_runs_is_replaced() {
+    let mut world = World::new();
+    let agent = world.agent("n1", 8000);
+    world.step(vec![Event::AgentClosed { link: agent.link }]);
+    world.pass(16_000);
     assert!(matches!(second(&mut world, "n1")[0], Message::Welcome(_)));
+}
+
+/// Registers as n1 from the given boot and address, and returns the answer.
+fn register(world: &mut World, key: NodeKey, boot: &str, address: &str) -> Vec<Message> {
+    let mut hello = world.hello(key, "n1", 8000, Vec::new());
+    if let Event::AgentHello { hello, .. } = &mut hello.event {
+        boot.clone_into(&mut hello.inventory.boot_id);
+        address.clone_into(&mut hello.inventory.node_address);
+    }
+    world.step(vec![hello.event]);
+    queued(&hello.outbox)
+}
+
+#[test]
+fn a_wiped_host_returns_only_if_its_address_identifies_it() {
+    for (first, second, is_admitted) in [
+        ("10.0.0.1:7444", "10.0.0.1:7000", true),
+        ("10.0.0.1:7444", "10.0.0.2:7444", false),
+        ("127.0.0.1:7444", "127.0.0.1:7444", false),
+    ] {
+        let mut world = World::new();
+        let (agent, framework) = world.running();
+        let mut hello = world.hello(agent.key, "n1", 8000, held(&framework));
+        if let Event::AgentHello { hello, .. } = &mut hello.event {
+            first.clone_into(&mut hello.inventory.node_address);
+        }
+        world.step(vec![hello.event]);
+        world.pass(16_000);
+
+        let key = NodeKey(uuid::Uuid::from_u128(999));
+        let answer = register(&mut world, key, "other", second);
+        assert_eq!(refused(&answer).is_none(), is_admitted, "{second}");
+        let is_lost = phase(&world, &framework) == TaskPhase::Lost;
+        assert_eq!(is_lost, is_admitted, "{second}");
+    }
+}
+
+#[test]
+fn a_clone_is_refused_for_good_once_the_original_sends_a_heartbeat() {
+    let mut world = World::new();
+    let (mut agent, framework) = world.running();
+    let key = agent.key;
+    let code = |world: &mut World| refused(&register(world, key, "other", "")).map(|it| it.0);
+    assert_eq!(code(&mut world).as_deref(), Some("BUSY"));
+    world.pass_alive(4000, &mut [&mut agent]);
+    assert_eq!(code(&mut world).as_deref(), Some("DUPLICATE_AGENT"));
+    assert_eq!(phase(&world, &framework), TaskPhase::Running);
+}
+
+#[test]
+fn a_clone_cannot_win_the_race_to_a_new_leader() {
+    let mut world = World::new();
+    let (agent, framework) = world.running();
+    let mut world = world.restart();
+    world.pass(1000);
+    assert!(refused(&register(&mut world, agent.key, "other", "")).is_some());
+    let agent = world.agent_back(agent, 8000, held(&framework));
+    assert!(matches!(agent.hears()[0], Message::Welcome(_)));
+    assert_eq!(phase(&world, &framework), TaskPhase::Running);
+}
+
+#[test]
+fn a_rebooted_node_is_admitted_when_its_old_stream_has_timed_out() {
+    let mut world = World::new();
+    let (agent, framework) = world.running();
+    for _ in 0..2 {
+        let (code, _) = refused(&register(&mut world, agent.key, "other", "")).expect("not yet");
+        assert_eq!(code, Code::Busy.as_str());
+        world.pass(8000);
+    }
+    let answer = register(&mut world, agent.key, "other", "");
+    assert!(matches!(answer[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Lost);
 }
 
