@@ -215,6 +215,11 @@ async fn find(client: &Client, name: &str) -> Outcome<(u64, Framework)> {
     Ok((revision, of(object).ok_or_else(missing)?))
 }
 
+async fn target(client: &Client, name: &str) -> Outcome<Framework> {
+    let object = client.cluster.target(Kind::Framework, name).await?;
+    of(object).ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))
+}
+
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, framework) = find(client, name).await?;
     let filter = Filter {
@@ -362,7 +367,7 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
                 "offers again",
             ));
     }
-    let (_, framework) = find(client, &flags.framework).await?;
+    let framework = target(client, &flags.framework).await?;
     // A flag without a role means every role of the framework.
     let roles = |said: Vec<String>| {
         if said.iter().any(String::is_empty) {
@@ -418,7 +423,7 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {
-    let (_, framework) = find(client, name).await?;
+    let framework = target(client, name).await?;
     let what = format!(
         "framework {} ({}) is torn down: its {} tasks end, its store of {} is dropped",
         framework.name,

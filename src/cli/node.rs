@@ -423,7 +423,7 @@ async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {
-    let (_, object) = client.cluster.get(Kind::Node, name).await?;
+    let object = client.cluster.target(Kind::Node, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no node '{name}'"));
     let node = of(object).ok_or_else(missing)?;
     let what = format!(
@@ -432,7 +432,8 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     );
     confirm(client, &[what])?;
     let request = RemoveNodeRequest {
-        node: node.name.clone(),
+        // Another node may have this name by now.
+        node: node.agent_id.clone(),
         dry_run: client.globals.dry_run,
     };
     let answer = client

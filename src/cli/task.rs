@@ -60,7 +60,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
 /// # Errors
 /// `NOT_FOUND`, `ALREADY_TERMINAL`, or as [`Source::new`].
 pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
-    let (_, task) = find(client, name).await?;
+    let task = target(client, name).await?;
     let label = run_name(&task);
     if task.ended_ms != 0 {
         let phase = words::phase(task.phase());
@@ -274,6 +274,11 @@ async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
     Ok((revision, of(object).ok_or_else(missing)?))
 }
 
+async fn target(client: &Client, name: &str) -> Outcome<Task> {
+    let object = client.cluster.target(Kind::Task, name).await?;
+    of(object).ok_or_else(|| CliError::new(Code::NotFound, format!("no task '{name}'")))
+}
+
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, task) = find(client, name).await?;
     let text = sheet(&task);
@@ -344,7 +349,7 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
     let tasks = if flags.labels.is_empty() {
         let mut tasks = Vec::new();
         for name in &flags.tasks {
-            tasks.push(find(client, name).await?.1);
+            tasks.push(target(client, name).await?);
         }
         let named = flags.tasks.iter();
         let what: Vec<String> = named.map(|task| format!("task {task} ends")).collect();

@@ -1,17 +1,23 @@
-//! One object by its name, key or a prefix that only it has.
+//! Resolves a name, an id or a unique prefix to one object.
+//!
+//! An id wins over a name, and a name over a prefix. The name of a removed object that the state
+//! still remembers is never tried as a prefix.
 
 use std::ops::Bound;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ClaimId, FrameworkId, RolePath, RunId, TaskId};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, RunId, TaskId};
 use mete_proto::admin::v1 as wire;
-use mete_state::{Change, State};
+use mete_state::{Change, Edited, State};
 
 use super::Problem;
 use super::rows::{claim_key, framework_name};
 
 /// Candidates named in an `AMBIGUOUS`.
 const CANDIDATES: usize = 10;
+
+/// A shorter prefix of an id could be meant as a name, such as `db` or `cafe`.
+const MIN_STRICT_ID_PREFIX: usize = 6;
 
 /// What a kind is called in sentences.
 #[must_use]
@@ -52,6 +58,65 @@ pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Probl
     }
 }
 
+/// Like [`find`], for a call that changes the object. It refuses a prefix that could be the whole
+/// name of another object, which may have been removed and forgotten.
+///
+/// # Errors
+/// As [`find`]; `AMBIGUOUS` for such a prefix.
+pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Problem> {
+    let found = find(state, kind, name)?;
+    let names_id = |id: String| name.len() >= MIN_STRICT_ID_PREFIX && id.starts_with(name);
+    // The second reading is that of `FRAMEWORK/NAME`.
+    let names_member = |full: &str| {
+        let short = name.split_once('/').map(|(_, short)| short);
+        abbreviates(name, full) || short.is_some_and(|short| abbreviates(short, full))
+    };
+    let (is_clear, full) = match &found {
+        Change::Agent(id) => {
+            let full = state.agent(*id).map_or("", |agent| &agent.node_name);
+            let is_clear = names_id(id.to_string()) || abbreviates(name, full);
+            (is_clear, full.to_owned())
+        }
+        Change::Framework(id) => {
+            let full = framework_name(state, *id);
+            (names_id(id.to_string()) || abbreviates(name, &full), full)
+        }
+        Change::Role(path) => (abbreviates(name, path.as_str()), path.to_string()),
+        Change::Claim(_, id) => (names_member(id.as_str()), id.to_string()),
+        Change::Run(_, run) => {
+            let full = run.to_string();
+            (names_member(run.task.as_str()) || names_member(&full), full)
+        }
+        Change::Master(_) | Change::Ticket(_) => return Ok(found),
+    };
+    if is_clear {
+        return Ok(found);
+    }
+    let detail = format!(
+        "no {} is called '{name}'; if you mean {full}, give its whole name",
+        word(kind)
+    );
+    Err(Problem::refused(Code::Ambiguous, detail))
+}
+
+/// Whether `given` is `full`, or a prefix that ends inside a word or after a separator. `etl` does
+/// not abbreviate `etl-prod`, `etl2` or `etlProd`, and `n1` does not abbreviate `n10`.
+fn abbreviates(given: &str, full: &str) -> bool {
+    let (Some(rest), Some(last)) = (full.strip_prefix(given), given.chars().last()) else {
+        return false;
+    };
+    rest.chars().next().is_none_or(|next| {
+        !last.is_alphanumeric()
+            || last.is_lowercase() && next.is_lowercase()
+            || last.is_uppercase() && next.is_alphabetic()
+    })
+}
+
+fn removed(kind: wire::Kind, name: &str) -> Problem {
+    let detail = format!("{} '{name}' was removed", word(kind));
+    Problem::refused(Code::NotFound, detail)
+}
+
 /// One of the exact ones, else the only one with the prefix.
 fn only<T: Clone>(
     kind: wire::Kind,
@@ -83,9 +148,10 @@ fn only<T: Clone>(
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn node(state: &State, name: &str) -> Result<AgentId, Problem> {
-    let exact = state
-        .agent_of_node(name)
-        .or_else(|| state.agent(name.parse().ok()?));
+    let gone = || state.agents().filter(|agent| agent.node_name == name);
+    let exact = (name.parse().ok().and_then(|id| state.agent(id)))
+        .or_else(|| state.agent_of_node(name))
+        .or_else(|| gone().max_by_key(|agent| agent.since));
     let exact = exact.map(|agent| (agent.node_name.clone(), agent.id));
     only(wire::Kind::Node, name, exact.into_iter().collect(), || {
         state
@@ -113,7 +179,15 @@ pub fn framework(state: &State, name: &str) -> Result<FrameworkId, Problem> {
             .map(|(name, id)| (format!("{name} ({id})"), id))
             .collect()
     };
-    let exact = by(&|known, id| known == name || id == name);
+    let mut exact = by(&|_, id| id == name);
+    if exact.is_empty() {
+        exact = by(&|known, _| known == name);
+    }
+    if exact.is_empty()
+        && (state.tombstones()).any(|it| it.name == name || it.framework.to_string() == name)
+    {
+        return Err(removed(wire::Kind::Framework, name));
+    }
     only(wire::Kind::Framework, name, exact, || {
         by(&|known, id| known.starts_with(name) || id.starts_with(name))
     })
@@ -128,6 +202,11 @@ pub fn role(state: &State, name: &str) -> Result<RolePath, Problem> {
         .ok()
         .and_then(|path| state.role(&path).map(|role| role.path.clone()))
         .map(|path| (path.to_string(), path));
+    let is_role =
+        |what: &Edited| matches!(what, Edited::Role { path, .. } if path.as_str() == name);
+    if exact.is_none() && state.role_edits().any(|edit| is_role(&edit.what)) {
+        return Err(removed(wire::Kind::Role, name));
+    }
     only(wire::Kind::Role, name, exact.into_iter().collect(), || {
         state
             .roles()
@@ -202,6 +281,9 @@ pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), Problem> 
         Some((name, (*framework, run)))
     });
     only(wire::Kind::Task, name, exact.collect(), || {
+        if (readings.iter()).any(|(framework, rest)| is_whole_run(state, *framework, rest)) {
+            return Vec::new();
+        }
         readings
             .iter()
             .flat_map(|(framework, rest)| {
@@ -211,6 +293,12 @@ pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), Problem> 
             .map(|(framework, run)| (shown(state, framework, &run.to_string()), (framework, run)))
             .collect()
     })
+}
+
+/// Whether `name` has an attempt number, or is a task that has dropped out of the history.
+fn is_whole_run(state: &State, framework: FrameworkId, name: &str) -> bool {
+    let has_ended = |task| state.ended_run(framework, &RunId::new(task, 1)).is_some();
+    name.parse::<RunId>().is_ok() || TaskId::new(name).is_ok_and(has_ended)
 }
 
 fn known_run(state: &State, framework: FrameworkId, run: &RunId) -> bool {
@@ -254,4 +342,31 @@ fn prefixed<'a>(
         .filter(move |run| run.task.as_str().starts_with(task));
     live.chain(past)
         .filter(move |run| run.to_string().starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::abbreviates;
+
+    #[test]
+    fn a_whole_word_or_number_is_no_abbreviation() {
+        for full in ["etl", "etlprod", "etl-prod", "etl-prod-2"] {
+            assert!(abbreviates("et", full), "{full}");
+            assert!(abbreviates(full, full), "{full}");
+        }
+        assert!(abbreviates("etl-", "etl-prod") && abbreviates("etl-p", "etl-prod"));
+        for (given, full) in [
+            ("etl", "etl-prod"),
+            ("etl", "etl.prod"),
+            ("etl", "etl2"),
+            ("etl", "etlProd"),
+            ("n1", "n10"),
+            ("n1", "n1b"),
+            ("train-4", "train-4/0"),
+            ("", "etl"),
+            ("spark", "etl"),
+        ] {
+            assert!(!abbreviates(given, full), "{given} for {full}");
+        }
+    }
 }

@@ -23,6 +23,7 @@ pub async fn get(
     feed: &Feed,
     kind: wire::Kind,
     name: &str,
+    strict: bool,
 ) -> Result<wire::GetResponse, Problem> {
     views::at_present(handle).await?;
     if matches!(kind, wire::Kind::Offer | wire::Kind::EndedOffer) {
@@ -39,7 +40,12 @@ pub async fn get(
     }
     let (change, object, revision) = {
         let state = handle.state();
-        let change = find::find(&state, kind, name)?;
+        let find = if strict {
+            find::find_strict
+        } else {
+            find::find
+        };
+        let change = find(&state, kind, name)?;
         let sums = if kind == wire::Kind::Role {
             RoleSums::of(&state)
         } else {
@@ -116,7 +122,7 @@ fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<C
     if name.is_empty() {
         return Err(Problem::field(field, "must be given"));
     }
-    find::find(&handle.state(), kind, name)
+    find::find_strict(&handle.state(), kind, name)
 }
 
 /// Runs of a framework that have not ended, as many as an answer names.

@@ -194,7 +194,14 @@ impl AdminService for Admin {
             Some(kind)
         });
         let kind = kind.map_err(invalid)?;
-        let answer = one::get(&self.handle, &self.feed, kind, &request.name).await;
+        let answer = one::get(
+            &self.handle,
+            &self.feed,
+            kind,
+            &request.name,
+            request.strict,
+        )
+        .await;
         answer
             .map(Response::new)
             .map_err(|problem| from_problem(&problem))

@@ -220,9 +220,23 @@ impl Cluster {
         if self.local {
             return self.pick(kind, name).await;
         }
+        self.resolve(kind, name, false).await
+    }
+
+    /// The object that a command is about to change. A prefix that could be the name of another
+    /// object is refused.
+    ///
+    /// # Errors
+    /// As [`Cluster::get`].
+    pub async fn target(&self, kind: Kind, name: &str) -> Outcome<Object> {
+        Ok(self.resolve(kind, name, true).await?.1)
+    }
+
+    async fn resolve(&self, kind: Kind, name: &str, strict: bool) -> Outcome<(u64, Object)> {
         let request = GetRequest {
             kind: kind.into(),
             name: name.to_owned(),
+            strict,
         };
         let response = self
             .read(|channel| {
@@ -300,23 +314,25 @@ impl Cluster {
     async fn batch_address(&self) -> Outcome<String> {
         use mete_proto::admin::v1::object::Object as Row;
         let (_, objects) = self.list(Kind::Framework, Filter::default()).await?;
-        let mut serving: Vec<(String, String)> = objects
+        let mut serving: Vec<_> = objects
             .into_iter()
             .filter_map(|object| match object.object {
-                Some(Row::Framework(row)) if row.state == "connected" => Some(row),
+                Some(Row::Framework(row)) if row.state != "torn_down" => Some(row),
                 _ => None,
             })
             .filter(|row| !row.service_address.is_empty())
             // The Kubernetes framework has another API there.
             .filter(|row| !row.labels.contains_key(mete_kubernetes::why::SERVES.0))
-            .map(|row| (row.name, row.service_address))
             .collect();
-        // One that is named as usual goes before others that serve something of their own.
-        serving.sort_by_key(|(name, _)| name != "batch");
+        // No other framework stands in for `batch` while it is away: the same job ids would name
+        // other jobs there.
+        if serving.iter().any(|row| row.name == "batch") {
+            serving.retain(|row| row.name == "batch");
+        }
         serving
             .into_iter()
-            .next()
-            .map(|(_, address)| address)
+            .find(|row| row.state == "connected")
+            .map(|row| row.service_address)
             .ok_or_else(|| {
                 CliError::new(Code::FrameworkAway, "no batch framework is connected")
                     .next("mete batch start", "start one for this cluster")

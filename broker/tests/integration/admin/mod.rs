@@ -147,6 +147,7 @@ async fn a_prefix_finds_the_only_one_and_several_are_listed() {
         let request = admin::GetRequest {
             kind: admin::Kind::Role.into(),
             name: name.to_owned(),
+            strict: false,
         };
         let mut client = master.admin();
         async move { client.get(request).await }

@@ -63,6 +63,7 @@ async fn offers_that_are_over_are_listed_and_counted_by_framework() {
     let get = admin::GetRequest {
         kind: admin::Kind::Offer.into(),
         name: declined[0].0.clone(),
+        strict: false,
     };
     let found = master.admin().get(get).await.unwrap().into_inner();
     let Some(Row::Offer(row)) = found.object.and_then(|object| object.object) else {
