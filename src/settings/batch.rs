@@ -2,12 +2,25 @@
 
 use std::time::Duration;
 
-use super::kinds::{DURATION, FRAMEWORK, LISTENER, ROLE};
+use mete_batch::queue::LostNodes;
+use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
+
+use super::kinds::{DURATION, FRAMEWORK, Kind, LISTENER, ROLE, TIME};
 use super::{Daemon, alike};
 
 /// How long the tasks of a framework may live without it.
 pub(super) const WITHOUT_FRAMEWORK: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 86_400));
+
+/// Whether jobs on a lost node fail.
+const LOST_NODE_ACTION: Kind<bool> = Kind {
+    read: |text| match text {
+        "requeue" => Ok(false),
+        "fail" => Ok(true),
+        _ => Err("it is requeue or fail".to_owned()),
+    },
+    show: |fail| if *fail { "fail" } else { "requeue" }.to_owned(),
+};
 
 type Setting = super::Setting<Batch>;
 
@@ -26,6 +39,8 @@ pub struct Batch {
     pub roles: Vec<String>,
     /// How long its tasks live without it.
     pub failover_timeout: Duration,
+    /// What happens to jobs on a node that stays unreachable.
+    pub lost_nodes: LostNodes,
 }
 
 impl Default for Batch {
@@ -37,6 +52,7 @@ impl Default for Batch {
             name: "batch".to_owned(),
             roles: vec!["batch".to_owned()],
             failover_timeout: Duration::from_secs(7 * 86_400),
+            lost_nodes: LostNodes::default(),
         }
     }
 }
@@ -49,6 +65,7 @@ impl Batch {
         config.session.roles.clone_from(&self.roles);
         config.session.name.clone_from(&self.name);
         config.session.failover_timeout = Some(self.failover_timeout);
+        config.lost_nodes = self.lost_nodes;
         config
     }
 }
@@ -107,6 +124,23 @@ impl Daemon for Batch {
                 least..=most,
                 |batch| &mut batch.failover_timeout,
             ),
+            Setting::maybe(
+                "lost_nodes.timeout",
+                "Give up jobs whose node has had no contact with a master for this long; they \
+                 also stop themselves then. By default they wait until the node returns or is \
+                 removed",
+                TIME,
+                "10m",
+                |batch| &mut batch.lost_nodes.timeout,
+            )
+            .flag("lost-node-timeout", "TIME"),
+            Setting::one(
+                "lost_nodes.action",
+                "What happens to a job after that timeout: requeue or fail",
+                LOST_NODE_ACTION,
+                |batch| &mut batch.lost_nodes.fail,
+            )
+            .flag("lost-node-action", "ACTION"),
         ]
     }
 
@@ -115,10 +149,16 @@ impl Daemon for Batch {
     }
 
     fn faults(&self) -> Vec<(&'static str, String)> {
-        faults_of(self.config().session.check(), |field| match field {
+        let mut faults = faults_of(self.config().session.check(), |field| match field {
             "name" => "framework.name",
             _ => "framework.roles",
-        })
+        });
+        let permitted = LEAST_SILENCE..=MOST_PATIENCE;
+        if (self.lost_nodes.timeout).is_some_and(|timeout| !permitted.contains(&timeout)) {
+            let fault = format!("it is within {LEAST_SILENCE} to {MOST_PATIENCE}");
+            faults.push(("lost_nodes.timeout", fault));
+        }
+        faults
     }
 
     fn masters(&mut self) -> Option<&mut Vec<String>> {

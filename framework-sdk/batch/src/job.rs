@@ -335,11 +335,9 @@ impl Job {
     #[must_use]
     pub fn row(&self) -> wire::JobRow {
         let (exit_code, exit_signal) = self.exits();
-        let reason = self
-            .elements
-            .touched()
-            .iter()
-            .filter_map(|element| element.present.as_ref())
+        let touched = self.elements.touched();
+        let reason = (touched.iter().filter_map(Element::unreachable))
+            .chain(touched.iter().filter_map(|it| it.present.as_deref()))
             .map(|present| present.reason.as_str())
             .find(|reason| !reason.is_empty());
         let ms = |at: Option<Timestamp>| at.map_or(0, |at| at.0);

@@ -54,6 +54,8 @@ pub struct Config {
     pub session: SessionConfig,
     /// The clock of pauses and of what users are told.
     pub clock: fn() -> Timestamp,
+    /// What happens to jobs on a node that stays unreachable.
+    pub lost_nodes: queue::LostNodes,
 }
 
 impl Config {
@@ -68,6 +70,7 @@ impl Config {
         Self {
             session,
             clock: wall_clock,
+            lost_nodes: queue::LostNodes::default(),
         }
     }
 }
@@ -156,7 +159,7 @@ where
     let serving = tonic::transport::Server::builder()
         .add_routes(routes.routes())
         .serve_with_incoming(incoming);
-    let shell = Shell::new(session.clone(), shared, config.clock);
+    let shell = Shell::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let ended = tokio::select! {

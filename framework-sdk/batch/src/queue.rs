@@ -17,6 +17,7 @@ mod recover;
 mod reuse;
 mod select;
 mod sessions;
+mod unreachable;
 mod verdict;
 mod warnings;
 
@@ -39,6 +40,7 @@ pub use fair::KEY as FAIR;
 use ready::Ready;
 pub use reclaim::Answer;
 pub use sessions::Order;
+pub use unreachable::LostNodes;
 pub use warnings::Signal;
 pub(crate) use warnings::{LAUNCHED, LIMIT};
 
@@ -160,6 +162,7 @@ pub struct Queue {
     sessions: sessions::Sessions,
     /// Jobs whose claim or task is not what it was.
     restated: BTreeSet<String>,
+    lost_nodes: LostNodes,
     /// Rises with each change, for those who watch.
     revision: u64,
 }
@@ -485,6 +488,7 @@ impl Queue {
 
     /// Takes in a status. Statuses of older attempts, or of jobs that are gone, mean nothing.
     pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
+        let update = &*unreachable::as_node_loss(update);
         let Some((number, at)) = self.locate(&update.run()) else {
             return;
         };
@@ -539,6 +543,7 @@ impl Queue {
         };
         self.fair.charge(&job.spec, ran, now);
         let next = verdict::judge(&job.spec, end, cancelling, tries, now);
+        let next = self.lost_nodes.judge(end, next);
         if matches!(next, Next::Final(_))
             && let Some(unprepared) = element.unprepared.take()
         {

@@ -441,11 +441,8 @@ impl BatchService for Api {
         let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0))
             .map_err(|_| status(&Refused::field("page_token", "not one of ours")))?;
         let most = page(request.page_size);
-        let (name, index) = match request.job.split_once('/') {
-            Some((name, index)) => (name, Some(index)),
-            None => (request.job.as_str(), None),
-        };
         let response = self.shared.read(|queue| {
+            let (name, index) = queue.split(&request.job);
             let job = queue.find(name)?;
             let mut listed = (from..job.elements.len()).filter(|at| job.lists(*at));
             let positions: Vec<usize> = match index {
@@ -510,8 +507,18 @@ impl BatchService for Api {
         request: Request<wire::CancelRequest>,
     ) -> Result<Response<wire::CancelResponse>, Status> {
         let wire::CancelRequest { jobs, dry_run } = request.into_inner();
-        let jobs = self.alter(jobs, Alteration::Cancel, dry_run).await?;
-        Ok(Response::new(wire::CancelResponse { jobs }))
+        let mut verdicts = self
+            .alter(jobs.clone(), Alteration::Cancel, dry_run)
+            .await?;
+        self.shared.read(|queue| {
+            for (verdict, job) in verdicts.iter_mut().zip(&jobs) {
+                if let Some(node) = queue.unreachable_node(job).filter(|_| verdict.code == "OK") {
+                    verdict.detail =
+                        format!("node {node} is unreachable, so it may still run there");
+                }
+            }
+        });
+        Ok(Response::new(wire::CancelResponse { jobs: verdicts }))
     }
 
     async fn requeue(

@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 use crate::element::Present;
 use crate::lines;
 use crate::plan::{Plan, limit_of};
-use crate::queue::{FAIR, Queue};
+use crate::queue::{FAIR, LostNodes, Queue};
 use crate::records::{self, Writes};
 use crate::service::{Command, Shared};
 use crate::signals;
@@ -29,6 +29,7 @@ mod claims;
 mod gang;
 mod reclaim;
 mod sessions;
+mod unreachable;
 
 /// Statuses dealt with in one turn at the most.
 const MOST_UPDATES: usize = 4096;
@@ -81,6 +82,7 @@ pub(crate) struct Shell {
     /// Executors that are there.
     lines: sessions::Lines,
     now: fn() -> Timestamp,
+    lost_nodes: LostNodes,
 }
 
 /// How long what no element takes is not to be offered again. A launch without a verdict may be
@@ -119,7 +121,12 @@ struct Turn {
 }
 
 impl Shell {
-    pub(crate) fn new(session: Session, shared: Arc<Shared>, now: fn() -> Timestamp) -> Self {
+    pub(crate) fn new(
+        session: Session,
+        shared: Arc<Shared>,
+        now: fn() -> Timestamp,
+        lost_nodes: LostNodes,
+    ) -> Self {
         Self {
             session,
             shared,
@@ -138,6 +145,7 @@ impl Shell {
             demand_again: None,
             lines: sessions::Lines::default(),
             now,
+            lost_nodes,
         }
     }
 
@@ -197,6 +205,7 @@ impl Shell {
                     .filter(|it| it.replaceable.is_some());
                 let away: Vec<RunId> = away.map(|it| it.run.clone()).collect();
                 self.connected(connected, turn).await?;
+                self.mark_unreachable(None);
                 self.give_up(&away);
             }
             Event::Replaceable(away) => self.give_up(&away.runs),
@@ -209,7 +218,8 @@ impl Shell {
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "batch lost its stream"),
             Event::Reclaim(notice) => self.make_room(notice),
-            Event::Rescinded(_) | Event::AgentChanged(_) => {}
+            Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
+            Event::Rescinded(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}
         }
@@ -240,6 +250,7 @@ impl Shell {
         let now = (self.now)();
         turn.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
+            fresh.set_lost_nodes(self.lost_nodes);
             for job in jobs {
                 fresh.insert(job);
             }
@@ -324,7 +335,7 @@ impl Shell {
         let plan = self
             .shared
             .read(|queue| queue.find(name).ok().map(Plan::of))?;
-        let plan = Arc::new(plan);
+        let plan = Arc::new(self.fenced(plan));
         self.plans.insert(name.to_owned(), Arc::clone(&plan));
         Some(plan)
     }

@@ -15,8 +15,10 @@ use crate::records;
 mod conditions;
 mod details;
 mod gangs;
+mod names;
 mod reclaim;
 mod sessions;
+mod unreachable;
 
 const NOW: Timestamp = Timestamp(1_000);
 

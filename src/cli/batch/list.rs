@@ -248,7 +248,8 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
 #[must_use]
 pub fn amiss(state: JobState, reason: &str) -> String {
     use JobState::{Cancelled, Completed, Running};
-    if matches!(state, Running | Completed | Cancelled) {
+    let is_unknown = state == Running && reason == Code::NodeUnreachable.as_str();
+    if matches!(state, Running | Completed | Cancelled) && !is_unknown {
         return String::new();
     }
     match reason {

@@ -102,6 +102,7 @@ impl Queue {
         if job.spec.gang {
             positions = (0..job.elements.len()).collect();
         }
+        self.check_reachable(number, &positions)?;
         let states = positions.into_iter().filter_map(|at| {
             let element = job.elements.get(at)?;
             let goes = element.state == State::Running || element.state.is_final();

@@ -19,7 +19,7 @@ impl Queue {
                 attempt: run.attempt,
                 sequence: 0,
                 phase: TaskPhase::Lost,
-                reason: Some(Code::Replaced),
+                reason: Some(self.lost_nodes.reason()),
                 message: "its node was unreachable for too long".to_owned(),
                 source: StatusSource::Master,
                 at: now,
@@ -52,7 +52,8 @@ impl Queue {
                 && it.attempt() == update.attempt
                 && it.requeues < MOST_REQUEUES
         });
-        let may_repeat = job.spec.ends.as_ref().is_none_or(|ends| !ends.no_requeue);
+        let may_repeat = job.spec.ends.as_ref().is_none_or(|ends| !ends.no_requeue)
+            && !self.lost_nodes.forbids_requeue(update.reason);
         let states: Vec<State> = job.elements.iter().map(|it| it.state).collect();
         if !was_being_ended || !may_repeat || !states.contains(&State::Failed) {
             return;

@@ -1,6 +1,8 @@
-//! What people name: jobs by a prefix, elements by a range; and the cancelling of what they named.
+//! Resolves job names and element ranges, and cancels what they select.
 //!
-//! A job's id is its name and a number: `train-41`. The name alone means the one job that has it.
+//! A job's id is its name and a number: `train-41`. The order of matching is the id, the number,
+//! an element (`41_7`), the name, and last a prefix. The id or number of a forgotten job is never
+//! tried as a prefix.
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId, TaskId};
@@ -22,8 +24,9 @@ impl Queue {
     pub fn find(&self, name: &str) -> Result<&Job, Refused> {
         let number = match self.by_name.get(name) {
             Some(number) => *number,
-            None => match self.called(name).or_else(|| self.numbered(name)) {
+            None => match self.numbered(name).or_else(|| self.called(name)) {
                 Some(number) => number,
+                None if self.is_forgotten(name) => return Err(no_job(name)),
                 None => self.by_prefix(name)?,
             },
         };
@@ -51,8 +54,26 @@ impl Queue {
 
     /// A job by its number alone, as Slurm names jobs.
     fn numbered(&self, name: &str) -> Option<u64> {
-        let number = name.parse().ok()?;
-        self.jobs.contains_key(&number).then_some(number)
+        read_number(name).filter(|number| self.jobs.contains_key(number))
+    }
+
+    /// Whether `name` could be the id or number of a job that the queue no longer holds.
+    fn is_forgotten(&self, name: &str) -> bool {
+        let number = read_number(name.rsplit_once('-').map_or(name, |(_, number)| number));
+        number.is_some_and(|it| (1..self.next_number).contains(&it) && !self.jobs.contains_key(&it))
+    }
+
+    /// Splits `train-41/1-3`, `train-41_7` or `41_7` into a job and its elements.
+    #[must_use]
+    pub fn split<'a>(&self, selector: &'a str) -> (&'a str, Option<&'a str>) {
+        let by_underscore = || {
+            let (job, range) = selector.rsplit_once('_')?;
+            let is_range = range.starts_with(|first: char| first.is_ascii_digit())
+                && !range.contains(char::is_alphabetic);
+            (is_range && self.is_id(job) && !self.is_id(selector)).then_some((job, range))
+        };
+        let split = selector.split_once('/').or_else(by_underscore);
+        split.map_or((selector, None), |(job, range)| (job, Some(range)))
     }
 
     fn is_id(&self, name: &str) -> bool {
@@ -90,10 +111,7 @@ impl Queue {
             .collect();
         match matches.as_slice() {
             [(_, number)] => Ok(**number),
-            [] => Err(Refused::new(
-                Code::NotFound,
-                format!("no job '{prefix}'; `mete batch list -A` shows all there are"),
-            )),
+            [] => Err(no_job(prefix)),
             several => {
                 let names: Vec<&str> = several
                     .iter()
@@ -162,16 +180,21 @@ impl Queue {
         Ok(kills)
     }
 
-    /// `train-41`, `train-41/7`, `train-41/1-3`, and `train-41_7` on input.
+    /// The job and the positions of the elements that a selector names.
     pub(super) fn select(&self, selector: &str) -> Result<(u64, Vec<usize>), Refused> {
-        let (name, range) = match selector.split_once('/') {
-            Some((name, range)) => (name, Some(range)),
-            None => match selector.rsplit_once('_') {
-                Some((name, range)) if self.is_id(name) => (name, Some(range)),
-                _ => (selector, None),
-            },
-        };
+        let (name, range) = self.split(selector);
         let job = self.named(name)?;
+        // `41_2-50` may also be the id of a later job named `41_2`, which has been forgotten.
+        if let Some(range) = range.filter(|_| !selector.contains('/'))
+            && let Some(last) = range.split_once('-').and_then(|(_, it)| read_number(it))
+            && last > job.number
+            && self.is_forgotten(selector)
+        {
+            let detail = format!(
+                "'{selector}' may be a job that ended long ago; for elements, write {name}/{range}"
+            );
+            return Err(Refused::new(Code::Ambiguous, detail));
+        }
         let Some(range) = range else {
             return Ok((job.number, (0..job.elements.len()).collect()));
         };
@@ -189,6 +212,17 @@ impl Queue {
         }
         Ok((job.number, positions))
     }
+}
+
+/// A job number as it is printed: `01` and `+1` are none.
+fn read_number(text: &str) -> Option<u64> {
+    let number: u64 = text.parse().ok()?;
+    (number.to_string() == text).then_some(number)
+}
+
+fn no_job(name: &str) -> Refused {
+    let detail = format!("no job '{name}'; `mete batch list -A` shows all there are");
+    Refused::new(Code::NotFound, detail)
 }
 
 pub(super) fn run_of(job: &Job, at: usize) -> Option<RunId> {

@@ -91,7 +91,7 @@ impl Map {
 }
 
 impl Shell {
-    /// Members of gangs whose node has been away for too long are waited for no more.
+    /// Stops waiting for runs that the broker has declared replaceable.
     pub(super) fn give_up(&self, runs: &[RunId]) {
         let now = (self.now)();
         self.shared.change(|queue| queue.give_up(runs, now));
