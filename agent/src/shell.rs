@@ -146,14 +146,14 @@ impl NodeHost {
             }),
             RuntimeEvent::Ended { run, ended } => {
                 let end = ending::run_end(ended);
-                self.write_end(run, &end);
+                self.write_end(run, &end, ended.log_bytes_dropped);
                 self.equipment.ended(key, end)
             }
         }
     }
 
     /// Leaves the way a run ended beside its logs, for readers that come when it is forgotten.
-    fn write_end(&self, run: &RunName, end: &RunEnd) {
+    fn write_end(&self, run: &RunName, end: &RunEnd, dropped_bytes: u64) {
         let (reason, exit) = match &end.ending {
             crate::core::Ending::Code(code) => {
                 (format!("exit {code}"), Some(mete_model::Exit::Code(*code)))
@@ -176,6 +176,11 @@ impl NodeHost {
             reason,
             phase: 0,
             exit: exit.map(mete_proto::convert::write_exit),
+            incomplete: match dropped_bytes {
+                0 => String::new(),
+                bytes => format!("{bytes} bytes were dropped because the node's disk was full"),
+            },
+            log_bytes: crate::runtime::logs::size(&log_directory(&self.state_directory, run)),
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
@@ -193,6 +198,7 @@ impl NodeHost {
             }
             Err(why) => {
                 let end = RunEnd::bare(crate::core::Ending::ExecFailed(why));
+                self.write_end(&run_name(&start.key), &end, 0);
                 let ended = self.equipment.ended(start.key, end);
                 self.own_events.extend(ended);
             }

@@ -132,6 +132,7 @@ impl NodeClient {
             backoff: Backoff::default(),
             failures: 0,
             ended: false,
+            incomplete: String::new(),
         }
     }
 }
@@ -147,6 +148,7 @@ pub struct Logs {
     backoff: Backoff,
     failures: u32,
     ended: bool,
+    incomplete: String,
 }
 
 impl Logs {
@@ -154,6 +156,12 @@ impl Logs {
     #[must_use]
     pub fn position(&self) -> &[u8] {
         &self.position
+    }
+
+    /// After [`LogChunk::End`], why output is or may be missing, if the agent knows of a loss.
+    #[must_use]
+    pub fn incomplete(&self) -> Option<&str> {
+        (!self.incomplete.is_empty()).then_some(&self.incomplete)
     }
 
     /// The next piece; `None` after [`LogChunk::End`].
@@ -207,6 +215,9 @@ impl Logs {
         };
         if !message.position.is_empty() {
             self.position = message.position.into();
+        }
+        if let Some(pb::log_chunk::Chunk::End(end)) = &message.chunk {
+            self.incomplete.clone_from(&end.incomplete);
         }
         Ok(message.chunk.and_then(chunk_from))
     }

@@ -58,11 +58,12 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
     if subject == Subject::Job && nothing {
         // The master sees only what was asked of it; what the job itself holds back, batch knows.
         // A job of another framework has no more to tell.
-        if let Ok((row, _, elements)) = batch::show::get(client, &why.name).await
-            && elements.iter().any(|it| it.state() == JobState::Pending)
-        {
-            answer.reasons.splice(0..0, held_back(&row));
-            answer.helps.splice(0..0, unblock(&row));
+        if let Ok((row, spec, elements)) = batch::show::get(client, &why.name).await {
+            if elements.iter().any(|it| it.state() == JobState::Pending) {
+                answer.reasons.splice(0..0, held_back(&row));
+                answer.helps.splice(0..0, unblock(&row));
+            }
+            batch::unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
         }
     }
     Ok(answer)
@@ -164,7 +165,8 @@ fn amiss(answer: &ExplainResponse) -> String {
     let said = first.map_or_else(String::new, |first| {
         format!(": {} {}", first.code, first.detail)
     });
-    if AMISS.contains(&answer.state.as_str()) {
+    let is_unknown = first.is_some_and(|first| first.code == Code::NodeUnreachable.as_str());
+    if AMISS.contains(&answer.state.as_str()) || is_unknown {
         format!("is {}{said}", answer.state.replace('_', " "))
     } else {
         String::new()

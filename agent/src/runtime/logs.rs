@@ -37,6 +37,13 @@ pub fn file_path(directory: &Path, number: u32) -> PathBuf {
     }
 }
 
+/// The total size of a log's files.
+#[must_use]
+pub fn size(directory: &Path) -> u64 {
+    let files = (0..=MOST_FILES).map(|number| std::fs::metadata(file_path(directory, number)));
+    files.map_while(Result::ok).map(|file| file.len()).sum()
+}
+
 /// A place in a log that survives rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {

@@ -113,13 +113,12 @@ impl NodeApi {
         driver::ledger(&self.questions).await.ok_or_else(stopping)
     }
 
-    async fn phase(&self, key: RunKey) -> Option<TaskPhase> {
+    /// `None` for a run that the agent does not hold.
+    async fn phase(&self, key: RunKey) -> Result<Option<TaskPhase>, Status> {
         let (reply, answer) = oneshot::channel();
-        self.questions
-            .send(Question::Phase(key, reply))
-            .await
-            .ok()?;
-        answer.await.ok()?
+        let asked = self.questions.send(Question::Phase(key, reply)).await;
+        asked.map_err(|_closed| stopping())?;
+        answer.await.map_err(|_closed| stopping())
     }
 }
 
@@ -189,7 +188,7 @@ impl NodeService for NodeApi {
             return Err(invalid_field("resume", fault));
         }
         let run = run_name(&key);
-        let known = self.phase(key.clone()).await.is_some();
+        let known = self.phase(key.clone()).await?.is_some();
         if !known && !task_directory(&self.state_directory, &run).exists() {
             let detail = format!(
                 "no log of run {} on node {}: it never ran here, or its log was removed by \
@@ -324,7 +323,10 @@ impl Follower {
     async fn run(mut self) {
         loop {
             // Asked before reading, so that what the run wrote last is never missed.
-            let phase = self.phase().await;
+            let phase = match self.phase().await {
+                Ok(phase) => phase,
+                Err(stopping) => return drop(self.sender.send(Err(stopping)).await),
+            };
             let over = phase.is_none_or(TaskPhase::is_terminal);
             match self.send_all().await {
                 Ok(true) => {}
@@ -360,27 +362,45 @@ impl Follower {
         }
     }
 
-    /// `None`: it is over. Also when the agent stops: then the stream ends and can be taken up
-    /// again.
-    async fn phase(&self) -> Option<TaskPhase> {
+    /// `None` if the run is over. An error means that the agent is stopping; the reader can resume.
+    async fn phase(&self) -> Result<Option<TaskPhase>, Status> {
         if self.end_file().is_some() {
-            return None;
+            return Ok(None);
         }
         self.api.phase(self.key.clone()).await
     }
 
     fn end_file(&self) -> Option<LogEnd> {
         let path = task_directory(&self.api.state_directory, &self.run).join(END_FILE);
-        LogEnd::decode(std::fs::read(path).ok()?.as_slice()).ok()
+        let end = LogEnd::decode(std::fs::read(path).ok()?.as_slice()).ok();
+        // The file is empty while it is being written, and can be after a power cut.
+        end.filter(|end| !end.reason.is_empty())
     }
 
+    /// Neither logs nor the end file are synced, so a power cut can shorten or remove either.
     fn end(&self, over: bool) -> LogEnd {
         match (over, self.end_file()) {
-            (true, Some(end)) => end,
-            (true, None) => LogEnd {
-                reason: "ended".to_owned(),
-                ..LogEnd::default()
-            },
+            (true, Some(mut end)) => {
+                let size = logs::size(&self.api.logs_of(&self.run));
+                if size < end.log_bytes {
+                    end.incomplete = format!(
+                        "its node has only {size} of {} bytes left, perhaps after a power cut",
+                        end.log_bytes
+                    );
+                }
+                end
+            }
+            (true, None) => {
+                let mut end = LogEnd {
+                    reason: "ended".to_owned(),
+                    ..LogEnd::default()
+                };
+                if task_directory(&self.api.state_directory, &self.run).exists() {
+                    "its node has no record of the end, so it may have lost output in a crash"
+                        .clone_into(&mut end.incomplete);
+                }
+                end
+            }
             (false, _) => LogEnd {
                 reason: "end of log so far".to_owned(),
                 ..LogEnd::default()

@@ -517,6 +517,7 @@ fn from_agents() -> Vec<Sample> {
             exit: Some(types::v1::Exit {
                 how: Some(types::v1::exit::How::Code(0)),
             }),
+            ..node::v1::LogEnd::default()
         })),
         position: vec![9; 24].into(),
     };

@@ -3,16 +3,11 @@
 use mete_model::Code;
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
 
-use super::cancel::element_name;
 use crate::args::batch::{Set, Signal};
 use crate::cli::support::client::Client;
 use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::verdicts;
-
-fn names(jobs: &[String]) -> Vec<String> {
-    jobs.iter().map(|job| element_name(job)).collect()
-}
 
 /// What was done, or would be.
 fn word(client: &Client, done: &'static str, would: &'static str) -> &'static str {
@@ -20,7 +15,7 @@ fn word(client: &Client, done: &'static str, would: &'static str) -> &'static st
 }
 
 async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) -> Outcome {
-    let names = names(jobs);
+    let names = jobs.to_vec();
     let request = ChangeRequest {
         jobs: names.clone(),
         changes: Some(changes),
@@ -95,8 +90,7 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
 ///
 /// # Errors
 /// The first one that was refused; `USAGE` when the context is protected and its name is not given.
-pub async fn requeue(client: &Client, jobs: Vec<String>) -> Outcome {
-    let names = names(&jobs);
+pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
     let ending = names.iter().map(|job| format!("job {job} starts anew"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
     let request = RequeueRequest {
@@ -116,7 +110,7 @@ pub async fn requeue(client: &Client, jobs: Vec<String>) -> Outcome {
 /// # Errors
 /// The first job that did not get it.
 pub async fn signal(client: &Client, flags: Signal) -> Outcome {
-    let names = names(&flags.jobs);
+    let names = flags.jobs;
     let request = SignalRequest {
         jobs: names.clone(),
         signal: flags.signal.into(),

@@ -3,7 +3,6 @@
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 
-use super::cancel::element_name;
 use super::logs::{label, source};
 use super::{list, show};
 use crate::args::sessions::BatchExec;
@@ -20,7 +19,7 @@ const MOST_NAMED: usize = 8;
 /// # Errors
 /// Exit 125 when the command did not run for our reasons.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
-    let place = place(client, &element_name(&flags.job)).await;
+    let place = place(client, &flags.job).await;
     let place = place.map_err(CliError::of_ours)?;
     sessions::exec::exec(client, &place, flags.beside, flags.command).await
 }

@@ -6,8 +6,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow};
 use tokio::task::JoinSet;
 
-use super::cancel::element_name;
-use super::{ending, session, show};
+use super::{ending, session, show, unreachable};
 use crate::args::batch::Logs;
 use crate::cli::support::client::{Client, Cluster};
 use crate::cli::support::error::{CliError, Outcome};
@@ -41,7 +40,6 @@ async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> 
 /// # Errors
 /// The refusal; `NOT_FOUND` when nothing of the job has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
-    flags.job = element_name(&flags.job);
     let (row, spec, elements) = show::get(client, &flags.job).await?;
     if spec.reuse > 0 {
         return of_executors(client, flags, row.in_session).await;
@@ -55,10 +53,12 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
             "-- its output goes to {file} in {place} on its node --"
         ));
     }
-    if let Some(dropped) = show::dropped(&elements) {
-        note(&format!(
-            "-- no log can be found of some elements: {dropped} --"
-        ));
+    let mut missing = show::dropped(&elements).map(|dropped| {
+        let sentence = format!("no log can be found of some elements: {dropped}");
+        CliError::new(Code::LogIncomplete, sentence)
+    });
+    if let Some(unknown) = unreachable::summary(&elements) {
+        note(&format!("-- {unknown} --"));
     }
     let mut sources = Vec::new();
     for element in &elements {
@@ -71,15 +71,18 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     }
     if flags.reading.follow && row.ended_ms == 0 && (row.array || sources.is_empty()) {
         // Elements that begin later are followed too.
-        let only = flags
-            .job
-            .split_once('/')
-            .and_then(|(_, index)| index.parse().ok());
+        let only = match elements.as_slice() {
+            [only] if row.elements > 1 || flags.job.contains('/') => Some(only.index),
+            _ => None,
+        };
         flags.reading.prefix |= row.array && only.is_none();
         return super::run::attach(client, &row.job, only, flags).await;
     }
     if sources.is_empty() {
-        return Err(nothing(client, &row).await);
+        return Err(match missing {
+            Some(missing) => missing,
+            None => nothing(client, &row).await,
+        });
     }
     let mut reading = flags.reading;
     reading.prefix |= sources.len() > 1;
@@ -98,7 +101,13 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     for source in sources {
         copies.add(source);
     }
-    while copies.step().await? {}
+    while let Some((_, copied)) = copies.step().await {
+        // The other elements' logs are still delivered; the last error is the command's.
+        if let Some(earlier) = copied.err().and_then(|error| missing.replace(error)) {
+            note(&format!("-- {} --", earlier.sentence));
+        }
+    }
+    missing.map_or(Ok(()), Err)?;
     if flags.exit_code {
         let (row, _, _) = show::get(client, &flags.job).await?;
         return Ok(ending::of_row(&row).code);
@@ -172,7 +181,7 @@ pub struct Copies {
     how: Copying,
     say_end: bool,
     waiting: VecDeque<Source>,
-    running: JoinSet<Outcome>,
+    running: JoinSet<(Source, Outcome)>,
 }
 
 impl Copies {
@@ -194,12 +203,6 @@ impl Copies {
         self.fill();
     }
 
-    /// Says whether all have ended.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.running.is_empty()
-    }
-
     fn fill(&mut self) {
         while self.running.len() < MOST_READ {
             let Some(source) = self.waiting.pop_front() else {
@@ -207,31 +210,21 @@ impl Copies {
             };
             let (cluster, how, say) = (self.cluster.clone(), self.how.clone(), self.say_end);
             self.running.spawn(async move {
-                let label = source.label.clone();
-                let end = copy(&cluster, source, how).await?;
-                if say {
-                    say_end(&label, &end);
+                let end = copy(&cluster, source.clone(), how).await;
+                if say && let Ok(end) = &end {
+                    say_end(&source.label, end);
                 }
-                Ok(())
+                (source, end.map(drop))
             });
         }
     }
 
-    /// Waits for one to end; `false` when there is none. May be dropped while it waits.
-    ///
-    /// # Errors
-    /// The first one that could not be read; the others go on.
-    pub async fn step(&mut self) -> Outcome<bool> {
+    /// Waits for one to end, and returns whether all of it was delivered; `None` when there is
+    /// none. May be dropped while it waits.
+    pub async fn step(&mut self) -> Option<(Source, Outcome)> {
         self.fill();
-        match self.running.join_next().await {
-            None => Ok(false),
-            Some(Ok(Ok(()))) => Ok(true),
-            Some(Ok(Err(error))) => Err(error),
-            Some(Err(broken)) => Err(CliError::new(
-                Code::Internal,
-                format!("reading a log failed: {broken}"),
-            )),
-        }
+        let joined = self.running.join_next().await?;
+        Some(joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
     }
 }
 

@@ -16,6 +16,7 @@ mod interactive;
 pub mod job;
 pub mod list;
 pub mod logs;
+mod missing;
 pub mod preflight;
 pub mod remote;
 pub mod rules;
@@ -26,6 +27,7 @@ pub mod show;
 pub mod slurm;
 pub mod stats;
 pub mod submit;
+pub mod unreachable;
 pub mod wait;
 
 use super::support::client::Client;

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::ending::{self, By, Ending};
 use super::following::Following;
 use super::logs::{Copies, label, launch_failure, source};
-use super::{cancel, dry_run, interactive, job, show, submit};
+use super::missing::MissingOutput;
+use super::{cancel, dry_run, interactive, job, show, submit, unreachable};
 use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
 use crate::cli::support::client::Client;
@@ -27,16 +28,14 @@ const SAY_WHY: Duration = Duration::from_secs(3);
 /// How often a line that says what is waited for is drawn again.
 const TICK: Duration = Duration::from_millis(500);
 
-/// How long after the end logs may still come.
-const LAST_LOGS: Duration = Duration::from_secs(30);
-
 /// How long after the first Ctrl-C a second one still cancels.
 const SECOND_CHANCE: Duration = Duration::from_secs(2);
 
 /// Submits and follows.
 ///
 /// # Errors
-/// Exit 125 when the command did not run for our reasons, 2 for a job that was not well formed.
+/// Exit 125 when the command did not run for our reasons or its output is missing, 2 for a job that
+/// was not well formed.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job::spec(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
@@ -174,8 +173,7 @@ struct Spectator<'a> {
     /// The last element that was heard of; the only one if the job is no array.
     element: Option<Element>,
     progress: Progress,
-    /// Why output that came was not written.
-    unwritten: Option<CliError>,
+    missing: MissingOutput,
     /// A Ctrl-C only ends the watching: the job is not this call's.
     only_leaves: bool,
     /// Only this element of the array.
@@ -195,7 +193,7 @@ impl<'a> Spectator<'a> {
             row: None,
             element: None,
             progress: Progress::new(client.globals.progress, job, "Ctrl-C leaves it"),
-            unwritten: None,
+            missing: MissingOutput::default(),
             only_leaves: false,
             only: None,
             feeds: false,
@@ -216,11 +214,7 @@ impl<'a> Spectator<'a> {
                     Some(change) => self.take(change)?,
                     None => break,
                 },
-                step = self.copies.step(), if !self.copies.is_empty() => {
-                    if let Err(error) = step {
-                        self.miss(error);
-                    }
-                }
+                Some((source, copied)) = self.copies.step() => self.missing.record(&source, copied),
                 _ = why.tick() => self.say_why().await,
                 _ = ticks.tick() => {
                     if self.row.as_ref().is_none_or(|row| row.started_ms == 0) {
@@ -236,7 +230,16 @@ impl<'a> Spectator<'a> {
                 }
             }
         }
-        self.last_logs().await;
+        // The job is over, but its last output may still be on its way.
+        loop {
+            tokio::select! {
+                step = self.copies.step() => match step {
+                    Some((source, copied)) => self.missing.record(&source, copied),
+                    None => break,
+                },
+                _ = tokio::signal::ctrl_c() => return Ok(Watched::Left),
+            }
+        }
         let row = self.row.clone().ok_or_else(|| {
             CliError::new(mete_model::Code::NotFound, format!("no job '{}'", self.job))
         })?;
@@ -244,20 +247,19 @@ impl<'a> Spectator<'a> {
             Some(element) if !row.array => ending::of_element(element),
             Some(_) | None => ending::of_row(&row),
         };
-        match self.unwritten {
-            // Success would say that the output is there.
-            Some(error) if ending.code == 0 => {
-                Err(error.fact(format!("the job {} has ended well", self.job)))
+        let state = super::list::shown(row.state());
+        let fact = format!("job {} is {state}", self.job);
+        match self.missing.into_error() {
+            Some(error) if self.only_leaves => Err(error.fact(fact)),
+            // A failed command keeps its own code; success would claim that the output is there.
+            Some(error) if ending.code == 0 && error.is(mete_model::Code::File) => {
+                Err(error.fact(fact))
             }
-            _ => Ok(Watched::Over(Box::new(row), ending)),
-        }
-    }
-
-    /// A log that cannot be read must not hide how the job ends.
-    fn miss(&mut self, error: CliError) {
-        note(&format!("-- {} --", error.sentence));
-        if error.is(mete_model::Code::File) {
-            self.unwritten.get_or_insert(error);
+            Some(error) if ending.code == 0 => Err(error
+                .fact(fact)
+                .next(format!("mete logs {}", self.job), "try again")
+                .exit(exit::OURS)),
+            Some(_) | None => Ok(Watched::Over(Box::new(row), ending)),
         }
     }
 
@@ -268,13 +270,19 @@ impl<'a> Spectator<'a> {
             self.progress.clear();
         }
         let elements: Vec<Element> = change.elements.into_iter().filter(wanted).collect();
+        if let Some(unknown) = unreachable::summary(&elements) {
+            note(&format!("-- {unknown} --"));
+        }
         for element in elements {
             let begun = element.started_ms != 0 || element.ended_ms != 0;
             let key = (element.index, element.attempt);
-            if begun && self.seen.insert(key) {
+            if (begun || element.details_dropped) && self.seen.insert(key) {
                 let label = label(&row, &element);
+                self.missing.begin(&label, element.attempt);
                 if let Some(said) = launch_failure(&label, &element) {
                     note(&said);
+                } else if element.details_dropped {
+                    self.missing.record_unknown_node(&label, element.attempt);
                 } else if !element.node_address.is_empty() {
                     let place = source(&row, &element, false)?;
                     if std::mem::take(&mut self.feeds) {
@@ -355,25 +363,6 @@ impl<'a> Spectator<'a> {
         note(&format!("-- cancelling {} --", self.job));
         if let Err(error) = cancel::cancel_quietly(self.client, &self.job).await {
             note(&error.to_string());
-        }
-    }
-
-    /// The job is over: what it wrote last is still on its way.
-    async fn last_logs(&mut self) {
-        let deadline = Instant::now() + LAST_LOGS;
-        loop {
-            match tokio::time::timeout_at(deadline, self.copies.step()).await {
-                Ok(Ok(true)) => {}
-                Ok(Ok(false)) => return,
-                Ok(Err(error)) => self.miss(error),
-                Err(_late) => {
-                    return note(&format!(
-                        "-- logs are still coming after {}s; all of them: mete logs {} --",
-                        LAST_LOGS.as_secs(),
-                        self.job
-                    ));
-                }
-            }
         }
     }
 }

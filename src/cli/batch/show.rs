@@ -7,8 +7,7 @@ use mete_proto::convert::write_band;
 use mete_proto::explain::v1::Subject;
 use serde_json::{Value, json};
 
-use super::cancel::element_name;
-use super::{job, list};
+use super::{job, list, unreachable};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, print_checked};
@@ -23,7 +22,7 @@ const MOST_SHOWN: usize = 20;
 /// # Errors
 /// The refusal.
 pub async fn show(client: &Client, name: &str) -> Outcome {
-    let whole = whole(client, &element_name(name)).await?;
+    let whole = whole(client, name).await?;
     let (row, spec, elements) = (whole.row, whole.spec, whole.elements);
     let reason = waiting_reason(client, &row).await;
     let mut item = list::facts(&row);
@@ -175,6 +174,10 @@ fn text(
         ("job", row.job.clone()),
         ("state", list::shown(row.state())),
         ("reason", row.reason.clone()),
+        (
+            "warning",
+            unreachable::summary_with_limit(elements, spec.time_limit_ms).unwrap_or_default(),
+        ),
         ("exit", list::exit(row)),
         ("user", row.user.clone()),
         ("role", row.role.clone()),

@@ -5,7 +5,6 @@ use mete_proto::batch::v1::{Element, JobSpec};
 use mete_proto::types::v1::{Shape, Usage};
 use serde_json::{Value, json};
 
-use super::cancel::element_name;
 use super::show;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::Outcome;
@@ -38,7 +37,7 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
         spec,
         elements,
         past,
-    } = show::whole(client, &element_name(name)).await?;
+    } = show::whole(client, name).await?;
     let measured = elements.iter().filter(|element| element.usage.is_some());
     let measured = measured.count();
     let stats = measure(&spec, &elements);

@@ -88,7 +88,8 @@ pub struct Copying {
 /// answers at another address by now is asked there.
 ///
 /// # Errors
-/// The agent's refusal, or `UNREACHABLE` when not following.
+/// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
+/// `LOG_INCOMPLETE` after the last line if the agent has lost output.
 pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcome<LogEnd> {
     let mut position = Vec::new();
     let since_ms = how
@@ -111,26 +112,32 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
                         return Ok(end("nobody reads any more"));
                     }
                 }
-                Ok(Some(LogChunk::End(end))) => return Ok(end),
-                Ok(None) => return Ok(end("the agent said no more")),
+                Ok(Some(LogChunk::End(end))) => {
+                    return logs.incomplete().map_or(Ok(end), |why| {
+                        let sentence = format!("the log of {} is incomplete: {why}", source.label);
+                        Err(CliError::new(Code::LogIncomplete, sentence))
+                    });
+                }
+                Ok(None) => break mete_sdk::Error::Closed,
                 Err(error) => break error,
             }
         };
         position = logs.position().to_vec();
-        if !matches!(error, mete_sdk::Error::Unavailable(_)) {
+        let is_silent = matches!(error, mete_sdk::Error::Unavailable(_));
+        if !is_silent && error.code() != Some(Code::NotFound) {
             return Err(from_sdk(&source, &error));
         }
         let asked = source.node_address.clone();
         let over = look_again(cluster, &mut source).await;
         if source.node_address != asked {
-            // Its agent listens somewhere else now, and has all of it, also of a task that is over.
+            // Its agent listens somewhere else now, or this attempt ran on another node.
             continue;
         }
-        if !how.reading.follow {
-            return Err(from_sdk(&source, &error));
+        if let Some(fact) = over {
+            return Err(from_sdk(&source, &error).fact(fact));
         }
-        if let Some(end) = over {
-            return Ok(end);
+        if !is_silent || !how.reading.follow {
+            return Err(from_sdk(&source, &error));
         }
         if !told {
             note(&format!(
@@ -190,35 +197,36 @@ fn end(reason: &str) -> LogEnd {
     }
 }
 
-/// Asks the masters what became of a task whose node is silent; `Some` when it is over. Its agent
-/// may meanwhile listen somewhere else.
-async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<LogEnd> {
+/// Asks the masters about a task whose log cannot be read, and updates its agent's address. Returns
+/// what became of the task if there is no reason to wait for it any longer.
+async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<String> {
     let name = format!("{}/{}", source.framework_id, source.run);
     let task = match cluster.get(Kind::Task, &name).await {
         Ok((_, object)) => match object.object {
             Some(Row::Task(task)) => task,
             _ => return None,
         },
-        Err(error) if error.is(Code::NotFound) => return Some(end("its task is no longer known")),
+        Err(error) if error.is(Code::NotFound) => {
+            return Some("the masters no longer know its task".to_owned());
+        }
         Err(_) => return None,
     };
     if !task.node_address.is_empty() {
         source.node_address.clone_from(&task.node_address);
     }
-    (task.ended_ms != 0).then(|| lost_end(&task))
+    outcome(&task)
 }
 
-fn lost_end(task: &Task) -> LogEnd {
-    let phase = words::phase(task.phase());
-    let reason = if task.reason.is_empty() {
-        String::new()
-    } else {
-        format!(" ({})", task.reason)
-    };
-    end(&format!(
-        "{phase}{reason}; its node {} is out of reach, the rest is not here",
-        task.node
-    ))
+fn outcome(task: &Task) -> Option<String> {
+    let (node, phase) = (&task.node, words::phase(task.phase()));
+    if task.ended_ms == 0 {
+        let is_given_up = task.replaceable_since_ms != 0;
+        return is_given_up.then(|| format!("node {node} has been unreachable for too long"));
+    }
+    Some(match task.reason.as_str() {
+        "" => format!("its task on node {node} is {phase}"),
+        reason => format!("its task on node {node} is {phase} ({reason})"),
+    })
 }
 
 /// Writes lines in their order; `middle` says that the last one did not end.
@@ -281,13 +289,15 @@ fn as_json(source: &Source, line: &LogLine) -> String {
 
 /// An error of the SDK about this source.
 fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
-    let code = error.code().unwrap_or(Code::Internal);
-    let what = if matches!(error, mete_sdk::Error::Unavailable(_)) {
-        "the agent of its node does not answer".to_owned()
+    let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
+        (
+            Code::Unreachable,
+            "the agent of its node does not answer".to_owned(),
+        )
     } else {
-        error.to_string()
+        (error.code().unwrap_or(Code::Internal), error.to_string())
     };
-    let sentence = format!("the log of {}: {what}", source.label);
+    let sentence = format!("output of {} is missing: {what}", source.label);
     CliError::new(code, sentence).fact(format!("asked the agent at {}", source.node_address))
 }
 
@@ -337,17 +347,18 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_was_lost_says_that_the_rest_of_its_log_is_out_of_reach() {
-        let task = Task {
-            phase: types::TaskPhase::Lost.into(),
-            reason: "AGENT_GONE".to_owned(),
+    fn a_follower_waits_only_for_a_task_that_may_still_count() {
+        let mut task = Task {
+            phase: types::TaskPhase::Running.into(),
             node: "n1".to_owned(),
             ..Task::default()
         };
-        assert!(
-            lost_end(&task)
-                .reason
-                .starts_with("lost (AGENT_GONE); its node n1")
-        );
+        assert_eq!(outcome(&task), None);
+        task.replaceable_since_ms = 1;
+        assert!(outcome(&task).is_some());
+        task.set_phase(types::TaskPhase::Lost);
+        (task.ended_ms, task.reason) = (2, "AGENT_GONE".to_owned());
+        let fact = outcome(&task).expect("it is over");
+        assert_eq!(fact, "its task on node n1 is lost (AGENT_GONE)");
     }
 }
