@@ -25,6 +25,7 @@ mod jobs;
 mod kubernetes;
 mod manual;
 mod mpi;
+mod operations;
 mod quota_scenarios;
 mod quota_settings;
 mod rolling_update;

@@ -405,7 +405,7 @@ fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
     site.mete(&["batch", "wait", "kept-1"]).done();
     full(&["run", "--cpus", "0.1", "--", "echo", "hi"])
         .refused(1, "FILE")
-        .says("has ended well");
+        .says("is COMPLETED");
     let failed = full(&["run", "--cpus", "0.1", "--", "sh", "-c", "echo hi; exit 9"]);
     assert_eq!(failed.code, 9, "{failed}");
 }

@@ -1,0 +1,106 @@
+//! A destructive call reaches only the object that was named.
+
+use mete_proto::admin::v1::RemoveFrameworkRequest;
+use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
+use mete_proto::dial::{Dial, TcpDial};
+
+use super::{finish_job, show, start_job};
+use crate::support::framework::{Raw, runtime};
+use crate::support::{Site, holds, until};
+
+#[test]
+fn removing_a_framework_twice_spares_those_with_longer_names() {
+    let mut site = Site::new();
+    site.start_master();
+    let runtime = runtime();
+    let _sessions = ["spark", "sparkling", "etl-prod"]
+        .map(|name| runtime.block_on(Raw::open(&site, name, "batch")));
+    let remove = |name: &str| {
+        let request = RemoveFrameworkRequest {
+            framework: name.to_owned(),
+            dry_run: false,
+        };
+        let removed = runtime.block_on(async {
+            let channel = TcpDial::default().dial(site.address()).await;
+            let mut admin = AdminServiceClient::new(channel.expect("the master listens"));
+            admin.remove_framework(request).await
+        });
+        removed.map(drop).map_err(|status| status.code())
+    };
+
+    assert_eq!(remove("spark"), Ok(()));
+    assert_eq!(remove("spark"), Err(tonic::Code::NotFound));
+    assert_eq!(remove("etl"), Err(tonic::Code::InvalidArgument));
+    let rm = |name| site.mete(&["framework", "rm", name, "--yes"]);
+    rm("spark").refused(3, "NOT_FOUND");
+    rm("etl").refused(2, "AMBIGUOUS").says("etl-prod");
+
+    // Reading accepts any unique prefix, and removing accepts one that ends inside a word.
+    for prefix in ["sparkl", "etl"] {
+        let shown = site.json(&["framework", "show", prefix]);
+        assert_eq!(shown.one()["state"], "connected");
+    }
+    rm("etl-p").done();
+}
+
+#[test]
+fn a_whole_word_of_a_name_changes_no_node_or_task() {
+    let site = Site::cluster();
+    let job = start_job(&site, &["--name", "train"]);
+    for command in [
+        &["node", "rm", "n1", "--yes"][..],
+        &["node", "drain", "n1", "--deadline", "1s"],
+        &["node", "deactivate", "n1", "--reason", "test"],
+        &["task", "kill", "train"],
+        &["task", "kill", "batch/"],
+    ] {
+        site.mete(command).refused(2, "AMBIGUOUS");
+    }
+    finish_job(&site, &job, 1);
+}
+
+#[test]
+fn removing_a_node_by_its_old_id_spares_its_successor() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &[]);
+    let name = site.node("n1");
+    let node = || site.json(&["node", "show", &name]).one().clone();
+    let old = node()["agent_id"].as_str().expect("an id").to_owned();
+    site.mete(&["node", "rm", &old, "--yes"]).done();
+    let successor = until("the agent to register as a new node", || {
+        let node = node();
+        holds(node["state"] == "ready", || node.to_string()).map(|()| node)
+    });
+
+    site.mete(&["node", "rm", &old, "--yes"]).done();
+
+    let id = successor["agent_id"].as_str().expect("an id");
+    assert_eq!(site.json(&["node", "show", id]).one()["state"], "ready");
+}
+
+#[test]
+fn cancel_ends_the_job_whose_id_was_printed() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    let submit = |flags: &[&str]| {
+        let args = [&["submit", "--hold"], flags, &["--", "true"]].concat();
+        site.mete(&args).done()
+    };
+    let sweep = submit(&["--name", "sweep", "--array", "0-199"]);
+    assert_eq!(sweep, "sweep-1");
+    for name in ["1_2", "01_align"] {
+        let job = submit(&["--name", name]);
+        site.mete(&["batch", "cancel", &job]).done();
+        assert_eq!(show(&site, &job)["state"], "CANCELLED");
+    }
+    assert_eq!(show(&site, &sweep)["pending"], 200);
+
+    site.mete(&["batch", "cancel", "1_7"]).done();
+    assert_eq!(show(&site, &sweep)["pending"], 199);
+    for element in ["1_7", "sweep-1_7"] {
+        let shown = show(&site, element);
+        assert_eq!(shown["elements_list"][0]["state"], "CANCELLED");
+    }
+}

@@ -1,0 +1,79 @@
+//! `run` and `logs` deliver a job's output, or say that it is missing and fail.
+
+use std::path::PathBuf;
+
+use rustix::process::Signal;
+
+use crate::support::reap::entries;
+use crate::support::{Site, holds, until};
+
+#[test]
+fn run_and_logs_fail_when_the_agent_cannot_be_reached() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    site.spawn("client", &["run", "--cpus=0.1", "--", "echo", "hello"]);
+    until("the client to follow its job", || {
+        let said = site.daemon("client").alive()?;
+        holds(said.contains("waits"), || said)
+    });
+    // The client sees the end only when the agent's port is closed.
+    site.signal("client", Signal::STOP);
+    site.start_agent("n1", &[]);
+    site.mete(&["batch", "wait", "1"]).done();
+    site.kill("n1");
+    site.signal("client", Signal::CONT);
+
+    let status = site.daemon("client").wait();
+    let said = site.daemon("client").said();
+    assert_eq!(status.code(), Some(125), "{said}");
+    assert!(
+        said.contains("is missing") && said.contains("is COMPLETED"),
+        "{said}"
+    );
+    for command in [&["logs", "1"][..], &["logs", "-f", "1"]] {
+        site.mete(command).refused(4, "UNREACHABLE");
+    }
+
+    site.restart("n1");
+    site.wait_for_agent("n1");
+    assert_eq!(site.mete(&["logs", "1"]).done(), "hello");
+}
+
+/// The files of this name anywhere below `directory`.
+fn find(directory: PathBuf, name: &str) -> Vec<PathBuf> {
+    if directory.ends_with(name) && directory.is_file() {
+        return vec![directory];
+    }
+    let below = entries(&directory).into_iter();
+    below.flat_map(|entry| find(entry, name)).collect()
+}
+
+#[test]
+fn logs_fails_when_a_power_cut_has_emptied_the_log() {
+    let site = Site::cluster();
+    let run = |command: &[&str]| {
+        let job = site
+            .mete(&[&["submit", "--cpus=0.1", "--"], command].concat())
+            .done();
+        site.mete(&["batch", "wait", &job]).done();
+        job
+    };
+    let (talkative, quiet) = (run(&["echo", "hello"]), run(&["true"]));
+    // Data that was never synced is gone after a power cut, but its files usually remain.
+    let lose = |name: &str| {
+        let files = find(site.path("n1/tasks"), name);
+        assert_eq!(files.len(), 2, "{files:?}");
+        files
+            .iter()
+            .for_each(|file| std::fs::write(file, "").expect("it is writable"));
+    };
+
+    lose("log");
+    site.mete(&["logs", &talkative])
+        .refused(1, "LOG_INCOMPLETE");
+    assert_eq!(site.mete(&["logs", &quiet]).done(), "");
+    lose("end");
+    site.mete(&["logs", &talkative])
+        .refused(1, "LOG_INCOMPLETE");
+}
