@@ -18,6 +18,9 @@ use crate::request::Refusal;
 const MIN_RETRY: u64 = 500;
 const MAX_RETRY: u64 = 5_000;
 
+/// A rebooted node waits for at most this many heartbeat intervals, however long the timeout is.
+const MAX_MISSED_HEARTBEATS: u64 = 5;
+
 const MAX_RIVALS: usize = 64;
 
 /// Tells agent processes with one key apart: the epoch rises with every start.
@@ -81,7 +84,10 @@ impl LeaderTerm {
         now: Now,
     ) -> Option<Refusal> {
         let (name, id) = (&holder.node_name, holder.id);
+        let max_wait = self.timing.beacon.0.saturating_mul(MAX_MISSED_HEARTBEATS);
+        let excess = self.timing.silence.0.saturating_sub(max_wait);
         let left = self.presence.awaited_for(id, now.monotonic)?;
+        let left = left.checked_sub(excess)?;
         let link = self.presence.link(id);
         let Some(link) = link.and_then(|link| self.links.get_mut(&link)) else {
             // After a leader change or a restart, the original gets time to return to its runs.

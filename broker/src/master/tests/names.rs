@@ -174,3 +174,15 @@ fn as_long_as_the_loss_cannot_be_logged_nobody_takes_the_place() {
     assert!(matches!(agent.hears()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
+
+#[test]
+fn a_long_heartbeat_timeout_does_not_keep_a_rebooted_node_out() {
+    let mut world = World::new();
+    let (agent, _framework) = world.running();
+    let hour = mete_model::Span::seconds(3600);
+    let restarted = world.restart_with(|config| config.timing.silence = hour);
+    let mut world = restarted.unwrap();
+    world.pass(20_000);
+    let answer = register(&mut world, agent.key, "other", "");
+    assert!(matches!(answer[0], Message::Welcome(_)));
+}
