@@ -27,6 +27,8 @@ pub use generated::mete::*;
 pub mod call_stream;
 pub mod convert;
 pub mod dial;
+#[doc(hidden)]
+pub mod exec;
 pub mod freshness;
 pub mod gathered;
 pub mod masters;

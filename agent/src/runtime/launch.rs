@@ -8,13 +8,14 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use mete_proto::exec::{Exec, Redirect, is_encoded};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
 use super::desk::Desk;
 use super::fork_server::{ForkServer, Shim};
 use super::leftovers::MARK;
 use super::records::{MOST_BYTES, RunDirectory, held_to_wire, leaf_to_wire};
-use super::{Gate, GrantFile, Launch, view};
+use super::{Gate, GrantFile, Launch, exec, view};
 use crate::device::slice;
 use crate::isolate::{
     Controller, DeviceRule, Isolation, LEAST_MEMORY, Leaf, LeafName, Limits, limit_disk, resctrl,
@@ -175,7 +176,15 @@ fn in_directory(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the file of its grant"))?;
     }
-    let mut spec = spec(site, isolation, launch, (leaf, &held));
+    let (mut prepared, mut redirect) = (None, Redirect::default());
+    if is_encoded(&launch.command) {
+        let decoded = Exec::decode(&launch.command);
+        let decoded = decoded.map_err(|error| NotBorn::NotACommand(error.to_string()))?;
+        redirect = decoded.redirect;
+        prepared = Some(exec::prepare(launch, decoded, leaf).map_err(at("write its script"))?);
+    }
+    let launch = prepared.as_ref().unwrap_or(launch);
+    let mut spec = spec(site, isolation, launch, (leaf, &held), redirect);
     if site.own_view {
         spec.view = Some(view::own(launch).map_err(at("make its /tmp"))?);
     } else if let Some(why) = view::missing(launch) {
@@ -273,6 +282,7 @@ fn spec(
     isolation: &Isolation,
     launch: &Launch,
     (leaf, held): (&Leaf, &Limits),
+    redirect: Redirect,
 ) -> ShimSpec {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let mut environment: BTreeMap<String, String> = launch.edits.environment.clone();
@@ -336,6 +346,9 @@ fn spec(
         stdin: launch.stdin,
         terminal: launch.terminal,
         cache_group: String::new(),
+        redirect_stdout: redirect.stdout,
+        redirect_stderr: redirect.stderr,
+        redirect_append: redirect.append,
     }
 }
 

@@ -43,6 +43,7 @@ pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
 
+mod exec;
 mod fork_server;
 mod found;
 mod reconcile;

@@ -345,7 +345,10 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         Some(exit_record::How::Signal(signal)) => Ending::Signal(*signal),
         Some(exit_record::How::Failure(failure)) => {
             let (stage, text) = (failure.stage.clone(), failure.text.clone());
-            if matches!(failure.stage.as_str(), "execve" | "change directory") {
+            if matches!(
+                failure.stage.as_str(),
+                "execve" | "change directory" | "open the output file"
+            ) {
                 Ending::ExecFailed {
                     stage,
                     errno: failure.errno,

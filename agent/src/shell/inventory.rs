@@ -149,6 +149,8 @@ pub(super) fn describe(
         local.add(&pages);
     }
     let topology = layout::topology(&config.part, machine, listed, &cores);
+    let mut labels = config.labels.clone();
+    labels.insert(mete_proto::exec::LABEL.to_owned(), "1".to_owned());
     Inventory {
         total: Resources {
             cpu: MilliCpu(cpu),
@@ -161,7 +163,7 @@ pub(super) fn describe(
             ..Resources::default()
         },
         devices: all.cloned().collect(),
-        labels: config.labels.clone(),
+        labels,
         topology_epoch,
         boot_id: machine.boot_id.clone(),
         enforcement: enforcement

@@ -7,6 +7,7 @@ use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Shape};
 
 use crate::job::Job;
+use crate::script::needs_exec;
 
 /// The shape of a job's elements.
 pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Faults> {
@@ -14,11 +15,24 @@ pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Faults> {
 }
 
 /// The claim of a job, for `count` tasks in all, in this place among others of its role.
-pub(crate) fn claim(job: &Job, count: u32, priority: i32) -> Result<Claim, Faults> {
-    let claim = types::Claim {
+///
+/// Constraints have a cost (such tasks are never moved), so agents of older releases are excluded
+/// only once one has been seen.
+pub(crate) fn claim(
+    job: &Job,
+    count: u32,
+    priority: i32,
+    has_old_agents: bool,
+) -> Result<Claim, Faults> {
+    let mut claim = types::Claim {
         priority,
         ..written(job, count)
     };
+    if has_old_agents && needs_exec(&job.spec) {
+        let terms = claim.terms.get_or_insert_default();
+        let constraints = terms.constraints.get_or_insert_default();
+        constraints.nodes.push(mete_proto::exec::LABEL.to_owned());
+    }
     let claim = whole(|faults| read_claim(claim, At::root("claim"), faults))?;
     Ok(Claim::from(&claim))
 }

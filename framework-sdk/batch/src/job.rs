@@ -178,6 +178,15 @@ impl Job {
         }
     }
 
+    /// The name as the user gave it.
+    #[must_use]
+    pub fn full_name(&self) -> &str {
+        match self.spec.full_name.as_str() {
+            "" => &self.spec.name,
+            full => full,
+        }
+    }
+
     /// It has indices that mean something.
     #[must_use]
     pub fn is_array(&self) -> bool {

@@ -5,18 +5,33 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_proto::batch::v1::OutputFiles;
+use mete_proto::exec::{ERROR, OUTPUT};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
 use mete_sdk::{Launch, Slot};
 
 use crate::job::Job;
+use crate::launcher;
 use crate::queue::{LAUNCHED, LIMIT, Start};
-use crate::script::OUTPUT;
 use crate::spec::{TIME_LIMIT, task_spec};
+
+/// Slurm's variables that describe the nodes of a job. A gang does not get them, and must not see
+/// those of the job that submitted it.
+const NODE_VARIABLES: [&str; 7] = [
+    "SLURM_JOB_NODELIST",
+    "SLURM_NODELIST",
+    "SLURM_JOB_NUM_NODES",
+    "SLURM_NNODES",
+    "SLURM_PROCID",
+    "SLURM_LOCALID",
+    "SLURM_NODEID",
+];
 
 /// What is the same for all elements of a job.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) spec: Arc<TaskSpec>,
+    /// In a job with a launcher, the spec of every rank but the first.
+    idle: Option<Arc<TaskSpec>>,
     number: u64,
     id: String,
     name: String,
@@ -40,11 +55,21 @@ impl Plan {
         let (first, last) = (job.indices.first(), job.indices.last());
         let first = first.copied().unwrap_or(0);
         let second = job.indices.get(1).copied();
+        let mut spec = task_spec(job);
+        if job.spec.slurm_names {
+            spec.environment
+                .retain(|name, _| !NODE_VARIABLES.contains(&name.as_str()));
+        }
+        let idle = job.spec.launcher.then(|| TaskSpec {
+            command: launcher::IDLE.map(str::to_owned).to_vec(),
+            ..spec.clone()
+        });
         Self {
-            spec: Arc::new(task_spec(job)),
+            spec: Arc::new(spec),
+            idle: idle.map(Arc::new),
             number: job.number,
             id: job.name.clone(),
-            name: job.spec.name.clone(),
+            name: job.full_name().to_owned(),
             user: job.spec.user.clone(),
             files: job.spec.files.clone().unwrap_or_default(),
             array: (
@@ -60,7 +85,9 @@ impl Plan {
 
     /// The launch of one element, at a node.
     pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> Launch {
-        let mut launch = Launch::new(start.run.clone(), Arc::clone(&self.spec));
+        let spec = self.idle.as_ref().filter(|_| start.rank > 0);
+        let spec = Arc::clone(spec.unwrap_or(&self.spec));
+        let mut launch = Launch::new(start.run.clone(), spec);
         let labels = &mut launch.labels;
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
@@ -80,7 +107,7 @@ impl Plan {
         }
         let output = self.path(&self.files.output, start, node);
         let error = self.path(&self.files.error, start, node);
-        for (name, path) in OUTPUT.into_iter().zip([output, error]) {
+        for (name, path) in [OUTPUT, ERROR].into_iter().zip([output, error]) {
             if !path.is_empty() {
                 set(name, path);
             }
@@ -105,7 +132,7 @@ impl Plan {
     }
 
     /// What Slurm tells a job of itself. An element has an id of its own there, `41_7`, which all
-    /// of our commands understand too.
+    /// of our commands understand too. These override what the job inherited from its submitter.
     fn slurm_variables(&self, start: &Start, node: &str) -> BTreeMap<String, String> {
         let number = self.number.to_string();
         let mut all = vec![
@@ -131,23 +158,16 @@ impl Plan {
             ]);
         }
         if !start.together {
-            all.extend([
-                ("SLURM_JOB_NODELIST", node.to_owned()),
-                ("SLURM_NODELIST", node.to_owned()),
-                ("SLURM_JOB_NUM_NODES", "1".to_owned()),
-                ("SLURM_NNODES", "1".to_owned()),
-                ("SLURM_NTASKS", "1".to_owned()),
-                ("SLURM_PROCID", "0".to_owned()),
-                ("SLURM_LOCALID", "0".to_owned()),
-                ("SLURM_NODEID", "0".to_owned()),
-            ]);
+            let values = [node, node, "1", "1", "0", "0", "0"].map(str::to_owned);
+            all.extend(NODE_VARIABLES.into_iter().zip(values));
+            // Only the submitter knows the number of tasks.
+            if !self.spec.environment.contains_key("SLURM_NTASKS") {
+                all.push(("SLURM_NTASKS", "1".to_owned()));
+            }
         }
         all.extend([("SLURM_JOB_ID", id.clone()), ("SLURM_JOBID", id)]);
         let owned = |(name, value): (&str, String)| (name.to_owned(), value);
-        // Who submitted it may know better.
-        let known = &self.spec.environment;
-        let unknown = |(name, _): &(String, String)| !known.contains_key(name);
-        all.into_iter().map(owned).filter(unknown).collect()
+        all.into_iter().map(owned).collect()
     }
 
     /// Fills a pattern such as `%x-%j.out`; `%4a` has at least four digits.
@@ -235,6 +255,21 @@ mod tests {
             };
             assert_eq!(launched(spec)[0]["METE_OUTPUT"], path, "{pattern}");
         }
+    }
+
+    #[test]
+    fn the_jobs_own_variables_override_inherited_ones() {
+        let inherited = ["SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_ARRAY_TASK_ID"];
+        let inherited = inherited.map(|name| (name.to_owned(), "parent".to_owned()));
+        let all = launched(JobSpec {
+            array: "4".to_owned(),
+            slurm_names: true,
+            full_name: "sim #2".to_owned(),
+            environment: inherited.clone().into(),
+            ..JobSpec::default()
+        });
+        let own = inherited.map(|(name, _)| all[0][&name].clone());
+        assert_eq!(own, ["1_4", "sim #2", "4"]);
     }
 
     #[test]

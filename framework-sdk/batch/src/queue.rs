@@ -50,6 +50,7 @@ pub const MOST_JOBS: usize = 10_000;
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
 const MOST_NAME_BYTES: usize = 64;
+const MAX_FULL_NAME_BYTES: usize = 1024;
 /// With the attempts lost to machines it still fits in an element's count of attempts.
 const MOST_RETRIES: u32 = 100;
 
@@ -263,6 +264,12 @@ impl Queue {
                  '.', not '-' or '.' first"
             );
             return Err(Refused::field("spec.name", detail));
+        }
+        if spec.full_name.len() > MAX_FULL_NAME_BYTES || spec.full_name.contains(char::is_control) {
+            let detail = format!(
+                "a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters"
+            );
+            return Err(Refused::field("spec.full_name", detail));
         }
         if spec.retries > MOST_RETRIES {
             let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);

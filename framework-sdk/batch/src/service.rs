@@ -336,7 +336,8 @@ impl Api {
         // What the broker would refuse at the launch must not be taken in: it would never run.
         let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
         crate::spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
-        demand::claim(&job, 1, 0).map_err(|faults| Refused::field("spec", faults.to_string()))?;
+        demand::claim(&job, 1, 0, false)
+            .map_err(|faults| Refused::field("spec", faults.to_string()))?;
         Ok(spec)
     }
 }

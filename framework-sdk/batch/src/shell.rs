@@ -27,6 +27,7 @@ use crate::signals;
 
 mod claims;
 mod gang;
+mod old_agents;
 mod reclaim;
 mod sessions;
 mod unreachable;
@@ -81,6 +82,8 @@ pub(crate) struct Shell {
     demand_again: Option<Timestamp>,
     /// Executors that are there.
     lines: sessions::Lines,
+    /// An offer has come from an agent that cannot run every job.
+    has_old_agents: bool,
     now: fn() -> Timestamp,
     lost_nodes: LostNodes,
 }
@@ -144,6 +147,7 @@ impl Shell {
             killing: None,
             demand_again: None,
             lines: sessions::Lines::default(),
+            has_old_agents: false,
             now,
             lost_nodes,
         }
@@ -287,11 +291,18 @@ impl Shell {
     }
 
     async fn offers(&mut self, offers: Vec<Offer>) -> Result<()> {
+        let unusable = self.claims_on_old_agents(&offers);
         let mut offers = Offers::new(&self.session, offers);
         for claim in offers.claims() {
-            self.fill(&mut offers, claim.as_str());
+            if !unusable.contains(claim.as_str()) {
+                self.fill(&mut offers, claim.as_str());
+            }
         }
-        offers.decline("nothing of the job waits", refusal(&self.in_flight));
+        if unusable.is_empty() {
+            offers.decline("nothing of the job waits", refusal(&self.in_flight));
+        } else {
+            offers.decline("the job needs a newer agent", Refuse::For(AGAIN));
+        }
         let submitted = offers.submit().await?;
         self.settle(&submitted.unsent);
         for accepting in submitted.accepting {

@@ -8,7 +8,7 @@ use mete_sdk::TaskSpec;
 use mete_sdk::model::TaskSpec as RawTaskSpec;
 
 use crate::job::Job;
-use crate::script;
+use crate::{launcher, script};
 
 /// How long a gang waits for a node that is unreachable.
 const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
@@ -37,7 +37,6 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
     {
         return Err("time_min_ms: --signal would come at the start; raise --time-min".to_owned());
     }
-    script::command(&job.spec)?;
     let mut wire = write_spec(&task_spec(job));
     // As they were given, so that each of their faults is named.
     wire.containers = containers(job);
@@ -61,14 +60,15 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
 }
 
 pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
-    // What is at fault was refused when the job came.
-    let command = script::command(&job.spec).unwrap_or_default();
-    let mut spec = TaskSpec::command(&job.spec.name, command)
+    let mut spec = TaskSpec::command(&job.spec.name, script::command(job))
         .working_directory(&job.spec.working_directory)
         .cpu_limit_milli(job.spec.cpu_limit_milli)
-        .pids_limit(job.spec.pids_limit)
-        .env("METE_JOB", &job.name);
+        .pids_limit(job.spec.pids_limit);
     for (name, value) in &job.spec.environment {
+        spec = spec.env(name, value);
+    }
+    spec = spec.env("METE_JOB", &job.name);
+    for (name, value) in launcher::VARIABLES.iter().filter(|_| job.spec.launcher) {
         spec = spec.env(name, value);
     }
     if job.spec.kill_grace_ms > 0 {

@@ -268,7 +268,7 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);
-    let claim = crate::demand::claim(&job, 1, 0).expect("a claim");
+    let claim = crate::demand::claim(&job, 1, 0, false).expect("a claim");
     assert!(
         format!("{claim:?}").contains("container-runtime"),
         "{claim:?}"

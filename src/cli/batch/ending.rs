@@ -82,7 +82,7 @@ const NEVER_RAN: [&str; 5] = [
 /// 127 for a command that was not found, 126 for one that could not be executed, as shells say it.
 #[must_use]
 pub fn not_executed(message: &str) -> u8 {
-    if message.starts_with("change directory") {
+    if message.starts_with("change directory") || message.starts_with("open the output file") {
         return exit::OURS;
     }
     let missing = ["os error 2)", "No such file", "not found"];

@@ -18,8 +18,8 @@ use crate::cli::support::words;
 /// CPUs of an element when nothing is said.
 const USUAL_CPUS: MilliCpu = MilliCpu(500);
 
-/// Longest name made of a command's.
-const NAME_BYTES: usize = 40;
+/// Longest name in a job's id.
+const NAME_BYTES: usize = 64;
 
 /// Variables of the caller that a job gets.
 const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"];
@@ -81,7 +81,9 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
             to.clone_from(from);
         }
     };
-    set(&mut spec.name, &flags.name);
+    if let Some(name) = &flags.name {
+        (spec.name, spec.full_name) = (name.clone(), String::new());
+    }
     set(&mut spec.role, &flags.needs.role);
     set(&mut spec.array, &flags.array);
     if let Some(gang) = flags.gang {
@@ -152,7 +154,8 @@ fn finish(spec: &mut JobSpec) {
         let program = spec.command.first().map(String::as_str);
         // Of an image without registry, tag and digest.
         let last = task.and_then(|image| image.rsplit('/').next()?.split([':', '@']).next());
-        spec.name = name_of(last.or(program).unwrap_or_default());
+        let source = last.or(program).unwrap_or_default().to_owned();
+        name_after(spec, &source);
     }
 }
 
@@ -260,6 +263,23 @@ fn account(accounts: &str, number: &str) -> Option<String> {
         let name = fields.next()?;
         (fields.nth(1)? == number).then(|| name.to_owned())
     })
+}
+
+/// Names a job after a program or a file. A name too long for the id is kept whole beside it.
+pub fn name_after(spec: &mut JobSpec, path: &str) {
+    let base = path.rsplit('/').next().unwrap_or_default();
+    spec.name = name_of(base);
+    if base.len() > NAME_BYTES {
+        base.clone_into(&mut spec.full_name);
+    }
+}
+
+/// Lets a job have any name, as Slurm does: the id gets what fits, and the name is kept whole.
+pub fn keep_name_whole(spec: &mut JobSpec) {
+    let fitted = name_of(&spec.name);
+    if spec.name.len() > NAME_BYTES || fitted != spec.name.trim_end_matches(['-', '.']) {
+        spec.full_name = std::mem::replace(&mut spec.name, fitted);
+    }
 }
 
 /// The command's own name, made fit for a job's.

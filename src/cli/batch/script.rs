@@ -112,10 +112,10 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
         .map_or(name.as_str(), |(stem, _)| stem);
     let mut spec = JobSpec {
         script: text.to_owned(),
-        name: job::name_of(stem),
         command: vec![name.clone()],
         ..JobSpec::default()
     };
+    job::name_after(&mut spec, stem);
     let faulty = |fault: String| {
         let sentence = format!("{}, {fault}", path.display());
         CliError::new(Code::Usage, sentence)
@@ -154,6 +154,9 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
 /// What a line says, with what else is taken from the caller.
 fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     job::apply(flags, spec)?;
+    if flags.name.is_some() {
+        job::keep_name_whole(spec);
+    }
     spec.environment
         .extend(flags.needs.environment.iter().cloned());
     if let Some(directory) = &flags.needs.chdir {
@@ -302,6 +305,19 @@ mod tests {
             (spec.command, spec.script.as_str()),
             (vec!["run-it.sh".to_owned()], text)
         );
+    }
+
+    #[test]
+    fn a_name_that_does_not_fit_the_id_is_kept_whole() {
+        let (fits, long) = ("n".repeat(64), "n".repeat(65));
+        for (given, name, full_name) in [
+            (fits.as_str(), fits.as_str(), ""),
+            (&long, &fits, &long),
+            ("lr=0.1 b", "lr-0.1-b", "lr=0.1 b"),
+        ] {
+            let spec = read_text(&format!("#!/bin/sh\n#SBATCH -J '{given}'\n")).expect("a job");
+            assert_eq!((&*spec.name, &*spec.full_name), (name, full_name));
+        }
     }
 
     #[test]

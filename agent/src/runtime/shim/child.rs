@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
+use mete_proto::exec::Redirect;
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,
 };
@@ -138,6 +139,8 @@ fn prepare(
         .map_err(io::Error::from)
         .map_err(at("give up new privileges"))?;
     std::env::set_current_dir(&spec.working_directory).map_err(at("change directory"))?;
+    // As the task's user, and before the gate: no member of a gang truncates what another wrote.
+    redirect(spec).map_err(at("open the output file"))?;
     // After the change of user, which would clear it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(io::Error::from)
@@ -160,6 +163,19 @@ fn connect(stdin: Option<&OwnedFd>, stdout: &OwnedFd, stderr: &OwnedFd) -> io::R
     }
     rustix::stdio::dup2_stdout(stdout)?;
     Ok(rustix::stdio::dup2_stderr(stderr)?)
+}
+
+/// Replaces stdout and stderr with files, if the spec asks for that.
+fn redirect(spec: &ShimSpec) -> io::Result<()> {
+    let redirect = Redirect {
+        stdout: spec.redirect_stdout,
+        stderr: spec.redirect_stderr,
+        append: spec.redirect_append,
+    };
+    let (stdout, stderr) = redirect.open(|name| spec.environment.get(name))?;
+    stdout.map(rustix::stdio::dup2_stdout).transpose()?;
+    stderr.map(rustix::stdio::dup2_stderr).transpose()?;
+    Ok(())
 }
 
 /// Makes a terminal, which becomes this session's, and gives its other end away.

@@ -201,6 +201,13 @@ impl Queue {
         Ok(())
     }
 
+    /// Has the claim of every unfinished job sent again.
+    pub(crate) fn restate_all(&mut self) {
+        let open = self.jobs.values().filter(|job| !job.is_over());
+        self.restated.extend(open.map(|job| job.name.clone()));
+        self.touch_all_demand();
+    }
+
     /// Jobs whose claim or task differs from what was said of it before.
     pub fn take_restated(&mut self) -> std::collections::BTreeSet<String> {
         std::mem::take(&mut self.restated)

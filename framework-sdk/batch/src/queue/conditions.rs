@@ -535,5 +535,5 @@ impl Queue {
 
 /// Of the same user, under the same name.
 fn is_like(one: &Job, other: &Job) -> bool {
-    one.spec.name == other.spec.name && one.spec.user == other.spec.user
+    one.full_name() == other.full_name() && one.spec.user == other.spec.user
 }

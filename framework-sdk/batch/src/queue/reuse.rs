@@ -63,6 +63,7 @@ impl Queue {
     ) -> Result<(), Refused> {
         let mut spec = wire::JobSpec {
             name: format!("{:.54}-executors", job.spec.name),
+            full_name: String::new(),
             session: Some(wire::Session {
                 max: job.spec.reuse,
                 idle_ms: IDLE,

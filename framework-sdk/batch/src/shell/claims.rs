@@ -88,7 +88,7 @@ impl Shell {
             }
             let claim = self.shared.read(|queue| {
                 let job = queue.find(&name).ok()?;
-                demand::claim(job, count, queue.priority(job)).ok()
+                demand::claim(job, count, queue.priority(job), self.has_old_agents).ok()
             });
             if let Some(claim) = claim {
                 upsert.insert(name, claim);

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mete_proto::batch::v1::RunTask;
+use mete_proto::exec::Exec;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -65,8 +66,13 @@ pub(super) async fn sweep() -> io::Result<()> {
 /// Runs the command to its end, with the variables that are the task's input.
 pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
     let ran = async {
-        let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let exec = Exec::decode(command)?;
+        let (program, arguments) = exec
+            .arguments
+            .split_first()
+            .ok_or(io::ErrorKind::NotFound)?;
         let variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
+        let (stdout, stderr) = exec.redirect.open(|name| variables.get(name))?;
         let work = task.work.clone().unwrap_or_default();
         let mut child = Command::new(program)
             .args(arguments)
@@ -74,6 +80,8 @@ pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
             .env("METE_TASK", work.task)
             .env("METE_ATTEMPT", work.attempt.to_string())
             .stdin(Stdio::null())
+            .stdout(stdout.map_or_else(Stdio::inherit, Stdio::from))
+            .stderr(stderr.map_or_else(Stdio::inherit, Stdio::from))
             .process_group(0)
             .spawn()?;
         child.wait().await

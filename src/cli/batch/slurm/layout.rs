@@ -238,17 +238,34 @@ impl Asked {
         }
     }
 
+    /// Whether the job gets this one of `all` the submitter's variables. It does not get those
+    /// that describe the submitter's own task, nor any that would hide its own devices.
+    fn inherits(&self, name: &str, value: &str, all: &BTreeMap<String, String>) -> bool {
+        let has_other_devices = self.gpus.is_some() || all.contains_key("METE_TASK");
+        let mut launcher_files = ["METE_HOSTFILE", "METE_REMOTE"]
+            .iter()
+            .filter_map(|name| all.get(*name).filter(|path| !path.is_empty()));
+        !(name.is_empty()
+            || name.starts_with("METE_")
+            || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
+            || launcher_files.any(|path| value.starts_with(path.as_str())))
+    }
+
     /// The variables of whoever submits: all of them, unless the script says otherwise.
     fn surround(&self, flags: &mut Flags) -> Result<(), String> {
         let export = self.export.as_deref().unwrap_or("ALL");
         let own = |name: &str| std::env::var(name).ok();
         if export.split(',').any(|word| word == "ALL") {
-            // What is no text, or ours to say, stays here.
+            // Variables that are not UTF-8 are left out.
             let all = std::env::vars_os().filter_map(|(name, value)| {
                 Some((name.into_string().ok()?, value.into_string().ok()?))
             });
-            let all = all.filter(|(name, _)| !name.starts_with("METE_") && !name.is_empty());
-            flags.environment.extend(all);
+            let all: BTreeMap<String, String> = all.collect();
+            let inherited = all
+                .iter()
+                .filter(|(name, value)| self.inherits(name, value, &all));
+            let inherited = inherited.map(|(name, value)| (name.clone(), value.clone()));
+            flags.environment.extend(inherited);
         }
         for word in export
             .split(',')
@@ -269,5 +286,28 @@ impl Asked {
         }
         flags.set("SLURM_CLUSTER_NAME", "mete");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_does_not_inherit_the_devices_or_hosts_of_its_submitter() {
+        let inherited = |asked: &Asked, variables: &str| {
+            let pairs = variables.split(' ').filter_map(|it| it.split_once('='));
+            let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let all: BTreeMap<String, String> = pairs.collect();
+            let kept = all.iter().filter(|it| asked.inherits(it.0, it.1, &all));
+            kept.map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
+        };
+        let mut asked = Asked::default();
+        let login = "A=1 CUDA_VISIBLE_DEVICES=1";
+        let task = format!("{login} METE_TASK=t METE_HOSTFILE=/h HYDRA_HOST_FILE=/h.hydra");
+        assert_eq!(inherited(&asked, &task), "A");
+        assert_eq!(inherited(&asked, login), "A CUDA_VISIBLE_DEVICES");
+        asked.gpus("1", 1).expect("a count");
+        assert_eq!(inherited(&asked, login), "A");
     }
 }

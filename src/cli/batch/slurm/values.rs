@@ -92,9 +92,8 @@ fn exactly(mut seconds: u64) -> String {
     text
 }
 
-/// What Slurm allows in a name and we do not becomes a `-`.
 pub(super) fn name(asked: &mut Asked, text: &str) -> Result<(), String> {
-    asked.flag("--name", &crate::cli::batch::job::name_of(text));
+    asked.flag("--name", text);
     Ok(())
 }
 

@@ -79,6 +79,8 @@ impl Supervisor {
     ) -> Result<Command, ShimRefusal> {
         let mut spec = ShimSpec {
             command: exec.command,
+            redirect_stdout: false,
+            redirect_stderr: false,
             ..self.spec.clone()
         };
         spec.environment.extend(exec.environment);
