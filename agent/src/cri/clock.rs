@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use mete_model::partition::SILENT_GRACE;
 use mete_proto::internal::v1::{ContainerProgress, ContainerRun};
+use mete_proto::types::v1::GroupEnd;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::Signal;
@@ -243,9 +244,13 @@ fn see_to(record: &Record, isolation: &Isolation) -> Option<u64> {
     progress.force_at_ms = now.saturating_add(grace);
     // Without a word of it the next agent would take the end for the task's own.
     if record.write_progress(&progress).is_ok() {
-        containers
-            .iter()
-            .for_each(|container| container.signal(Signal::TERM));
+        let is_pod = asked.group.is_some_and(|it| it.end() == GroupEnd::All);
+        for container in &containers {
+            container.signal(Signal::TERM);
+            if !is_pod {
+                container.signal_others(Signal::TERM);
+            }
+        }
     }
     Some(AGAIN_MS)
 }

@@ -196,6 +196,13 @@ impl Run {
         for id in containers {
             let (target, run) = (self.target(&id), self.processes_of(&id));
             let hook = self.hook_before_stop(&id);
+            if hook.is_none() && !self.is_patient() {
+                // The runtime signals only the main process. Pods expect just that, and so does a
+                // container with a hook that stops it.
+                let run = run.clone();
+                let others = move || run.signal_others(Signal::TERM);
+                self.shared.blocking(others).await;
+            }
             let until = *force_at;
             stops.spawn(async move {
                 if !is_away && stop(&target, hook, until).await.is_ok() {
@@ -361,7 +368,13 @@ impl Run {
             let by_kill = status.exit_code == i32::from(BY_SIGNAL) + 9;
             by_kill && (status.reason == KILLED_FOR_MEMORY || facts.oom_kills > 0) && !stop_asked
         });
-        if for_memory
+        let mut reasons = self.states.values().map(|state| &state.reason);
+        let lost_a_process = status.is_some_and(|status| status.reason == KILLED_FOR_MEMORY)
+            || reasons.any(|reason| reason == KILLED_FOR_MEMORY);
+        if !for_memory && self.is_patient() {
+            // A pod's phase follows its containers' exit codes; their states carry the reason.
+            facts.oom_kills = 0;
+        } else if (for_memory || lost_a_process)
             && facts
                 .out_of_memory()
                 .is_none_or(|whose| whose == OutOfMemory::Node)

@@ -149,6 +149,14 @@ impl Processes {
         }
     }
 
+    /// Signals every process but the main one.
+    pub(super) fn signal_others(&self, signal: Signal) {
+        if let Some(main) = self.main_of(&self.pids()) {
+            let others = || self.pids().into_iter().filter(|pid| *pid != main).collect();
+            identity::signal_all(others, signal);
+        }
+    }
+
     /// The main process, held on to.
     pub(super) fn main(&self) -> Option<Held> {
         let pid = self.main_of(&self.pids())?;

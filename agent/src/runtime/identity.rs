@@ -1,5 +1,6 @@
 //! Who is who: names of runs as directory names, and processes as more than a number.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -8,7 +9,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 
 use mete_model::Exit;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The readable part of a name is cut here.
 const READABLE: usize = 64;
@@ -137,6 +138,21 @@ pub fn open_same(procfs: &Path, pid: u32, start_ticks: u64) -> io::Result<Option
     };
     let same = ProcessStat::read(procfs, pid).is_some_and(|stat| stat.start_ticks == start_ticks);
     Ok(same.then_some(handle))
+}
+
+/// Sends `signal` once to each process that `list` names now, oldest first: a shell has its signal
+/// before it sees its child exit, and what a handler starts is left alone.
+pub(crate) fn signal_all(list: impl Fn() -> BTreeSet<u32>, signal: Signal) {
+    let procfs = Path::new("/proc");
+    let started = |pid| Some((ProcessStat::read(procfs, pid)?.start_ticks, pid));
+    let by_age: BTreeSet<(u64, u32)> = list().into_iter().filter_map(started).collect();
+    // An id that was reused before its start time was read is not on a second list.
+    let members = list();
+    for (start_ticks, pid) in by_age.into_iter().filter(|(_, pid)| members.contains(pid)) {
+        if let Ok(Some(handle)) = open_same(procfs, pid, start_ticks) {
+            let _gone = pidfd_send_signal(&handle, signal);
+        }
+    }
 }
 
 /// A handle on process `pid`, whoever that is now.

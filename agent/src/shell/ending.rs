@@ -24,14 +24,12 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         Ending::Rebooted => core::Ending::Rebooted,
     };
     let known = |ms: u64| (ms != 0).then_some(Timestamp(ms));
-    // Only an end by a signal is an end for want of memory, at any stage; a child that was killed
-    // is a note.
+    // A task that lost any process to the kernel has failed, whatever its main process returns.
     let killed = match ended.ending {
-        Ending::Signal(signal) => signal == 9,
+        Ending::Code(_) | Ending::Signal(_) => true,
         // Before it was the command, its own process is the only one there is.
         Ending::PrepareFailed { .. } => true,
-        Ending::Code(_)
-        | Ending::ExecFailed { .. }
+        Ending::ExecFailed { .. }
         | Ending::MemoryTooSmall { .. }
         | Ending::PrepareTimeout { .. }
         | Ending::NeverStarted
@@ -67,6 +65,12 @@ fn is_out_of_pages(ended: &Ended) -> bool {
 fn note(ended: &Ended) -> String {
     let mut notes = Vec::new();
     let facts = &ended.facts;
+    if facts.oom_kills > 0 && (ended.stop_asked || ended.ending != Ending::Signal(9)) {
+        let kills = facts.oom_kills;
+        notes.push(format!(
+            "the kernel killed {kills} of its processes for lack of memory"
+        ));
+    }
     if facts.pids_limit_hits > 0 {
         notes.push("its limit of processes refused it a new one".to_owned());
     }

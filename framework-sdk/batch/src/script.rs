@@ -35,6 +35,9 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
             format!("--recycle={}", session.recycle)
         };
         exec.mete = vec!["batch".to_owned(), "executor".to_owned(), mode];
+        if spec.kill_grace_ms > 0 {
+            exec.mete.push(format!("--grace={}ms", spec.kill_grace_ms));
+        }
         exec.mete.push("--".to_owned());
         if session.spawns {
             // Each element has its own files, so the executor opens them.

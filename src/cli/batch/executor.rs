@@ -4,6 +4,7 @@
 //! to the batch framework, and what was not heard there yet. A stream that is lost stops no task.
 
 mod desk;
+mod oom;
 mod process;
 mod program;
 
@@ -48,7 +49,7 @@ struct End {
 pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
     let own = own_run()?;
     let mut stop = std::pin::pin!(stop_signal());
-    let work = async {
+    let mut work = Box::pin(async {
         let mut keeper = Keeper {
             program: None,
             done: 0,
@@ -58,9 +59,7 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
         // It is there while it loads: a framework that begins anew waits for all executors.
         let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
         let given_up = if keeper.flags.spawn {
-            let failed = spawn_each(&keeper.flags.command, &desk, &mut orders)
-                .await
-                .err();
+            let failed = spawn_each(&keeper.flags, &desk, &mut orders).await.err();
             failed.map(|it| CliError::new(Code::ExecFailed, format!("end what a task left: {it}")))
         } else {
             keeper.work(&desk, &mut orders).await.err()
@@ -70,12 +69,15 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
             program.leave().await;
         }
         given_up.map_or(Ok(0), Err)
-    };
+    });
     tokio::select! {
-        ended = work => ended,
-        // The program is ended with the future that holds it.
-        () = &mut stop => Ok(TERMINATED),
+        biased;
+        () = &mut stop => {}
+        ended = &mut work => return ended,
     }
+    // Dropping it would kill the program. The agent gives what is left its grace, then ends it.
+    std::mem::forget(work);
+    Ok(TERMINATED)
 }
 
 fn own_run() -> Outcome<Assigned> {
@@ -91,13 +93,16 @@ fn own_run() -> Outcome<Assigned> {
 
 /// Has a process for each task.
 async fn spawn_each(
-    command: &[String],
+    flags: &Executor,
     desk: &Desk,
     orders: &mut mpsc::Receiver<Order>,
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
     while let Some(task) = next_order(orders).await {
-        let end = one(process::run(command, &task), &task, orders).await;
+        let end = one(process::run(&flags.command, &task), &task, orders).await;
+        if !end.lives {
+            process::terminate(Duration::from_millis(flags.grace.0)).await?;
+        }
         // Its next try may begin as soon as the result is heard.
         process::sweep().await?;
         desk.result(end.result);
@@ -228,6 +233,7 @@ async fn one(
     let until = Instant::now() + if limit.is_zero() { far } else { limit };
     let mut leaves = false;
     let (started_ms, mut exit) = (words::now().0, 0);
+    let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
     loop {
         let (outcome, output, lives) = tokio::select! {
@@ -255,7 +261,10 @@ async fn one(
                 }
             },
         };
-        let result = TaskResult {
+        // A stop signals this process before the task. Notice that first, or an evicted task would
+        // be reported with the exit code of its signal handler.
+        tokio::task::yield_now().await;
+        let mut result = TaskResult {
             number: 0,
             work: task.work.clone(),
             outcome: outcome.into(),
@@ -263,7 +272,9 @@ async fn one(
             started_ms,
             ended_ms: words::now().0,
             exit,
+            out_of_memory: false,
         };
+        oom::report(&mut result, oom_kills);
         return End {
             result,
             lives,

@@ -80,8 +80,7 @@ impl Processes {
 
     /// Sends `signal` to all of them, once.
     pub(super) fn signal(&self, signal: Signal) {
-        self.signal_leaf(signal);
-        signal_each(self.descendants(), signal);
+        identity::signal_all(|| self.ids(), signal);
     }
 
     /// One pass of SIGKILL to all of them.
@@ -91,28 +90,6 @@ impl Processes {
             let _next_pass = self.isolation.kill(&self.leaf);
         }
         signal_each(self.descendants(), Signal::KILL);
-    }
-
-    fn signal_leaf(&self, signal: Signal) {
-        let ids = || {
-            self.isolation
-                .processes(&self.leaf)
-                .ok()
-                .flatten()
-                .unwrap_or_default()
-        };
-        let handles: Vec<_> = ids()
-            .into_iter()
-            .filter(|pid| *pid != std::process::id())
-            .filter_map(|pid| Some((pid, identity::open(pid).ok()??)))
-            .collect();
-        // Read again with the handles in hand: who is on both lists is the one in the cgroup.
-        let again: BTreeSet<u32> = ids().into_iter().collect();
-        for (pid, handle) in handles {
-            if again.contains(&pid) {
-                let _gone = pidfd_send_signal(&handle, signal);
-            }
-        }
     }
 }
 

@@ -315,6 +315,13 @@ impl Sessions {
         command.say(&end(how));
     }
 
+    /// The run is being stopped, and its commands with it.
+    pub(super) fn stop_commands(&mut self) {
+        for command in &mut self.commands {
+            command.with_run = true;
+        }
+    }
+
     /// The run's own command has ended: those beside it go at once.
     pub(super) fn end_commands(&mut self) {
         for command in &mut self.commands {

@@ -251,6 +251,9 @@ impl Supervisor {
                 Duration::from_millis(stop.grace_ms).min(GATE_GRACE)
             }
             Stage::Opening | Stage::Running => Duration::from_millis(stop.grace_ms).min(FAR),
+            Stage::Clearing if self.ending.stop_asked => {
+                Duration::from_millis(stop.grace_ms).min(FAR)
+            }
             // What is left is being ended already; a shorter grace still counts.
             Stage::Clearing => Duration::from_millis(stop.grace_ms).min(self.rest_grace()),
         };
@@ -265,9 +268,12 @@ impl Supervisor {
         }
         let first = !self.ending.stop_asked;
         self.ending.stop_asked = true;
-        if first {
-            let term = Signal::TERM.as_raw().unsigned_abs();
-            self.signal_main(if stop.signal == 0 { term } else { stop.signal });
+        if first && matches!(self.stage, Stage::Opening | Stage::Running) {
+            let signal = i32::try_from(stop.signal)
+                .ok()
+                .and_then(Signal::from_named_raw);
+            self.sessions.stop_commands();
+            self.processes.signal(signal.unwrap_or(Signal::TERM));
         }
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let force_at_ms = now_ms().saturating_add(grace_ms);
@@ -445,6 +451,12 @@ impl Supervisor {
         self.gate = None;
         self.time_limit_at = None;
         self.silence = None;
+        if self.ending.stop_asked {
+            // The others have had their signal, and keep the whole grace to save their work.
+            self.sessions.stop_commands();
+            self.tick_at = Some(Instant::now() + TICK);
+            return;
+        }
         self.sessions.end_commands();
         if self.processes.any_left() {
             self.processes.signal(Signal::TERM);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mete_proto::batch::v1::RunTask;
 use mete_proto::exec::Exec;
@@ -27,35 +27,63 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
-/// By what all processes say of their parents: not every kernel lists children.
-fn children() -> io::Result<impl Iterator<Item = Pid>> {
-    let own = format!("\nPPid:\t{}\n", std::process::id());
-    Ok(std::fs::read_dir("/proc")?
-        .flatten()
-        .filter_map(move |entry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-            let status = std::fs::read(entry.path().join("status")).ok()?;
-            String::from_utf8_lossy(&status)
-                .contains(&own)
-                .then_some(pid)
-        }))
+/// Every process below this one, parents first. Not every kernel lists children, so this reads the
+/// parent of each process.
+fn descendants() -> io::Result<Vec<Pid>> {
+    let number = |text: &str| Pid::from_raw(text.parse().ok()?);
+    let parent_of = |entry: std::fs::DirEntry| {
+        let pid = number(entry.file_name().to_str()?)?;
+        let status = std::fs::read(entry.path().join("status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let parent = status.lines().find_map(|it| it.strip_prefix("PPid:\t"))?;
+        Some((pid, number(parent)?))
+    };
+    let entries = std::fs::read_dir("/proc")?.flatten();
+    let mut others: Vec<(Pid, Pid)> = entries.filter_map(parent_of).collect();
+    let mut found = vec![getpid()];
+    let mut next = 0;
+    while let Some(parent) = found.get(next).copied() {
+        let children = others.extract_if(.., |(_, of)| *of == parent);
+        found.extend(children.map(|(pid, _)| pid));
+        next += 1;
+    }
+    Ok(found.split_off(1))
+}
+
+/// Reaps what has ended, and returns whether no child is left.
+fn reap() -> io::Result<bool> {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(false),
+            Err(Errno::CHILD) => return Ok(true),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Sends SIGTERM to every process of a task, and waits for them for at most `grace`.
+pub(super) async fn terminate(grace: Duration) -> io::Result<()> {
+    for pid in descendants()? {
+        let _is_gone = kill_process(pid, Signal::TERM);
+    }
+    let since = Instant::now();
+    while !reap()? && since.elapsed() < grace {
+        tokio::time::sleep(LOOKS.0).await;
+    }
+    Ok(())
 }
 
 /// Kills and reaps all that is left of a task.
 pub(super) async fn sweep() -> io::Result<()> {
     for _ in 0..LOOKS.1 {
-        loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some(_)) => {}
-                Ok(None) => break,
-                Err(Errno::CHILD) => return Ok(()),
-                Err(error) => return Err(error.into()),
-            }
+        if reap()? {
+            return Ok(());
         }
-        for child in children()? {
+        for pid in descendants()? {
             let _is_gone = (
-                kill_process_group(child, Signal::KILL),
-                kill_process(child, Signal::KILL),
+                kill_process_group(pid, Signal::KILL),
+                kill_process(pid, Signal::KILL),
             );
         }
         tokio::time::sleep(LOOKS.0).await;

@@ -241,7 +241,9 @@ impl Queue {
         let is_to_blame = work.is_some() && end.reason == Some(Code::OutOfMemory);
         // One that loads nothing and came as far as a task can start: its tries are bounded.
         let has_begun = work.is_some() && self.jobs.get(&number).is_some_and(Job::spawns);
-        if end.phase == TaskPhase::Failed && !is_to_blame && !has_begun {
+        // It exits 0 when told to leave, and still counts as failed if a task ran out of memory.
+        let has_left = end.exit == Some(Exit::Code(0));
+        if end.phase == TaskPhase::Failed && !is_to_blame && !has_begun && !has_left {
             session.failures = session.failures.saturating_add(1);
             session.failure = end.reason.map(|code| (code, end.message.clone()));
         }
@@ -403,6 +405,14 @@ fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
         Outcome::Ok => (TaskPhase::Finished, None, Some(Exit::Code(0))),
         Outcome::Timeout => (TaskPhase::Failed, Some(Code::TimeLimit), None),
         Outcome::Abandoned => (TaskPhase::Killed, Some(Code::KilledByFramework), None),
+        Outcome::Failed | Outcome::Crashed if result.out_of_memory => {
+            let exit = match result.exit {
+                ..0 => Some(Exit::Signal(number)),
+                0 => None,
+                1.. => Some(Exit::Code(number)),
+            };
+            (TaskPhase::Failed, Some(Code::OutOfMemory), exit)
+        }
         Outcome::Failed if result.exit < 0 => (
             TaskPhase::Failed,
             Some(Code::Signal),
