@@ -80,6 +80,15 @@ pub enum FrameworkAction {
         /// For people.
         reason: String,
     },
+    /// Another time limit for running tasks.
+    RecordTimeLimit {
+        /// Which runs.
+        runs: Vec<RunId>,
+        /// From the start of each; `None` = no limit, or an unknown one.
+        limit: Option<Span>,
+        /// New values for labels that they have.
+        labels: BTreeMap<String, String>,
+    },
     /// Another size for a run.
     Resize {
         /// Which.

@@ -142,6 +142,12 @@ impl FrameworkAction {
             Self::Kill { runs, reason, .. } => {
                 runs.len().saturating_mul(64).saturating_add(reason.len())
             }
+            Self::RecordTimeLimit { runs, labels, .. } => {
+                let texts = labels
+                    .iter()
+                    .map(|(name, value)| name.len().saturating_add(value.len()));
+                texts.fold(runs.len().saturating_mul(64), usize::saturating_add)
+            }
             Self::Resize { size, .. } => size
                 .group
                 .containers

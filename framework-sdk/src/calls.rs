@@ -73,6 +73,7 @@ macro_rules! calls {
 }
 
 // The last word is the call's name on a stream of calls; reads, whose answers are large, go alone.
+// So do calls that older masters lack, because they would not answer them on a stream.
 calls! {
     UpdateDemandRequest => UpdateDemandResponse, update_demand, true, UpdateDemand;
     AcceptRequest => AcceptResponse, accept, true, Accept;
@@ -83,6 +84,7 @@ calls! {
     UpdateFrameworkRequest => UpdateFrameworkResponse, update_framework, true, UpdateFramework;
     KillRequest => KillResponse, kill, true, Kill;
     ResizeRequest => ResizeResponse, resize, true, Resize;
+    RecordTimeLimitRequest => RecordTimeLimitResponse, record_time_limit, true;
     AnswerReclaimRequest => AnswerReclaimResponse, answer_reclaim, true, AnswerReclaim;
     StoreWriteRequest => StoreWriteResponse, store_write, true, StoreWrite;
     TeardownRequest => TeardownResponse, teardown, true, Teardown;

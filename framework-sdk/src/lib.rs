@@ -121,6 +121,7 @@ mod session;
 pub mod store;
 mod task;
 mod task_pool;
+mod time_limit;
 mod view;
 mod wire;
 

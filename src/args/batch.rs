@@ -457,7 +457,7 @@ pub struct Signal {
 
 /// `set`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "What runs goes on as it began: limits hold for what begins later.")]
+#[command(after_help = "A new --time also applies to running elements, counted from their start.")]
 pub struct Set {
     /// The jobs
     #[arg(value_name = "JOB", required = true, add = names::jobs())]

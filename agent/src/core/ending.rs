@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mete_model::{Bytes, Code, Exit, TaskPhase, Timestamp, Usage};
+use mete_model::{Bytes, Code, Exit, Span, TaskPhase, Timestamp, Usage};
 
 use super::event::StartTask;
 
@@ -64,6 +64,8 @@ pub struct RunEnd {
     pub stop_asked: bool,
     /// The run's own time limit asked for the stop.
     pub time_limit: bool,
+    /// The time limit that was in force at the end, if known. It may differ from the spec's.
+    pub last_time_limit: Option<Span>,
     /// That no leader was heard for too long asked for the stop.
     pub out_of_contact: bool,
     /// The kernel killed it for want of memory: its own limit (true) or the machine's (false).
@@ -84,6 +86,7 @@ impl RunEnd {
             usage: None,
             stop_asked: false,
             time_limit: false,
+            last_time_limit: None,
             out_of_contact: false,
             out_of_memory: None,
             out_of_pages: false,
@@ -116,7 +119,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         | Ending::Rebooted => None,
     };
     let (phase, reason, message) = if end.time_limit {
-        let limit = start.spec.time_limit;
+        let limit = end.last_time_limit.or(start.spec.time_limit);
         let limit = limit.map_or_else(String::new, |limit| format!(" of {limit}"));
         (
             TaskPhase::Failed,

@@ -423,6 +423,7 @@ impl Run {
             facts,
             stop_asked,
             time_limit: self.progress.time_limit,
+            time_limit_ms: self.asked.time_limit_ms,
             out_of_contact: self.progress.out_of_contact,
             ..Ended::bare(ending)
         }

@@ -58,6 +58,7 @@ mod sessions;
 mod states;
 mod stream;
 mod supplies;
+mod time_limit;
 mod tls;
 mod turns;
 mod watch;

@@ -151,6 +151,7 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
             facts: Some(facts_to_wire(&ended.facts)),
             stop_asked: ended.stop_asked,
             time_limit: ended.time_limit,
+            time_limit_ms: ended.time_limit_ms,
             out_of_contact: ended.out_of_contact,
             forced: ended.forced,
             ..ExitRecord::default()

@@ -96,6 +96,11 @@ impl Sessions for CriRuntime {
         })
     }
 
+    fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
+        let (shared, run) = (Arc::clone(self.shared()), run.clone());
+        Box::pin(super::time_limit::set(shared, run, limit_ms))
+    }
+
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>> {
         let (shared, run) = (Arc::clone(self.shared()), run.clone());
         Box::pin(async move {

@@ -262,6 +262,8 @@ pub struct Ended {
     pub stop_asked: bool,
     /// The run's own time limit asked for the stop.
     pub time_limit: bool,
+    /// The time limit that was in force at the end; 0: none, or unknown.
+    pub time_limit_ms: u64,
     /// That no leader was heard asked for the stop.
     pub out_of_contact: bool,
     /// SIGKILL was needed.
@@ -284,6 +286,7 @@ impl Ended {
             facts: Facts::default(),
             stop_asked: false,
             time_limit: false,
+            time_limit_ms: 0,
             out_of_contact: false,
             forced: false,
             log_bytes_dropped: 0,

@@ -371,6 +371,7 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
             .unwrap_or_default(),
         stop_asked: record.stop_asked,
         time_limit: record.time_limit,
+        time_limit_ms: record.time_limit_ms,
         out_of_contact: record.out_of_contact,
         forced: record.forced,
         log_bytes_dropped: record.log_bytes_dropped,

@@ -101,6 +101,18 @@ impl NoSession {
         let detail = detail.into();
         Self { code, detail }
     }
+
+    /// Why a task that is being stopped gets no other time limit.
+    pub(crate) fn stopping(by_time_limit: bool) -> Self {
+        if by_time_limit {
+            Self::new(
+                Code::TimeLimit,
+                "the task has already reached its time limit",
+            )
+        } else {
+            Self::new(Code::AlreadyTerminal, "the task is being stopped")
+        }
+    }
 }
 
 /// Bytes to and from a port.
@@ -123,4 +135,7 @@ pub trait Sessions: Send + Sync + fmt::Debug {
 
     /// Connects to a TCP port on which the task listens, as if from beside it.
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>>;
+
+    /// Gives the task another time limit, counted from its start; 0 = none.
+    fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()>;
 }

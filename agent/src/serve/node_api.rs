@@ -14,7 +14,8 @@ use mete_proto::convert::{write_inventory, write_phase, write_resources, write_r
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
     AttachRequest, ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun, LogChunk,
-    LogEnd, LogLine, LogLines, LogPreparing, LogStream, LogsRequest, log_chunk,
+    LogEnd, LogLine, LogLines, LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest,
+    SetTimeLimitResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -171,6 +172,16 @@ impl NodeService for NodeApi {
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<ForwardStream>, Status> {
         self.sessions.forward(self, request).await
+    }
+
+    async fn set_time_limit(
+        &self,
+        request: Request<SetTimeLimitRequest>,
+    ) -> Result<Response<SetTimeLimitResponse>, Status> {
+        self.sessions
+            .set_time_limit(self, request.into_inner())
+            .await?;
+        Ok(Response::new(SetTimeLimitResponse {}))
     }
 
     async fn logs(

@@ -14,8 +14,8 @@ use mete_model::{Code, Exit};
 use mete_proto::convert::write_exit;
 use mete_proto::node::v1::{
     AttachRequest, ExecBegin, ExecRequest, ForwardOutput, ForwardRequest, SessionBegun, SessionEnd,
-    SessionInput, SessionOutput, WindowSize, attach_request, exec_request, forward_output,
-    forward_request, session_input, session_output,
+    SessionInput, SessionOutput, SetTimeLimitRequest, WindowSize, attach_request, exec_request,
+    forward_output, forward_request, session_input, session_output,
 };
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
@@ -183,6 +183,18 @@ impl Hosting {
         let opened = self.sessions.attach(&run, &begin.container).await;
         let session = opened.map_err(|no| refused(&no))?;
         Ok(relay(requests, session, begun, false, place))
+    }
+
+    pub(super) async fn set_time_limit(
+        &self,
+        api: &NodeApi,
+        request: SetTimeLimitRequest,
+    ) -> Result<(), Status> {
+        let run = run_name(&api.running(request.run).await?.key);
+        let limit_ms = request.time_limit_ms;
+        tracing::info!(%run, limit_ms, "changing the time limit of a task");
+        let set = self.sessions.set_time_limit(&run, limit_ms).await;
+        set.map_err(|no| refused(&no))
     }
 
     pub(super) async fn forward(

@@ -1,6 +1,6 @@
 //! What the runtime saw, in the core's words.
 
-use mete_model::{Bytes, Timestamp, Usage};
+use mete_model::{Bytes, Span, Timestamp, Usage};
 
 use crate::core;
 use crate::runtime::{Ended, Ending, OutOfMemory, StuckProcess};
@@ -49,6 +49,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         }),
         stop_asked: ended.stop_asked,
         time_limit: ended.time_limit,
+        last_time_limit: (ended.time_limit_ms > 0).then_some(Span(ended.time_limit_ms)),
         out_of_contact: ended.out_of_contact,
         out_of_memory: out_of_memory.map(|whose| !matches!(whose, OutOfMemory::Node)),
         out_of_pages: is_out_of_pages(ended),

@@ -87,6 +87,10 @@ impl Sessions for Runtimes {
         self.sessions_of(run).attach(run, container)
     }
 
+    fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
+        self.sessions_of(run).set_time_limit(run, limit_ms)
+    }
+
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>> {
         self.sessions_of(run).connect(run, port)
     }

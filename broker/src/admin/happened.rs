@@ -243,6 +243,7 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         | Command::ExpireTicket { .. }
         | Command::CancelTicket { .. }
         | Command::Resize { .. }
+        | Command::RecordTimeLimit { .. }
         | Command::AnswerReclaim { .. } => Vec::new(),
         Command::DrainAgent { agent, actor, .. } => {
             vec![What::NodeDrained(*agent, true, actor.as_str().into())]
@@ -422,6 +423,7 @@ fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         | Command::ChangeRoles(_)
         | Command::OpenTicket(_)
         | Command::Resize { .. }
+        | Command::RecordTimeLimit { .. }
         | Command::AnswerReclaim { .. }
         | Command::EvictTicket { .. }
         | Command::ExpireTicket { .. }

@@ -219,6 +219,17 @@ fn put(command: &Command) -> Stored {
             ticket: ticket.0,
             said: Some(put_said(said)),
         }),
+        Command::RecordTimeLimit {
+            caller,
+            runs,
+            limit,
+            labels,
+        } => Stored::RecordTimeLimit(stored::StoredRecordTimeLimit {
+            caller: put_caller(caller),
+            runs: runs.iter().map(write_run).collect(),
+            time_limit_ms: put_span(*limit),
+            labels: labels.clone(),
+        }),
         Command::Resize { caller, run, size } => Stored::Resize(stored::StoredResize {
             caller: put_caller(caller),
             run: Some(write_run(run)),
@@ -483,6 +494,12 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             caller: caller(answer.caller, faults)?,
             ticket: TicketId(answer.ticket),
             said: read_said(answer.said, root("said"), faults)?,
+        },
+        Stored::RecordTimeLimit(record) => Command::RecordTimeLimit {
+            caller: caller(record.caller, faults)?,
+            runs: runs(record.runs, root("runs"), faults)?,
+            limit: span(record.time_limit_ms),
+            labels: record.labels,
         },
         Stored::Resize(resize) => Command::Resize {
             caller: caller(resize.caller, faults)?,

@@ -107,6 +107,7 @@ impl Kind {
             | FrameworkAction::UpdateFramework { .. }
             | FrameworkAction::Kill { .. }
             | FrameworkAction::Resize { .. }
+            | FrameworkAction::RecordTimeLimit { .. }
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::WriteStore { .. }
             | FrameworkAction::Teardown
@@ -495,6 +496,7 @@ impl LeaderTerm {
             | Command::ChangeRoles(_)
             | Command::OpenTicket(_)
             | Command::Resize { .. }
+            | Command::RecordTimeLimit { .. }
             | Command::AnswerReclaim { .. }
             | Command::EvictTicket { .. }
             | Command::ExpireTicket { .. }

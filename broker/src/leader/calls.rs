@@ -177,6 +177,7 @@ impl LeaderTerm {
             | FrameworkAction::UpdateFramework { .. }
             | FrameworkAction::Kill { .. }
             | FrameworkAction::Resize { .. }
+            | FrameworkAction::RecordTimeLimit { .. }
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::Acknowledge { .. }
             | FrameworkAction::WriteStore { .. }

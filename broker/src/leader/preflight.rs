@@ -80,6 +80,16 @@ pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
             grace,
             reason,
         },
+        FrameworkAction::RecordTimeLimit {
+            runs,
+            limit,
+            labels,
+        } => Command::RecordTimeLimit {
+            caller,
+            runs,
+            limit,
+            labels,
+        },
         FrameworkAction::Resize { run, size } => Command::Resize { caller, run, size },
         FrameworkAction::AnswerReclaim { ticket, said } => Command::AnswerReclaim {
             caller,

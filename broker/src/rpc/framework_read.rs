@@ -8,7 +8,7 @@ use mete_model::{Counters, Resources, RunId, Span};
 use mete_proto::convert::{
     At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_framework,
     read_labels, read_offer_id, read_resources, read_role, read_roles, read_run, read_size,
-    read_spec, read_text, whole,
+    read_span, read_spec, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
@@ -368,6 +368,20 @@ pub(super) fn kill(request: wire::KillRequest, faults: &mut Faults) -> Option<Fr
         runs: runs?,
         grace: request.grace_ms.map(Span),
         reason: reason?,
+    })
+}
+
+pub(super) fn record_time_limit(
+    request: wire::RecordTimeLimitRequest,
+    faults: &mut Faults,
+) -> Option<FrameworkAction> {
+    let runs = runs(request.runs, faults);
+    let limit = read_span(request.time_limit_ms, At::root("time_limit_ms"), faults);
+    let labels = read_labels(request.labels, At::root("labels"), faults);
+    Some(FrameworkAction::RecordTimeLimit {
+        runs: runs?,
+        limit: limit?,
+        labels: labels?,
     })
 }
 

@@ -270,6 +270,18 @@ impl FrameworkService for Frameworks {
         }))
     }
 
+    async fn record_time_limit(
+        &self,
+        request: Request<wire::RecordTimeLimitRequest>,
+    ) -> Result<Response<wire::RecordTimeLimitResponse>, Status> {
+        let mut request = request.into_inner();
+        let header = request.header.take();
+        let (revision, _) = self
+            .change(header, request, read::record_time_limit)
+            .await?;
+        Ok(Response::new(wire::RecordTimeLimitResponse { revision }))
+    }
+
     async fn resize(
         &self,
         request: Request<wire::ResizeRequest>,

@@ -201,6 +201,17 @@ pub enum Command {
     /// Capacity to be taken back: refused, with nothing changed, where the plan does not hold any
     /// more.
     OpenTicket(OpenTicket),
+    /// Running tasks have another time limit.
+    RecordTimeLimit {
+        /// Who calls.
+        caller: Caller,
+        /// Which runs.
+        runs: Vec<RunId>,
+        /// From the start of each; `None` = no limit, or an unknown one.
+        limit: Option<Span>,
+        /// New values for labels that they have.
+        labels: BTreeMap<String, String>,
+    },
     /// A running group of containers gets another size.
     Resize {
         /// Who calls.
@@ -368,6 +379,7 @@ impl Command {
             | Self::Suppress { caller, .. }
             | Self::Kill { caller, .. }
             | Self::Resize { caller, .. }
+            | Self::RecordTimeLimit { caller, .. }
             | Self::Acknowledge { caller, .. }
             | Self::WriteStore { caller, .. }
             | Self::AnswerReclaim { caller, .. }

@@ -15,6 +15,7 @@ use mete_model::{
 use crate::apply::{
     Plan, Turn, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks, kill,
     launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
+    time_limit,
 };
 use crate::command::{Command, Stamped};
 use crate::cow_map::CowMap;
@@ -242,6 +243,15 @@ macro_rules! plan {
             }
             Command::OpenTicket(open) => {
                 let $plan = tickets::open($state, open)?;
+                $then
+            }
+            Command::RecordTimeLimit {
+                caller,
+                runs,
+                limit,
+                labels,
+            } => {
+                let $plan = time_limit::record($state, *caller, runs, *limit, labels)?;
                 $then
             }
             Command::Resize { caller, run, size } => {

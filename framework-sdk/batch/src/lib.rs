@@ -27,6 +27,7 @@ mod signals;
 mod spec;
 #[cfg(test)]
 mod tests;
+mod time_limit;
 mod watching;
 
 use std::future::Future;

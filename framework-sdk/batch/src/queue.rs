@@ -17,6 +17,7 @@ mod recover;
 mod reuse;
 mod select;
 mod sessions;
+mod time_limit;
 mod unreachable;
 mod verdict;
 mod warnings;

@@ -23,6 +23,7 @@ use crate::job::Job;
 use crate::lines;
 use crate::queue::{Alteration, Queue, Refused};
 use crate::signals;
+use crate::time_limit;
 use crate::watching;
 
 /// Largest message.
@@ -59,6 +60,8 @@ pub(crate) enum Command {
     },
     /// An executor says something on one of its streams.
     Executor(RunId, u64, Said),
+    /// The agents of these runs enforce this time limit now, in milliseconds.
+    TimeLimit(Vec<RunId>, u64),
 }
 
 /// What loop and calls share.
@@ -72,6 +75,8 @@ pub(crate) struct Shared {
     roles: Vec<String>,
     session: Session,
     clock: fn() -> Timestamp,
+    /// Held while a time limit is sent to agents, so that the last change wins everywhere.
+    changing_time_limit: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Command {
@@ -80,6 +85,7 @@ impl std::fmt::Debug for Command {
             Self::Submit { .. } => "Submit",
             Self::Alter { .. } => "Alter",
             Self::Executor(..) => "Executor",
+            Self::TimeLimit(..) => "TimeLimit",
         })
     }
 }
@@ -100,6 +106,7 @@ impl Shared {
             roles,
             session,
             clock,
+            changing_time_limit: tokio::sync::Mutex::default(),
         };
         (Arc::new(shared), receiver)
     }
@@ -542,9 +549,18 @@ impl BatchService for Api {
         } = request.into_inner();
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
         let nothing = || status(&Refused::field("changes", "nothing is to be changed"));
-        let what = Alteration::Change(changes.ok_or_else(nothing)?);
-        let jobs = self.alter(jobs, what, dry_run).await?;
-        Ok(Response::new(wire::ChangeResponse { jobs }))
+        let changes = changes.ok_or_else(nothing)?;
+        let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
+        let what = Alteration::Change(changes);
+        let mut verdicts = self.alter(jobs.clone(), what, dry_run).await?;
+        for (job, answer) in jobs.iter().zip(&mut verdicts) {
+            if has_time_limit && answer.code == Code::Ok.as_str() {
+                let shared = &self.shared;
+                let _turn = shared.changing_time_limit.lock().await;
+                *answer = verdict(time_limit::apply(shared, &shared.session, job).await);
+            }
+        }
+        Ok(Response::new(wire::ChangeResponse { jobs: verdicts }))
     }
 
     async fn signal(

@@ -379,6 +379,10 @@ impl Shell {
         let now = (self.now)();
         match command {
             Command::Executor(run, stream, said) => self.hear(run, stream, said),
+            Command::TimeLimit(runs, limit_ms) => {
+                self.shared
+                    .change(|queue| queue.time_limit_changed(&runs, limit_ms));
+            }
             Command::Submit {
                 spec,
                 key,

@@ -170,7 +170,7 @@ fn window(size: WindowSize) -> pb::WindowSize {
 /// Why there is no session, or none any more.
 pub(super) fn refused(status: &tonic::Status) -> Error {
     if status.code() == tonic::Code::Unimplemented {
-        let text = "the agent of its node is of a release that has no sessions";
+        let text = "the agent of its node is of an older release, which lacks this call";
         return Error::Refused(Reason::new(Code::Unsupported, text));
     }
     match advise(status) {
@@ -190,6 +190,26 @@ impl NodeClient {
 
     async fn client(&self) -> Result<NodeServiceClient<Channel>> {
         Ok(NodeServiceClient::new(self.channel().await?))
+    }
+
+    /// Gives a running task another time limit, counted from its start. The masters need to know
+    /// too: see [`crate::Session::record_time_limit`].
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with `TIME_LIMIT` if the old limit has expired, `ALREADY_TERMINAL` if the
+    /// task has ended, or `UNSUPPORTED` if an older release started it.
+    pub async fn set_time_limit(
+        &self,
+        framework_id: &str,
+        run: &RunId,
+        limit: Option<std::time::Duration>,
+    ) -> Result<()> {
+        let request = pb::SetTimeLimitRequest {
+            run: Some(reference(framework_id, run)),
+            time_limit_ms: limit.map_or(0, |limit| crate::wire::span(limit).0),
+        };
+        let answer = self.client().await?.set_time_limit(request).await;
+        answer.map(drop).map_err(|status| refused(&status))
     }
 
     /// Runs a command beside a task.

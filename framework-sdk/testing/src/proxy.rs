@@ -85,6 +85,14 @@ macro_rules! proxied {
                 Ok(Response::new(ReceiverStream::new(receiver)))
             }
 
+            async fn record_time_limit(
+                &self,
+                request: Request<fw::RecordTimeLimitRequest>,
+            ) -> Result<Response<fw::RecordTimeLimitResponse>, Status> {
+                self.faults.while_silent().await;
+                self.broker.clone().record_time_limit(request.into_inner()).await
+            }
+
             $(async fn $method(
                 &self,
                 request: Request<fw::$request>,

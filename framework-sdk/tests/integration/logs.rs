@@ -61,6 +61,13 @@ impl NodeService for Agent {
         Ok(Response::new(tokio_stream::iter(answer)))
     }
 
+    async fn set_time_limit(
+        &self,
+        _: Request<pb::SetTimeLimitRequest>,
+    ) -> Result<Response<pb::SetTimeLimitResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
     async fn ledger(
         &self,
         _: Request<pb::LedgerRequest>,

@@ -119,7 +119,7 @@ async fn next_order(orders: &mut mpsc::Receiver<Order>) -> Option<RunTask> {
         match orders.recv().await? {
             Order::Run(task) => return Some(task),
             // It was over when that was said.
-            Order::Abandon(_) => {}
+            Order::Abandon(_) | Order::SetTimeout(_) => {}
             Order::Leave => return None,
         }
     }
@@ -228,14 +228,15 @@ async fn one(
     task: &RunTask,
     orders: &mut mpsc::Receiver<Order>,
 ) -> End {
-    let limit = Duration::from_millis(task.timeout_ms);
+    let mut limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
-    let until = Instant::now() + if limit.is_zero() { far } else { limit };
-    let mut leaves = false;
+    let started = Instant::now();
+    let (mut leaves, mut is_closed) = (false, false);
     let (started_ms, mut exit) = (words::now().0, 0);
     let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
     loop {
+        let until = started + if limit.is_zero() { far } else { limit.min(far) };
         let (outcome, output, lives) = tokio::select! {
             answer = &mut answer => match answer {
                 Answer::Done(output) => (Ended::Ok, output, true),
@@ -249,14 +250,18 @@ async fn one(
             () = tokio::time::sleep_until(until) => {
                 (Ended::Timeout, format!("it took longer than {limit:?}"), false)
             }
-            order = orders.recv(), if !leaves => match order {
+            order = orders.recv(), if !is_closed => match order {
                 Some(Order::Abandon(work)) if Some(&work) == task.work.as_ref() => {
                     (Ended::Abandoned, "it was not to go on".to_owned(), false)
                 }
+                Some(Order::SetTimeout(set)) if set.work == task.work => {
+                    limit = Duration::from_millis(set.timeout_ms);
+                    continue;
+                }
                 // Nobody gives a second task before the first is over.
-                Some(Order::Abandon(_) | Order::Run(_)) => continue,
+                Some(Order::Abandon(_) | Order::SetTimeout(_) | Order::Run(_)) => continue,
                 Some(Order::Leave) | None => {
-                    leaves = true;
+                    (leaves, is_closed) = (true, order.is_none());
                     continue;
                 }
             },

@@ -100,6 +100,16 @@ impl Sessions for ProcessRuntime {
         })
     }
 
+    fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()> {
+        let desk = self.shared.desks.get(run);
+        Box::pin(async move {
+            let desk = desk.ok_or_else(over)?;
+            let what = shim_session::What::TimeLimitMs(limit_ms);
+            let answer = timeout(OPEN, ask(&desk, what, Vec::new())).await;
+            answer.map_err(|_late| late())?.map(drop)
+        })
+    }
+
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>> {
         let (shared, run) = (Arc::clone(&self.shared), run.clone());
         Box::pin(async move { connect(&shared, &run, port).await })

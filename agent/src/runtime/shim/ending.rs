@@ -83,6 +83,7 @@ impl Ending {
             facts: Some(facts_to_wire(&facts)),
             stop_asked: self.stop_asked,
             time_limit: self.time_limit,
+            time_limit_ms: spec.time_limit_ms,
             forced: self.forced,
             log_bytes_dropped: dropped,
             boot_id: spec.boot_id.clone(),

@@ -91,6 +91,7 @@ pub(super) struct Supervisor {
     force_at: Option<Instant>,
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
+    started_at: Option<Instant>,
     silence: Option<Silence>,
     tick_at: Option<Instant>,
     stuck: Vec<u32>,
@@ -101,10 +102,6 @@ pub(super) struct Supervisor {
 
 fn event(what: shim_event::What) -> ShimEvent {
     ShimEvent { what: Some(what) }
-}
-
-fn after(milliseconds: u64) -> Instant {
-    Instant::now() + Duration::from_millis(milliseconds).min(FAR)
 }
 
 impl Supervisor {
@@ -151,6 +148,7 @@ impl Supervisor {
             force_at: None,
             forced_since: None,
             time_limit_at: None,
+            started_at: None,
             silence,
             tick_at: None,
             stuck: Vec::new(),
@@ -314,12 +312,18 @@ impl Supervisor {
     fn started(&mut self) {
         self.stage = Stage::Running;
         self.ending.started_ms = now_ms();
-        if self.spec.time_limit_ms > 0 {
-            self.time_limit_at = Some(after(self.spec.time_limit_ms));
-        }
+        self.started_at = Some(Instant::now());
+        self.set_time_limit(self.spec.time_limit_ms);
         self.tell(shim_event::What::Started(ShimStarted {
             at_ms: self.ending.started_ms,
         }));
+    }
+
+    /// The limit counts from the start; 0 = none.
+    fn set_time_limit(&mut self, limit_ms: u64) {
+        self.spec.time_limit_ms = limit_ms;
+        let started_at = self.started_at.filter(|_| limit_ms > 0);
+        self.time_limit_at = started_at.map(|at| at + Duration::from_millis(limit_ms).min(FAR));
     }
 
     /// The run record: written before the gate may open, so that whatever runs can be found.

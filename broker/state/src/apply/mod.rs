@@ -28,6 +28,7 @@ pub(crate) mod store;
 pub(crate) mod teardown;
 pub(crate) mod tick;
 pub(crate) mod tickets;
+pub(crate) mod time_limit;
 pub(crate) mod validate;
 
 use std::collections::BTreeSet;

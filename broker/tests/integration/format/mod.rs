@@ -289,6 +289,12 @@ fn commands(dice: &mut Dice) -> Vec<Command> {
             run: dice.run(),
             size: Box::new(dice.size()),
         },
+        Command::RecordTimeLimit {
+            caller: caller(dice),
+            runs: dice.list(3, Dice::run),
+            limit: dice.maybe(Dice::long),
+            labels: dice.labels(),
+        },
     ]
 }
 

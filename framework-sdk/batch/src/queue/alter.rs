@@ -155,6 +155,10 @@ impl Queue {
             let detail = format!("'{selector}' is no session");
             return Err(Refused::field("changes.closing", detail));
         }
+        if changes.time_limit_ms.is_some() && job.is_in_session() && job.spec.reuse == 0 {
+            let detail = format!("the tasks of '{selector}' have their session's --task-timeout");
+            return Err(Refused::field("changes.time_limit_ms", detail));
+        }
         let spec = changed(&job.spec, changes);
         if spec.retries > MOST_RETRIES {
             let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);
@@ -191,6 +195,9 @@ impl Queue {
         }
         if let Some(job) = self.jobs.get(&number) {
             self.conditions.add(job);
+        }
+        if changes.time_limit_ms.is_some() {
+            self.send_timeouts(number);
         }
         self.follow_parents(number);
         self.restated.insert(name);

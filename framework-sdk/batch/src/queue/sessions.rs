@@ -7,6 +7,7 @@
 //! ran have said what they work on.
 
 mod streams;
+mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +53,8 @@ pub enum Order {
     Run(RunId, String, u64),
     /// This try is not to go on.
     Abandon(RunId),
+    /// This try may take so many milliseconds from its start (0 = for ever).
+    SetTimeout(RunId, u64),
     /// Nothing more comes.
     Leave,
 }
@@ -71,6 +74,8 @@ struct Executor {
     leaves: bool,
     /// It ran before this queue was read, and has not said yet what it works on.
     unheard: bool,
+    /// It obeys [`Order::SetTimeout`]; those of older releases do not.
+    sets_timeout: bool,
 }
 
 /// One session, by what its executors have said.

@@ -106,6 +106,14 @@ impl Warnings {
         }
     }
 
+    /// These elements are no longer warned of their time limit; warnings of an eviction stay.
+    pub(super) fn remove(&mut self, elements: &BTreeSet<(u64, usize)>) {
+        self.due.retain(|(when, job, at, attempt)| {
+            let eviction = self.evicted.get(&(*job, *at, *attempt));
+            !elements.contains(&(*job, *at)) || eviction.is_some_and(|(from, _)| from == when)
+        });
+    }
+
     /// An element runs: it is warned before its time limit.
     pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Present) {
         let Some(warning) = &spec.warning else {

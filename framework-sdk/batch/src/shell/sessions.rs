@@ -57,6 +57,10 @@ fn word(order: &Order) -> What {
         Order::Abandon(run) => What::Abandon(wire::Abandon {
             work: assigned(run),
         }),
+        Order::SetTimeout(run, timeout_ms) => What::SetTimeout(wire::SetTimeout {
+            work: assigned(run),
+            timeout_ms: *timeout_ms,
+        }),
         Order::Leave => What::Leave(wire::Leave {}),
     }
 }
@@ -75,6 +79,9 @@ impl Shell {
                         queue.result(&run, result, now);
                     }
                     let attached = queue.attach(&run, work, now);
+                    if attached.is_ok() && ready.sets_timeout {
+                        queue.executor_sets_timeout(&run);
+                    }
                     attached.map(|()| queue.loads(&run, ready.loading, now))
                 });
                 if answer.is_ok() {

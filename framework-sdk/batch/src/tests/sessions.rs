@@ -155,7 +155,7 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
         .into_iter()
         .filter_map(|(_, order)| match order {
             Order::Run(task, _, _) => Some(task),
-            Order::Abandon(_) | Order::Leave => None,
+            Order::Abandon(_) | Order::SetTimeout(..) | Order::Leave => None,
         })
         .collect();
     queue.result(&executors[0], &result(&tasks[0], wire::Outcome::Ok), NOW);

@@ -120,6 +120,7 @@ scripted! {
     update_framework UpdateFramework UpdateFrameworkRequest UpdateFrameworkResponse;
     kill Kill KillRequest KillResponse;
     resize Resize ResizeRequest ResizeResponse;
+    record_time_limit RecordTimeLimit RecordTimeLimitRequest RecordTimeLimitResponse;
     answer_reclaim AnswerReclaim AnswerReclaimRequest AnswerReclaimResponse;
     acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse;
     reconcile Reconcile ReconcileRequest ReconcileResponse;

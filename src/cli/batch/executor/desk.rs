@@ -9,7 +9,7 @@ use mete_proto::batch::v1::attach_request::What as Up;
 use mete_proto::batch::v1::attach_response::What as Down;
 use mete_proto::batch::v1::executor_service_client::ExecutorServiceClient;
 use mete_proto::batch::v1::{
-    Assigned, AttachRequest, AttachResponse, Heartbeat, Ready, RunTask, TaskResult,
+    Assigned, AttachRequest, AttachResponse, Heartbeat, Ready, RunTask, SetTimeout, TaskResult,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -36,6 +36,7 @@ const SETTLE: Duration = Duration::from_secs(30);
 pub(super) enum Order {
     Run(RunTask),
     Abandon(Assigned),
+    SetTimeout(SetTimeout),
     Leave,
 }
 
@@ -173,6 +174,7 @@ impl Talk {
             work: papers.work.clone(),
             results: papers.results.iter().cloned().collect(),
             loading: papers.loading,
+            sets_timeout: true,
         });
         let mut sent = ready.results.last().map_or(0, |result| result.number);
         let mut loading = ready.loading;
@@ -218,6 +220,7 @@ impl Talk {
         let order = match word.what {
             Some(Down::Run(task)) => Some(Order::Run(task)),
             Some(Down::Abandon(abandon)) => abandon.work.map(Order::Abandon),
+            Some(Down::SetTimeout(set)) => Some(Order::SetTimeout(set)),
             Some(Down::Leave(_)) => Some(Order::Leave),
             None => None,
         };

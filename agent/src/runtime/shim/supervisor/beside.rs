@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 
 use mete_model::Code;
 use mete_proto::internal::v1::{
-    ShimExec, ShimRefusal, ShimSession, ShimSpec, shim_session, shim_session_event,
+    ShimExec, ShimRefusal, ShimSession, ShimSpec, ShimStarted, shim_session, shim_session_event,
 };
 
 use super::super::child::{Ends, Streams};
@@ -17,7 +17,7 @@ use super::birth::{birth, pipe};
 use super::{Stage, Supervisor};
 use crate::runtime::frame;
 use crate::runtime::leftovers::MARK;
-use crate::runtime::session::END_OF_TRANSMISSION;
+use crate::runtime::session::{END_OF_TRANSMISSION, NoSession};
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> ShimRefusal {
     move |error| refusal(Code::PrepareFailed, format!("{what}: {error}"))
@@ -32,7 +32,14 @@ impl Supervisor {
             return;
         };
         let streams = [descriptors.next(), descriptors.next(), descriptors.next()];
-        let refused = self.closed_to_sessions().or_else(|| self.sessions.full());
+        let refused = match session.what {
+            Some(shim_session::What::TimeLimitMs(_)) if self.ending.stop_asked => {
+                let no = NoSession::stopping(self.ending.time_limit);
+                Some(refusal(no.code, no.detail))
+            }
+            Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
+            Some(_) | None => self.closed_to_sessions().or_else(|| self.sessions.full()),
+        };
         let begun = match (refused, session.what) {
             (Some(refusal), _) => Err(refusal),
             (None, Some(shim_session::What::Exec(exec))) => self.exec(exec, streams, &line),
@@ -41,6 +48,13 @@ impl Supervisor {
                     return self.attach(line, stdout, stderr);
                 }
                 Err(refusal(Code::Busy, "its descriptors were lost; ask again"))
+            }
+            (None, Some(shim_session::What::TimeLimitMs(limit_ms))) => {
+                self.set_time_limit(limit_ms);
+                let at_ms = self.ending.started_ms;
+                return line.send(&event(shim_session_event::What::Started(ShimStarted {
+                    at_ms,
+                })));
             }
             (None, None) => {
                 let text = "the task was started by an older release, which has no such session";

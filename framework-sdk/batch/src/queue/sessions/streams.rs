@@ -38,6 +38,7 @@ impl Queue {
                         loads: false,
                         leaves: false,
                         unheard: true,
+                        sets_timeout: false,
                     },
                 );
             }
@@ -83,6 +84,7 @@ impl Queue {
             loads: false,
             leaves,
             unheard: false,
+            sets_timeout: false,
         };
         open.executors.insert(at, executor);
         let orders = unwanted.map(Order::Abandon).into_iter();

@@ -1,0 +1,35 @@
+//! Changes the time limit of running containers.
+
+use std::io;
+use std::sync::Arc;
+
+use mete_model::Code;
+
+use super::runtime::Shared;
+use crate::runtime::RunName;
+use crate::runtime::session::NoSession;
+
+/// Writes the limit into the run's record, which the run and the watchdog go by.
+pub(super) async fn set(shared: Arc<Shared>, run: RunName, limit_ms: u64) -> Result<(), NoSession> {
+    let desk = shared.desks.get(&run);
+    let desk = desk.ok_or_else(|| NoSession::stopping(false))?;
+    let _turn = shared.supplying.take(run.as_str()).await;
+    let (record, inside) = (shared.record(&run), Arc::clone(&shared));
+    let written = shared.blocking(move || {
+        let failed = |error: io::Error| {
+            NoSession::new(Code::Internal, format!("record the time limit: {error}"))
+        };
+        let progress = record.progress().map_err(failed)?;
+        if progress.stop_ms != 0 {
+            return Err(NoSession::stopping(progress.time_limit));
+        }
+        let mut asked = record.asked().map_err(failed)?;
+        asked.time_limit_ms = limit_ms;
+        inside.watch_over(&asked).map_err(failed)?;
+        record.write_asked(&asked).map_err(failed)
+    });
+    let going_down = || NoSession::new(Code::Busy, "the agent is stopping; ask again later");
+    written.await.ok_or_else(going_down)??;
+    desk.supply();
+    Ok(())
+}

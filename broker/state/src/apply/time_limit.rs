@@ -1,0 +1,80 @@
+//! Records that running tasks have another time limit. Backfill and preemption would otherwise wait
+//! for an end that does not come. The framework tells the agents itself.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_model::{FrameworkId, RunId, Span, TaskPhase, TaskSpec};
+
+use super::{Plan, Turn, masters};
+use crate::command::Caller;
+use crate::effect::{Change, Verdict};
+use crate::rejection::Rejection;
+use crate::state::{Preview, State};
+
+/// From this level on every master knows changed time limits.
+const LEVEL: u32 = 2;
+
+/// A checked command.
+#[derive(Debug)]
+pub(crate) struct RecordTimeLimit<'a> {
+    framework: FrameworkId,
+    runs: &'a [RunId],
+    limit: Option<Span>,
+    labels: &'a BTreeMap<String, String>,
+}
+
+pub(crate) fn record<'a>(
+    state: &State,
+    caller: Caller,
+    runs: &'a [RunId],
+    limit: Option<Span>,
+    labels: &'a BTreeMap<String, String>,
+) -> Result<RecordTimeLimit<'a>, Rejection> {
+    masters::all_know(state, LEVEL, "changed time limits")?;
+    Ok(RecordTimeLimit {
+        framework: caller.framework,
+        runs,
+        limit,
+        labels,
+    })
+}
+
+impl Plan for RecordTimeLimit<'_> {
+    fn preview(&self) -> Preview {
+        Preview::Change
+    }
+
+    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+        // The elements of an array share one spec, and go on sharing one.
+        let mut previous: Option<(Arc<TaskSpec>, Arc<TaskSpec>)> = None;
+        for id in self.runs {
+            let runs = state.runs.get_mut(&self.framework);
+            let run = runs.and_then(|runs| runs.get_mut(id));
+            // The spec of a run that has not started may still be sent to its agent.
+            let Some(run) = run.filter(|run| run.phase == TaskPhase::Running) else {
+                continue;
+            };
+            let run = Arc::make_mut(run);
+            let spec = match previous.take() {
+                Some((old, new)) if old == run.spec => new,
+                Some(_) | None => Arc::new(TaskSpec {
+                    time_limit: self.limit,
+                    ..TaskSpec::clone(&run.spec)
+                }),
+            };
+            previous = Some((std::mem::replace(&mut run.spec, Arc::clone(&spec)), spec));
+            let mut labels = run.labels.to_map();
+            for (name, value) in &mut labels {
+                if let Some(new) = self.labels.get(name) {
+                    value.clone_from(new);
+                }
+            }
+            run.labels = (&labels).into();
+            run.revision = turn.revision;
+            turn.changed(Change::Run(self.framework, run.id.clone()));
+            turn.holdings_changed(run);
+        }
+        Verdict::Done
+    }
+}

@@ -1,0 +1,119 @@
+//! Carries a job's changed time limit to its running elements, and reports those that it missed.
+//!
+//! The masters first forget the old limit, then the agents get the new one, then the masters record
+//! it. Wherever this is interrupted, the masters do not count on an end that will not come.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::queue::{LIMIT, Refused};
+use crate::service::{Command, Shared};
+
+/// Runs in one call to the masters, and so the most calls to agents at a time.
+const BATCH: usize = 128;
+
+/// How long an agent may take to answer, and an element to start.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Gives the running elements of a job the limit that the job has now.
+///
+/// # Errors
+/// The first element that keeps its old limit, and how many do.
+pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Result<(), Refused> {
+    let (limit_ms, runs) = shared.read(|queue| queue.time_limit_targets(job))?;
+    let mut missed = shared.read(|queue| queue.executors_without_timeout(job))?;
+    let deadline = Instant::now() + TIMEOUT;
+    let phase = |run: &RunId| session.run(run).map(|info| info.phase);
+    let is_starting = |run: &RunId| {
+        phase(run).is_none_or(|phase| phase < TaskPhase::Running)
+            && shared.read(|queue| queue.is_running(run))
+    };
+    while runs.iter().any(is_starting) && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    let (starting, runs): (Vec<RunId>, Vec<RunId>) = runs.into_iter().partition(is_starting);
+    let not_started = |run| (run, Reason::new(Code::NotReady, "it is still starting"));
+    missed.extend(starting.into_iter().map(not_started));
+    for runs in runs.chunks(BATCH) {
+        let changed = change(session, runs, limit_ms, &mut missed).await;
+        // The loop ends before its receiver does.
+        let _stopping = shared
+            .commands()
+            .send(Command::TimeLimit(changed, limit_ms))
+            .await;
+    }
+    let Some((run, reason)) = missed.first() else {
+        return Ok(());
+    };
+    Err(Refused {
+        code: reason.known_code().unwrap_or(Code::Internal),
+        detail: format!(
+            "the new time limit applies to later attempts, but is not confirmed for {} of the \
+             running elements; {run}: {}",
+            missed.len(),
+            reason.detail
+        ),
+        field: "",
+    })
+}
+
+/// Returns the runs whose agents enforce the new limit.
+async fn change(
+    session: &Session,
+    runs: &[RunId],
+    limit_ms: u64,
+    missed: &mut Vec<(RunId, Reason)>,
+) -> Vec<RunId> {
+    let limit = (limit_ms > 0).then(|| Duration::from_millis(limit_ms));
+    if let Err(error) = session.record_time_limit(runs, None, BTreeMap::new()).await {
+        missed.extend(runs.iter().map(|run| (run.clone(), reason_of(&error))));
+        return Vec::new();
+    }
+    let mut calls = JoinSet::new();
+    for run in runs {
+        let (session, run) = (session.clone(), run.clone());
+        calls.spawn(async move { (tell_agent(&session, &run, limit).await, run) });
+    }
+    let mut changed = Vec::new();
+    for (answer, run) in calls.join_all().await {
+        match answer {
+            Ok(()) => changed.push(run),
+            Err(reason) if reason.is(Code::AlreadyTerminal) => {}
+            Err(reason) => missed.push((run, reason)),
+        }
+    }
+    let labels = BTreeMap::from([(LIMIT.to_owned(), limit_ms.to_string())]);
+    if !changed.is_empty()
+        && let Err(error) = session.record_time_limit(&changed, limit, labels).await
+    {
+        missed.extend(changed.iter().map(|run| (run.clone(), reason_of(&error))));
+    }
+    changed
+}
+
+async fn tell_agent(session: &Session, run: &RunId, limit: Option<Duration>) -> Result<(), Reason> {
+    let info = session.run(run).filter(|info| !info.phase.is_terminal());
+    let info = info.ok_or_else(|| Reason::new(Code::AlreadyTerminal, "it has ended"))?;
+    if info.node_address.is_empty() {
+        return Err(Reason::new(Code::Unsupported, "its node is simulated"));
+    }
+    let framework = session.framework_id().unwrap_or_default();
+    let node = session.node(&info.node_address);
+    match timeout(TIMEOUT, node.set_time_limit(&framework, run, limit)).await {
+        Ok(answer) => answer.map_err(|error| reason_of(&error)),
+        Err(_late) => Err(Reason::new(Code::Unreachable, "its node does not answer")),
+    }
+}
+
+fn reason_of(error: &Error) -> Reason {
+    if let Error::Refused(reason) | Error::Unavailable(reason) = error {
+        return reason.clone();
+    }
+    Reason::new(error.code().unwrap_or(Code::Internal), error.to_string())
+}
