@@ -454,13 +454,14 @@ impl Supervisor {
         self.stage = Stage::Clearing;
         self.gate = None;
         self.time_limit_at = None;
-        self.silence = None;
         if self.ending.stop_asked {
-            // The others have had their signal, and keep the whole grace to save their work.
+            // The others have had their signal, and keep the whole grace to save their work. Only a
+            // silent leader still shortens it.
             self.sessions.stop_commands();
             self.tick_at = Some(Instant::now() + TICK);
             return;
         }
+        self.silence = None;
         self.sessions.end_commands();
         if self.processes.any_left() {
             self.processes.signal(Signal::TERM);
