@@ -337,6 +337,27 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
 }
 
 #[test]
+fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
+    let mut queue = Queue::new();
+    let spec = wire::JobSpec {
+        warning: Some(wire::Warning {
+            signal: 10,
+            before_ms: 2_000,
+        }),
+        time_limit_ms: 60_000,
+        ..wire::JobSpec::default()
+    };
+    let name = submit(&mut queue, "x", spec);
+    let runs = [start(&mut queue, &name).expect("a run")];
+    queue.update(&ended(&runs[0], TaskPhase::Running, None, None), NOW);
+    queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1");
+    queue.time_limit_changed(&runs, 62_000);
+    assert_eq!(queue.release_delayed(NOW), Some(Timestamp(8_000)));
+    let next = queue.release_delayed(Timestamp(8_000));
+    assert_eq!(next, Some(Timestamp(NOW.0 + 60_000)));
+}
+
+#[test]
 fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
     // The last one has outlived a notice that was withdrawn.
     for (ends, is_over) in [(7_000, true), (9_000, false), (11_000, true)] {

@@ -63,6 +63,7 @@ fn given(queue: &mut Queue) -> (RunId, RunId) {
 
 fn result(task: &RunId, outcome: wire::Outcome) -> wire::TaskResult {
     wire::TaskResult {
+        out_of_memory: false,
         exit: 0,
         number: 1,
         work: Some(wire::Assigned {

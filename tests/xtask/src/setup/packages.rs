@@ -29,9 +29,13 @@ const LONG: &[Package] = &[
     ("mkfs.ext4", "e2fsprogs"),
     ("mpicc.mpich", "libmpich-dev"),
     ("mpirun.mpich", "mpich"),
+    ("munged", "munge"),
     ("nc.openbsd", "netcat-openbsd"),
     ("nft", "nftables"),
     ("qemu-system-x86_64", "qemu-system-x86"),
+    ("sbatch", "slurm-client"),
+    ("slurmctld", "slurmctld"),
+    ("slurmd", "slurmd"),
     ("strace", "strace"),
 ];
 

@@ -226,6 +226,12 @@ impl Script {
                 caller: self.caller(args),
                 items: acknowledged(args),
             },
+            "record-time-limit" => Command::RecordTimeLimit {
+                caller: self.caller(args),
+                runs: args.rest().map(run_of).collect(),
+                limit: args.span("limit"),
+                labels: std::collections::BTreeMap::new(),
+            },
             "resize" => crate::support::resize(
                 self.caller(args),
                 run_of(&args.words[1]),
@@ -456,6 +462,10 @@ impl Script {
         let named = |at: usize| number_of(&args.words[at]);
         match args.words[0].as_str() {
             "run" => show_run(self, framework_id(named(1)), &run_of(&args.words[2])),
+            "time-limit" => {
+                let run = state.run(framework_id(named(1)), &run_of(&args.words[2]));
+                format!("{:?}", run.unwrap().spec.time_limit.map(|limit| limit.0))
+            }
             "agent" => match state.agent(agent_id(named(1))) {
                 None => "none".to_owned(),
                 Some(agent) => format!(

@@ -1,0 +1,114 @@
+//! Batch scripts behave as under Slurm: alone, in a reused executor, and as a gang's launcher.
+
+mod cases;
+mod slurm;
+mod upgrade;
+
+pub(crate) use self::cases::wait_for_file;
+use self::cases::{Case, ENVIRONMENT};
+use crate::support::{METE, Site, ask, holds, until};
+
+const MODES: [&[&str]; 3] = [&[], &["--reuse=1"], &["--gang=2", "--launcher"]];
+
+fn run(case: &Case, modes: &[&[&str]]) {
+    let site = Site::cluster();
+    let nested = format!("{METE} submit --cpus=0.1");
+    let environment = [&ENVIRONMENT[..], &[("SUBMIT", &nested)]].concat();
+    for (number, mode) in modes.iter().enumerate() {
+        let directory = case.write(&site.path(&format!("work/{number}")));
+        let path = directory.display().to_string();
+        let script = format!("{path}/job");
+        let args = [&["submit", "--cpus=0.1", "--chdir", &path, &script], *mode].concat();
+        let job = ask::run(&site, &args, &environment).done();
+        if case.is_cancelled {
+            wait_for_file(&directory.join("ready"));
+            site.mete(&["batch", "cancel", &job, "--yes"]).done();
+        }
+        until("all jobs to end", || {
+            let jobs = site.json(&["batch", "list", "-A"]);
+            let is_open = |state: &&str| matches!(*state, "PENDING" | "RUNNING");
+            holds(!jobs.texts("state").iter().any(is_open), || {
+                jobs.0.to_string()
+            })
+        });
+        case.check(&directory);
+    }
+}
+
+#[test]
+fn stdout_and_stderr_share_a_file() {
+    run(&cases::SHARED_FILE, &MODES);
+}
+
+#[test]
+fn a_job_submitted_from_a_job_has_its_own_variables() {
+    // An array cannot be a gang.
+    run(&cases::NESTED, &MODES[..2]);
+}
+
+#[test]
+fn exported_functions_reach_the_script() {
+    run(&cases::FUNCTION, &MODES);
+}
+
+#[test]
+fn the_job_name_is_kept_whole() {
+    run(&cases::LONG_NAME, &MODES);
+}
+
+#[test]
+fn a_program_under_a_trap_gets_sigterm() {
+    run(&cases::CHECKPOINT, &MODES);
+}
+
+#[test]
+fn a_shell_script_runs_as_a_file() {
+    run(&cases::SHELL_FILE, &MODES);
+}
+
+#[test]
+fn a_python_script_runs_as_a_file() {
+    run(&cases::PYTHON_FILE, &MODES);
+}
+
+#[test]
+fn ranks_share_an_output_file_that_exec_leaves_alone() {
+    let site = Site::cluster();
+    let script = "echo rank $METE_RANK; touch ready$METE_RANK; exec sleep 1000";
+    let flags = [
+        "submit",
+        "--cpus=0.1",
+        "--gang=3",
+        "--out=out",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ];
+    let job = site.mete(&flags).done();
+    (0..3).for_each(|rank| wait_for_file(&site.path(&format!("work/ready{rank}"))));
+    until("a command to run beside rank 0", || {
+        let said = site.mete(&["batch", "exec", &format!("{job}/0"), "--", "echo", "beside"]);
+        holds(said.stdout == "beside\n", || said.to_string())
+    });
+    let text = std::fs::read_to_string(site.path("work/out")).expect("the output");
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.sort_unstable();
+    assert_eq!(lines, ["rank 0", "rank 1", "rank 2"]);
+}
+
+#[test]
+fn an_output_file_that_cannot_be_opened_is_named() {
+    let site = Site::cluster();
+    for mode in MODES {
+        let args = [
+            &["submit", "--cpus=0.1", "--out=missing/out"],
+            mode,
+            &["--", "true"],
+        ];
+        let job = site.mete(&args.concat()).done();
+        assert_ne!(site.mete(&["batch", "wait", &job]).code, 0);
+        let shown = site.json(&["batch", "show", &job]).0.to_string();
+        assert!(shown.contains("'missing/out': No such file"), "{shown}");
+    }
+}

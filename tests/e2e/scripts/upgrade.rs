@@ -1,0 +1,83 @@
+//! This batch framework with daemons of the last release, which `METE_EARLIER` names.
+
+use super::wait_for_file;
+use crate::support::{METE, Site, holds, until};
+
+const SCRIPT: &str = "#!/bin/bash\n#BATCH --cpus 0.1 --out out\nhead -n 1 \"${BASH_SOURCE[0]}\"\n";
+
+/// A cluster in which these daemons are of the last release.
+fn cluster(earlier: &[&str]) -> Option<Site> {
+    if std::env::var_os("METE_EARLIER").is_none() {
+        mete_test_support::skip("METE_EARLIER does not name the last release");
+        return None;
+    }
+    let mut site = Site::new();
+    site.install_earlier(earlier);
+    site.start_master();
+    site.start_agent("n1", &["--share=1,1GiB"]);
+    site.start_batch();
+    std::fs::write(site.path("work/job.sh"), SCRIPT).expect("a script");
+    Some(site)
+}
+
+fn running_job(site: &Site) -> String {
+    let script = "touch ready; until [ -e go ]; do sleep 0.05; done";
+    let job = site.mete(&[
+        "submit",
+        "--cpus=0.1",
+        "--time=1h",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
+    wait_for_file(&site.path("work/ready"));
+    job.done()
+}
+
+fn finishes_as_a_file(site: &Site, job: &str) {
+    site.mete(&["batch", "wait", job]).done();
+    let output = std::fs::read_to_string(site.path("work/out")).expect("the output");
+    assert_eq!(output, "#!/bin/bash\n");
+}
+
+fn refuses_a_new_limit(site: &Site, job: &str) {
+    let said = site.mete(&["batch", "set", job, "--time=2h"]);
+    assert_ne!(said.code, 0, "{said}");
+    said.says("UNSUPPORTED");
+}
+
+#[test]
+fn a_stored_script_waits_for_an_upgraded_agent() {
+    let Some(mut site) = cluster(&["n1", "batch"]) else {
+        return;
+    };
+    let running = running_job(&site);
+    let stored = site.mete(&["submit", "--hold", "job.sh"]).done();
+    site.install(METE);
+    site.restart("batch");
+    site.wait_for_batch();
+    site.mete(&["batch", "release", &stored]).done();
+    until("the job to say what it waits for", || {
+        let why = site.mete(&["why", "job", &stored]);
+        holds(why.stdout.contains("exec-protocol"), || why.to_string())
+    });
+    refuses_a_new_limit(&site, &running);
+
+    site.restart("n1");
+    site.wait_for_agent("n1");
+    finishes_as_a_file(&site, &stored);
+    // Its shim is still the old one.
+    refuses_a_new_limit(&site, &running);
+    std::fs::write(site.path("work/go"), "").expect("a file");
+    site.mete(&["batch", "wait", &running]).done();
+}
+
+#[test]
+fn an_older_master_passes_scripts_on_but_not_time_limits() {
+    let Some(site) = cluster(&["master"]) else {
+        return;
+    };
+    refuses_a_new_limit(&site, &running_job(&site));
+    finishes_as_a_file(&site, &site.mete(&["submit", "job.sh"]).done());
+}

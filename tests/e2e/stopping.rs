@@ -1,0 +1,203 @@
+//! How running jobs end: signals, out-of-memory kills and changed time limits, for processes,
+//! reused executors and containers.
+
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+
+use crate::scripts::wait_for_file;
+use crate::support::{Site, holds, until};
+
+/// The flags of each way to run a job.
+type Modes = Vec<Vec<String>>;
+
+fn modes(flags: &[&str]) -> Modes {
+    let words = |line: &&str| line.split_whitespace().map(str::to_owned).collect();
+    flags.iter().map(words).collect()
+}
+
+/// Runs a test with containers that see the directory `work` where processes do.
+fn with_containers(test: fn(&Site, Modes)) {
+    let mut site = Site::new();
+    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+        return;
+    };
+    site.start_master();
+    let socket = containerd.socket().display().to_string();
+    site.start_agent("n1", &["--share=1,1GiB", "--containers", &socket]);
+    site.start_batch();
+    let work = site.arg("work");
+    let flags = format!("--image={IMAGE} --mount={work} --chdir={work}");
+    test(&site, modes(&[&flags]));
+}
+
+fn submit(site: &Site, mode: &[String], flag: &str, script: &str) -> String {
+    let mut args = vec!["submit", "--cpus=0.1", flag];
+    args.extend(mode.iter().map(String::as_str));
+    args.extend(["--", "sh", "-c", script]);
+    site.mete(&args).done()
+}
+
+/// Waits for a job's end; returns its state and all that `show` says.
+fn end_of(site: &Site, job: &str) -> (String, String) {
+    until("the job to end", || {
+        let shown = site.json(&["batch", "show", job]);
+        let state = shown.texts("state").concat();
+        holds(!matches!(&*state, "PENDING" | "RUNNING"), || state.clone())?;
+        Ok((state, shown.0.to_string()))
+    })
+}
+
+/// The child needs longer than what a task's leftovers get, and the shell above it has no trap.
+fn a_child_saves_its_work(site: &Site, modes: Modes) {
+    for (number, mode) in modes.iter().enumerate() {
+        let script = format!(
+            "sh -c 'trap \"sleep 3; touch saved{number}; exit\" TERM; touch ready{number}
+                while :; do sleep 0.05; done'; exit"
+        );
+        let job = submit(site, mode, "--time=1h", &script);
+        wait_for_file(&site.path(&format!("work/ready{number}")));
+        site.mete(&["batch", "cancel", &job, "--yes"]).done();
+        assert_eq!(end_of(site, &job).0, "CANCELLED");
+        assert!(
+            site.path(&format!("work/saved{number}")).exists(),
+            "{mode:?}"
+        );
+    }
+}
+
+#[test]
+fn a_child_process_gets_sigterm_and_the_whole_grace() {
+    a_child_saves_its_work(&Site::cluster(), modes(&["", "--reuse=1"]));
+}
+
+#[test]
+fn a_child_in_a_container_gets_sigterm_and_the_whole_grace() {
+    with_containers(a_child_saves_its_work);
+}
+
+#[test]
+fn an_element_whose_executor_is_stopped_saves_its_work_and_runs_again() {
+    let site = Site::cluster();
+    let script = "[ -e saved ] && exec touch resumed
+        trap 'touch saved; exit 0' TERM; touch ready; while :; do sleep 0.05; done";
+    let job = submit(&site, &[], "--reuse=1", script);
+    wait_for_file(&site.path("work/ready"));
+    let tasks = site.json(&["task", "list"]);
+    site.mete(&["task", "kill", &tasks.texts("name").concat(), "--yes"])
+        .done();
+    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+    assert!(site.path("work/resumed").exists());
+}
+
+/// `tail` keeps its endless line in memory. The shell exits 0 a little later, as after more work.
+const OUT_OF_MEMORY: &str = "tail /dev/zero | cat; sleep 1; exit 0";
+
+fn a_killed_child_fails_the_job(site: &Site, modes: Modes) {
+    for mode in &modes {
+        let job = submit(site, mode, "--memory=32MiB", OUT_OF_MEMORY);
+        let (state, shown) = end_of(site, &job);
+        assert_eq!(state, "OUT_OF_MEMORY", "{mode:?}: {shown}");
+        assert_ne!(site.mete(&["batch", "wait", &job]).code, 0);
+    }
+}
+
+#[test]
+fn a_child_process_killed_for_memory_fails_the_job() {
+    if !rustix::process::geteuid().is_root() {
+        return mete_test_support::skip("memory limits need root");
+    }
+    let site = Site::cluster();
+    a_killed_child_fails_the_job(&site, modes(&["", "--gang=2 --launcher"]));
+
+    // Only the element that lost a process fails, though all share a cgroup.
+    let script = format!("[ $METE_INDEX = 1 ] || exit 0; {OUT_OF_MEMORY}");
+    let reuse = modes(&["--reuse=1 --array=0-2"]).concat();
+    let job = submit(&site, &reuse, "--memory=32MiB", &script);
+    let (state, shown) = end_of(&site, &job);
+    assert_eq!(state, "OUT_OF_MEMORY", "{shown}");
+    assert!(shown.contains("\"completed\":2"), "{shown}");
+}
+
+#[test]
+fn a_child_in_a_container_killed_for_memory_fails_the_job() {
+    with_containers(a_killed_child_fails_the_job);
+}
+
+fn the_limit_changes(site: &Site, modes: Modes) {
+    let mut jobs = Vec::new();
+    for (number, mode) in modes.iter().enumerate() {
+        let script = format!("touch ready{number}; exec sleep 1000");
+        let job = submit(site, mode, "--time=15s", &script);
+        wait_for_file(&site.path(&format!("work/ready{number}")));
+        site.mete(&["batch", "set", &job, "--time=1h"]).done();
+        jobs.push(job);
+    }
+    // It starts last and has the old limit, so afterwards that has passed for all.
+    let clock = submit(site, &[], "--time=17s", "exec sleep 1000");
+    assert_eq!(end_of(site, &clock).0, "TIMEOUT");
+    for job in &jobs {
+        let shown = site.json(&["batch", "show", job]);
+        assert_eq!(shown.texts("state"), ["RUNNING"], "{}", shown.0);
+        assert!(!shown.0.to_string().contains("TIME_LIMIT"), "{}", shown.0);
+        site.mete(&["batch", "set", job, "--time=2s"]).done();
+    }
+    for job in &jobs {
+        let (state, shown) = end_of(site, job);
+        assert_eq!(state, "TIMEOUT", "{shown}");
+        assert!(
+            shown.contains("limit of 2s") || shown.contains("than 2s"),
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+fn a_new_time_limit_reaches_running_processes() {
+    the_limit_changes(&Site::cluster(), modes(&["", "--reuse=1", "--gang=2"]));
+}
+
+#[test]
+fn a_new_time_limit_reaches_running_containers() {
+    with_containers(the_limit_changes);
+}
+
+#[test]
+fn the_masters_plan_with_a_new_time_limit() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_agent("n1", &["--share=100m,512MiB"]);
+    site.start_batch();
+    let job = submit(&site, &[], "--time=10m", "touch ready; exec sleep 1000");
+    wait_for_file(&site.path("work/ready"));
+    site.mete(&["batch", "set", &job, "--time=50m"]).done();
+    let next = submit(&site, &[], "--time=10m", "true");
+    until("the forecast to follow the new limit", || {
+        let why = site.mete(&["why", "job", &next]);
+        holds(why.stdout.contains("expected start in 49m"), || {
+            why.to_string()
+        })
+    });
+}
+
+#[test]
+fn a_time_limit_that_cannot_be_delivered_is_an_error() {
+    let mut site = Site::cluster();
+    let job = submit(&site, &[], "--time=1h", "touch ready; exec sleep 1000");
+    wait_for_file(&site.path("work/ready"));
+    site.kill("n1");
+    let said = site.mete(&["batch", "set", &job, "--time=2h"]);
+    assert_ne!(said.code, 0, "{said}");
+    said.says("not confirmed for 1 of the running elements");
+}
+
+#[test]
+fn the_warning_signal_follows_a_new_time_limit_across_a_restart() {
+    let mut site = Site::cluster();
+    let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";
+    let warned = modes(&["--signal=USR1@1h"]).concat();
+    let job = submit(&site, &warned, "--time=5h", script);
+    wait_for_file(&site.path("work/ready"));
+    site.mete(&["batch", "set", &job, "--time=1h10s"]).done();
+    site.restart("batch");
+    site.wait_for_batch();
+    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+}
