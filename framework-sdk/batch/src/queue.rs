@@ -249,11 +249,12 @@ impl Queue {
     /// # Errors
     /// `INVALID` with the field.
     pub fn check(
-        spec: wire::JobSpec,
+        mut spec: wire::JobSpec,
         key: String,
         number: u64,
         now: Timestamp,
     ) -> Result<Job, Refused> {
+        spec.script_is_file = !spec.script.is_empty();
         let name = &spec.name;
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
         let fits = (1..=MOST_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);

@@ -21,9 +21,11 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
         arguments: spec.command.clone(),
         ..Exec::default()
     };
-    if !spec.script.is_empty() {
+    if spec.script_is_file {
         exec.script = Some(script(spec));
         exec.arguments = spec.command.iter().skip(1).cloned().collect();
+    } else if !spec.script.is_empty() {
+        exec.arguments = inline(spec);
     }
     if spec.launcher {
         launcher::add_files(&mut exec, job);
@@ -55,7 +57,7 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
 pub(crate) fn needs_exec(spec: &JobSpec) -> bool {
     let files = spec.files.as_ref();
     let has_files = files.is_some_and(|it| !it.output.is_empty() || !it.error.is_empty());
-    has_files || !spec.script.is_empty() || spec.launcher || spec.session.is_some()
+    has_files || spec.script_is_file || spec.launcher || spec.session.is_some()
 }
 
 /// The first word of the command names the script.
@@ -66,6 +68,26 @@ fn script(spec: &JobSpec) -> TaskFile {
         name: name.unwrap_or("script").to_owned(),
         text: spec.script.clone(),
     }
+}
+
+/// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`, Python
+/// imports from the working directory, and `dirname "$0"` is `.`.
+fn inline(spec: &JobSpec) -> Vec<String> {
+    let first = spec.script.lines().next().unwrap_or_default();
+    let words = first.strip_prefix("#!").unwrap_or("/bin/sh");
+    let program = words
+        .split_whitespace()
+        .filter_map(|word| word.rsplit('/').next())
+        .find(|word| *word != "env" && !word.starts_with('-'));
+    // Only shells take the script's name before its arguments.
+    let (flag, skipped) = match program.and_then(|name| name.split('.').next()) {
+        Some("python" | "python2" | "python3") => ("-c", 1),
+        Some("perl" | "ruby" | "node" | "Rscript") => ("-e", 1),
+        _ => ("-c", 0),
+    };
+    let words = words.split_whitespace().chain([flag, &spec.script]);
+    let arguments = spec.command.iter().skip(skipped).cloned();
+    words.map(str::to_owned).chain(arguments).collect()
 }
 
 #[cfg(test)]
@@ -79,14 +101,19 @@ mod tests {
     #[test]
     fn only_jobs_that_need_the_agents_help_ask_for_it() {
         type Change = fn(&mut JobSpec);
-        let cases: [(Change, &str); 5] = [
+        let cases: [(Change, &str); 7] = [
             (
                 |it| it.files.get_or_insert_default().append = true,
                 "d/run a",
             ),
             (
-                |it| it.script = "S".to_owned(),
+                |it| (it.script, it.script_is_file) = ("S".to_owned(), true),
                 "mete:exec --script run S -- a",
+            ),
+            (|it| it.script = "S".to_owned(), "/bin/sh -c S d/run a"),
+            (
+                |it| it.script = "#!/bin/env python3.12".to_owned(),
+                "/bin/env python3.12 -c #!/bin/env python3.12 a",
             ),
             (
                 |it| it.files.get_or_insert_default().error = "e".to_owned(),

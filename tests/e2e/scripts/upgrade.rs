@@ -48,25 +48,42 @@ fn refuses_a_new_limit(site: &Site, job: &str) {
 }
 
 #[test]
-fn a_stored_script_waits_for_an_upgraded_agent() {
-    let Some(mut site) = cluster(&["n1", "batch"]) else {
+fn a_stored_script_runs_as_it_did_when_it_was_submitted() {
+    let Some(mut site) = cluster(&["batch"]) else {
         return;
     };
-    let running = running_job(&site);
-    let stored = site.mete(&["submit", "--hold", "job.sh"]).done();
+    let script = "#!/usr/bin/env python3\n#BATCH --cpus 0.1 --out out\nimport helper\n";
+    std::fs::write(site.path("work/job.py"), script).expect("a script");
+    std::fs::write(site.path("work/helper.py"), "print('found')").expect("a module");
+    let stored = site.mete(&["submit", "--hold", "job.py"]).done();
     site.install(METE);
     site.restart("batch");
     site.wait_for_batch();
     site.mete(&["batch", "release", &stored]).done();
+    site.mete(&["batch", "wait", &stored]).done();
+    let output = std::fs::read_to_string(site.path("work/out")).expect("the output");
+    assert_eq!(output, "found\n");
+}
+
+#[test]
+fn a_script_waits_for_an_upgraded_agent() {
+    let Some(mut site) = cluster(&["n1", "batch"]) else {
+        return;
+    };
+    let running = running_job(&site);
+    site.install(METE);
+    site.restart("batch");
+    site.wait_for_batch();
+    let waiting = site.mete(&["submit", "job.sh"]).done();
     until("the job to say what it waits for", || {
-        let why = site.mete(&["why", "job", &stored]);
+        let why = site.mete(&["why", "job", &waiting]);
         holds(why.stdout.contains("exec-protocol"), || why.to_string())
     });
     refuses_a_new_limit(&site, &running);
 
     site.restart("n1");
     site.wait_for_agent("n1");
-    finishes_as_a_file(&site, &stored);
+    finishes_as_a_file(&site, &waiting);
     // Its shim is still the old one.
     refuses_a_new_limit(&site, &running);
     std::fs::write(site.path("work/go"), "").expect("a file");
