@@ -265,11 +265,11 @@ fn account(accounts: &str, number: &str) -> Option<String> {
     })
 }
 
-/// Names a job after a program or a file. A name too long for the id is kept whole beside it.
+/// Names a job after a program or a file. A name that does not fit the id is kept whole beside it.
 pub fn name_after(spec: &mut JobSpec, path: &str) {
     let base = path.rsplit('/').next().unwrap_or_default();
     spec.name = name_of(base);
-    if base.len() > NAME_BYTES {
+    if base != spec.name && !base.contains(char::is_control) {
         base.clone_into(&mut spec.full_name);
     }
 }

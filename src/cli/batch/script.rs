@@ -321,6 +321,12 @@ mod tests {
     }
 
     #[test]
+    fn a_job_keeps_the_whole_name_of_its_script() {
+        let spec = read(Path::new("d/训练.sh"), "#!/bin/sh\ntrue\n", false).expect("a job");
+        assert_eq!((&*spec.name, &*spec.full_name), ("job", "训练"));
+    }
+
+    #[test]
     fn a_mistake_in_a_line_names_it() {
         for (text, line, what) in [
             ("#!/bin/sh\n#BATCH --cpu 2\n", "line 2", "--cpu"),
