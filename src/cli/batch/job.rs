@@ -234,6 +234,12 @@ fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     let mut environment: BTreeMap<String, String> = inherited
         .map(|(name, value)| (name.to_owned(), value))
         .collect();
+    if spec.slurm_names && spec.shape.as_ref().is_some_and(|it| !it.devices.is_empty()) {
+        // The submitter's choice of devices would hide those that the job is granted.
+        spec.environment.retain(|name, value| {
+            !name.ends_with("_VISIBLE_DEVICES") || std::env::var(name).as_ref() != Ok(&*value)
+        });
+    }
     environment.append(&mut spec.environment);
     let spoken = once(flags.needs.environment.iter().cloned());
     environment.extend(spoken.map_err(|fault| CliError::flag("--env", fault))?);

@@ -72,6 +72,25 @@ fn a_python_script_runs_as_a_file() {
 }
 
 #[test]
+fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    for (directive, flags, is_inherited) in [
+        ("--gpus=1", &[][..], false),
+        ("--time=1", &["--gpus=1"], false),
+        ("--time=1", &[], true),
+    ] {
+        let script = format!("#!/bin/sh\n#SBATCH {directive}\ntrue\n");
+        std::fs::write(site.path("work/job"), script).expect("a script");
+        let args = [&["submit", "--hold", "job"], flags].concat();
+        let job = ask::run(&site, &args, &[("CUDA_VISIBLE_DEVICES", "3")]).done();
+        let shown = site.json(&["batch", "show", &job]).0.to_string();
+        assert_eq!(shown.contains("CUDA_VISIBLE"), is_inherited, "{shown}");
+    }
+}
+
+#[test]
 fn ranks_share_an_output_file_that_exec_leaves_alone() {
     let site = Site::cluster();
     let script = "echo rank $METE_RANK; touch ready$METE_RANK; exec sleep 1000";

@@ -239,9 +239,9 @@ impl Asked {
     }
 
     /// Whether the job gets this one of `all` the submitter's variables. It does not get those
-    /// that describe the submitter's own task, nor any that would hide its own devices.
-    fn inherits(&self, name: &str, value: &str, all: &BTreeMap<String, String>) -> bool {
-        let has_other_devices = self.gpus.is_some() || all.contains_key("METE_TASK");
+    /// that describe the submitter's own task.
+    fn inherits(name: &str, value: &str, all: &BTreeMap<String, String>) -> bool {
+        let has_other_devices = all.contains_key("METE_TASK");
         let mut launcher_files = ["METE_HOSTFILE", "METE_REMOTE"]
             .iter()
             .filter_map(|name| all.get(*name).filter(|path| !path.is_empty()));
@@ -263,7 +263,7 @@ impl Asked {
             let all: BTreeMap<String, String> = all.collect();
             let inherited = all
                 .iter()
-                .filter(|(name, value)| self.inherits(name, value, &all));
+                .filter(|(name, value)| Self::inherits(name, value, &all));
             let inherited = inherited.map(|(name, value)| (name.clone(), value.clone()));
             flags.environment.extend(inherited);
         }
@@ -295,19 +295,16 @@ mod tests {
 
     #[test]
     fn a_job_does_not_inherit_the_devices_or_hosts_of_its_submitter() {
-        let inherited = |asked: &Asked, variables: &str| {
+        let inherited = |variables: &str| {
             let pairs = variables.split(' ').filter_map(|it| it.split_once('='));
             let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let all: BTreeMap<String, String> = pairs.collect();
-            let kept = all.iter().filter(|it| asked.inherits(it.0, it.1, &all));
+            let kept = all.iter().filter(|it| Asked::inherits(it.0, it.1, &all));
             kept.map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
         };
-        let mut asked = Asked::default();
         let login = "A=1 CUDA_VISIBLE_DEVICES=1";
         let task = format!("{login} METE_TASK=t METE_HOSTFILE=/h HYDRA_HOST_FILE=/h.hydra");
-        assert_eq!(inherited(&asked, &task), "A");
-        assert_eq!(inherited(&asked, login), "A CUDA_VISIBLE_DEVICES");
-        asked.gpus("1", 1).expect("a count");
-        assert_eq!(inherited(&asked, login), "A");
+        assert_eq!(inherited(&task), "A");
+        assert_eq!(inherited(login), "A CUDA_VISIBLE_DEVICES");
     }
 }
