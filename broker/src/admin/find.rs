@@ -101,7 +101,8 @@ pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change
 
 /// Whether `given` is `full`, or a prefix that ends inside a word or after a separator. `etl` does
 /// not abbreviate `etl-prod`, `etl2` or `etlProd`, and `n1` does not abbreviate `n10`.
-fn abbreviates(given: &str, full: &str) -> bool {
+#[must_use]
+pub fn abbreviates(given: &str, full: &str) -> bool {
     let (Some(rest), Some(last)) = (full.strip_prefix(given), given.chars().last()) else {
         return false;
     };

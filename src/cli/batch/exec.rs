@@ -1,5 +1,6 @@
 //! `mete batch exec`: a command beside an element of a job.
 
+use mete_broker::admin::find::abbreviates;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 
@@ -26,7 +27,15 @@ pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
 
 /// The one element that is meant: of several none is picked at random.
 async fn place(client: &Client, job: &str) -> Outcome<Source> {
-    let (row, _, elements) = show::get(client, job).await?;
+    let (row, spec, elements) = show::get(client, job).await?;
+    let given = job.split_once('/').map_or(job, |(name, _)| name);
+    if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
+        let sentence = format!(
+            "no job is called '{given}'; if you mean {}, give its whole id",
+            row.job
+        );
+        return Err(CliError::new(Code::Ambiguous, sentence));
+    }
     if !row.in_session.is_empty() {
         let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
         return Err(error.next(

@@ -324,10 +324,12 @@ impl Cluster {
             // The Kubernetes framework has another API there.
             .filter(|row| !row.labels.contains_key(mete_kubernetes::why::SERVES.0))
             .collect();
-        // No other framework stands in for `batch` while it is away: the same job ids would name
-        // other jobs there.
-        if serving.iter().any(|row| row.name == "batch") {
-            serving.retain(|row| row.name == "batch");
+        // A job talks to its own framework, and anyone else to `batch`. No other stands in for
+        // these, since the same job ids would name other jobs there.
+        let own = std::env::var_os("METE_JOB").and(std::env::var("METE_FRAMEWORK").ok());
+        let mut preferred = own.as_deref().into_iter().chain(["batch"]);
+        if let Some(name) = preferred.find(|name| serving.iter().any(|row| row.name == *name)) {
+            serving.retain(|row| row.name == name);
         }
         serving
             .into_iter()

@@ -6,7 +6,7 @@ use mete_proto::dial::{Dial, TcpDial};
 
 use super::{finish_job, show, start_job};
 use crate::support::framework::{Raw, runtime};
-use crate::support::{Site, holds, until};
+use crate::support::{Site, ask, holds, until};
 
 #[test]
 fn removing_a_framework_twice_spares_those_with_longer_names() {
@@ -46,7 +46,7 @@ fn removing_a_framework_twice_spares_those_with_longer_names() {
 #[test]
 fn a_whole_word_of_a_name_changes_no_node_or_task() {
     let site = Site::cluster();
-    let job = start_job(&site, &["--name", "train"]);
+    let job = start_job(&site, &["--name", "train-prod"]);
     for command in [
         &["node", "rm", "n1", "--yes"][..],
         &["node", "drain", "n1", "--deadline", "1s"],
@@ -56,6 +56,8 @@ fn a_whole_word_of_a_name_changes_no_node_or_task() {
     ] {
         site.mete(command).refused(2, "AMBIGUOUS");
     }
+    site.mete(&["batch", "exec", "train", "--", "true"])
+        .refused(125, "AMBIGUOUS");
     finish_job(&site, &job, 1);
 }
 
@@ -77,6 +79,24 @@ fn removing_a_node_by_its_old_id_spares_its_successor() {
 
     let id = successor["agent_id"].as_str().expect("an id");
     assert_eq!(site.json(&["node", "show", id]).one()["state"], "ready");
+}
+
+#[test]
+fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
+    let mut site = Site::new();
+    site.start_master();
+    site.start_batch();
+    let job = site.mete(&["submit", "--hold", "--", "true"]).done();
+    let second = ["batch", "start", "--name=other", "--listen=127.0.0.1:0"];
+    site.spawn("other", &second);
+    until("the second framework to connect", || {
+        let list = site.json(&["framework", "list"]);
+        list.find("name", "other").map(drop)
+    });
+    let inside = [("METE_JOB", "train-7"), ("METE_FRAMEWORK", "other")];
+    let cancel = ask::run(&site, &["batch", "cancel", "1"], &inside);
+    assert_ne!(cancel.code, 0, "{cancel}");
+    assert_eq!(show(&site, &job)["state"], "PENDING");
 }
 
 #[test]
