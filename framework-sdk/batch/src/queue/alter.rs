@@ -117,6 +117,12 @@ impl Queue {
             let detail = format!("it has run {MOST_ATTEMPTS} times; submit it anew");
             return Err(Refused::field("jobs", detail));
         }
+        let running = states.iter().filter(|it| it.1 == State::Running);
+        let mut running = running.filter_map(|(at, _, _)| run_of(job, *at));
+        if job.is_in_session() && running.any(|run| self.works_on(&run).is_none()) {
+            let detail = format!("nothing was requeued: an executor of '{selector}' is not connected");
+            return Err(Refused::new(Code::NotReady, detail));
+        }
         let mut ending = Vec::new();
         if dry_run {
             return Ok(ending);

@@ -256,6 +256,11 @@ impl Queue {
         Some((number, at, session.executors.get_mut(&at)?))
     }
 
+    /// The task that this run works on, if it is an executor.
+    pub(super) fn work_of(&mut self, run: &RunId) -> Option<RunId> {
+        self.executor(run)?.2.work.clone()
+    }
+
     /// Since when an executor works on its task, if it has one: nothing else is lost with it.
     /// `None` = the element is no executor.
     pub(super) fn works_since(&self, job: &Job, at: usize) -> Option<Option<Timestamp>> {

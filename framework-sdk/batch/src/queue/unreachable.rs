@@ -69,6 +69,9 @@ impl Queue {
 
     /// Records whether the node of a live run is unreachable. The mark is not stored.
     pub fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
+        if let Some(work) = self.work_of(run) {
+            self.set_unreachable(&work, is_unreachable);
+        }
         let element = self.locate(run);
         let element = element.and_then(|(job, at)| self.jobs.get_mut(&job)?.elements.get_mut(at));
         let Some(element) = element.filter(|it| {

@@ -10,7 +10,7 @@ use super::{NOW, ended, finished, list_of, running, spec, start, store};
 use crate::element::State;
 use crate::input::Input;
 use crate::lines;
-use crate::queue::{Order, Queue};
+use crate::queue::{Alteration, Order, Queue};
 use crate::records;
 
 fn session(settings: wire::Session) -> wire::JobSpec {
@@ -115,6 +115,21 @@ fn executors_come_with_tasks_and_each_has_one_at_a_time() {
     assert_eq!((job.counts().completed, job.counts().failed), (2, 1));
     assert!(job.is_over());
     assert_eq!(feed(&mut queue), []);
+}
+
+#[test]
+fn a_task_of_an_absent_executor_is_not_requeued_and_shows_its_lost_node() {
+    let (mut queue, session) = queue(max(1));
+    let job = submit(&mut queue, &session, 1, 0);
+    executors(&mut queue, &session, 1);
+    let (executor, _) = given(&mut queue);
+    queue.detach(&executor, NOW);
+    let refused = queue.alter(&job, &Alteration::Requeue, false, NOW);
+    assert_eq!(refused.expect_err("it is away").code, Code::NotReady);
+    queue.set_unreachable(&executor, true);
+    assert!(queue.unreachable_node(&job).is_some());
+    queue.set_unreachable(&executor, false);
+    assert_eq!(queue.unreachable_node(&job), None);
 }
 
 #[test]

@@ -280,7 +280,8 @@ impl Queue {
         others
     }
 
-    fn works_on(&self, run: &RunId) -> Option<RunId> {
+    /// The connected executor that works on a task.
+    pub(in crate::queue) fn works_on(&self, run: &RunId) -> Option<RunId> {
         let all = self.sessions.open.iter();
         let mut all = all.flat_map(|(number, session)| {
             let executors = session.executors.iter();
