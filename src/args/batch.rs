@@ -130,7 +130,7 @@ pub struct Executor {
     /// Start the command anew for each task
     #[arg(long)]
     pub spawn: bool,
-    /// With --spawn: the time from SIGTERM to SIGKILL when a task is stopped
+    /// The time from SIGTERM to SIGKILL when a task is stopped
     #[arg(long, value_name = "SPAN", default_value = "10s")]
     pub grace: Span,
     /// The program begins anew after so many tasks; 0 = never

@@ -88,6 +88,23 @@ fn an_element_whose_executor_is_stopped_saves_its_work_and_runs_again() {
     assert!(site.path("work/resumed").exists());
 }
 
+#[test]
+fn a_cancelled_session_task_signals_a_child_in_another_process_group() {
+    let site = Site::cluster();
+    let program = r#"echo '{"ready":true}'; read task
+        setsid sh -c 'trap "touch saved; exit" TERM; touch ready; while :; do sleep 0.05; done' &
+        wait"#;
+    let start = ["batch", "session", "start", "s", "--max=1", "--cpus=0.1"];
+    let session = site.mete(&[&start[..], &["--", "sh", "-c", program]].concat());
+    std::fs::write(site.path("work/tasks.jsonl"), "1\n").expect("a file");
+    let job = site.mete(&["submit", "--session", &session.done(), "tasks.jsonl"]);
+    let job = job.done();
+    wait_for_file(&site.path("work/ready"));
+    site.mete(&["batch", "cancel", &job, "--yes"]).done();
+    assert_eq!(end_of(&site, &job).0, "CANCELLED");
+    assert!(site.path("work/saved").exists());
+}
+
 /// `tail` keeps its endless line in memory. The shell exits 0 a little later, as after more work.
 const OUT_OF_MEMORY: &str = "tail /dev/zero | cat; sleep 1; exit 0";
 

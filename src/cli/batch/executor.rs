@@ -60,7 +60,7 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
         let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
         let given_up = if keeper.flags.spawn {
             let failed = spawn_each(&keeper.flags, &desk, &mut orders).await.err();
-            failed.map(|it| CliError::new(Code::ExecFailed, format!("end what a task left: {it}")))
+            failed.as_ref().map(not_ended)
         } else {
             keeper.work(&desk, &mut orders).await.err()
         };
@@ -89,6 +89,11 @@ fn own_run() -> Outcome<Assigned> {
         CliError::new(Code::Usage, text).of_ours()
     })?;
     Ok(Assigned { task, attempt })
+}
+
+fn not_ended(error: &std::io::Error) -> CliError {
+    let sentence = format!("cannot end the processes of a task: {error}");
+    CliError::new(Code::ExecFailed, sentence)
 }
 
 /// Has a process for each task.
@@ -210,7 +215,10 @@ impl Keeper {
             if !end.lives || is_worn {
                 let program = self.program.take();
                 desk.loading(true);
-                if let Some(program) = program.filter(|_| end.lives) {
+                if !end.lives {
+                    let grace = Duration::from_millis(self.flags.grace.0);
+                    process::stop_all(grace).await.map_err(|it| not_ended(&it))?;
+                } else if let Some(program) = program {
                     program.leave().await;
                 }
             }

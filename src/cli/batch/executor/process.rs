@@ -27,6 +27,15 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
+/// Ends every process below this one, with SIGTERM first. Orphans are adopted only meanwhile,
+/// because nothing would reap them while a program works.
+pub(super) async fn stop_all(grace: Duration) -> io::Result<()> {
+    adopt_orphans()?;
+    terminate(grace).await?;
+    sweep().await?;
+    Ok(set_child_subreaper(None)?)
+}
+
 /// Every process below this one, parents first. Not every kernel lists children, so this reads the
 /// parent of each process.
 fn descendants() -> io::Result<Vec<Pid>> {
