@@ -1,7 +1,8 @@
-//! Stable codes: one list for API, command line, SDK and page. Additions only.
+//! Stable reason codes, shared by the API, command line and SDK. Codes are only ever added.
 //!
-//! Each code has a page `docs/errors/<CODE>.md`, which is also `mete help CODE`. Whether a call may
-//! be repeated is a property of the code, never of a text.
+//! Each code has a page `docs/errors/<CODE>.md`, which `mete help CODE` prints. The page's first
+//! line after the title is its summary in `mete help codes`. Clients decide whether to retry from
+//! the code ([`Code::is_retryable`]), never from the message text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,18 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::BadText;
 
-/// Where a code belongs.
+/// The category of a reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Answers to calls.
+    /// The result of an API call.
     Answer,
     /// Why a run ended.
     End,
     /// Why a claim waits.
     Waiting,
-    /// Why a node does not serve a claim.
+    /// Why a node cannot run a task of a claim.
     Node,
-    /// Said by the command line or a daemon itself.
+    /// An error raised locally by the command line or a daemon.
     Local,
 }
 
@@ -35,16 +36,16 @@ macro_rules! codes {
         )*)*}
 
         impl Code {
-            /// Every code there is.
+            /// All reason codes.
             pub const ALL: &[Self] = &[$($(Self::$name,)*)*];
 
-            /// The code as it stands on the wire, in tables and in documents.
+            /// Returns the name used on the wire, in output and in the documentation.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self {$($(Self::$name => $text,)*)*}
             }
 
-            /// Where it belongs.
+            /// Returns the code's category.
             #[must_use]
             pub fn part(self) -> Part {
                 match self {$($(Self::$name => Part::$part,)*)*}
@@ -55,275 +56,275 @@ macro_rules! codes {
 
 codes! {
     Answer {
-        /// Done.
+        /// The operation succeeded.
         Ok "OK";
-        /// This master does not lead; carries the leader's address and term.
+        /// The call reached a master that is not the leader.
         NotLeader "NOT_LEADER";
-        /// No leader within the time a call is held.
+        /// The masters have no leader.
         NoLeader "NO_LEADER";
-        /// Superseded by a newer process: stop.
+        /// A newer process has subscribed under the same framework name.
         StaleIncarnation "STALE_INCARNATION";
-        /// The cluster was restored from a backup, and this process is from before: begin anew.
+        /// The cluster was restored from a backup after this framework process subscribed.
         Restored "RESTORED";
-        /// The framework was ended on purpose.
+        /// The framework was removed and its tasks were killed.
         TornDown "TORN_DOWN";
-        /// Not permitted; names principal, action, object.
+        /// The master does not permit this call, and changed nothing.
         Denied "DENIED";
-        /// Fields at fault, with the permitted range.
+        /// The request has one or more invalid fields.
         Invalid "INVALID";
-        /// Too much at once; carries when to come again.
+        /// The master or agent cannot take the request right now.
         Busy "BUSY";
-        /// An earlier call of this framework has not arrived.
+        /// An earlier numbered call from this framework has not arrived.
         CallGap "CALL_GAP";
-        /// Demand of an older version.
+        /// The demand update's version is not newer than the stored one.
         StaleDemand "STALE_DEMAND";
-        /// Changes from that revision on are no longer held.
+        /// The master no longer has the changes that a watch asked for.
         Compacted "COMPACTED";
-        /// The offer's time has passed.
+        /// The offer expired before it was accepted.
         OfferExpired "OFFER_EXPIRED";
-        /// The offer was taken back; says why.
+        /// The leader withdrew the offer before it was accepted.
         OfferRescinded "OFFER_RESCINDED";
-        /// Names that are granted meanwhile.
+        /// The requested cores or devices are already granted to another task.
         NamesTaken "NAMES_TAKEN";
-        /// Amounts that are granted meanwhile.
+        /// The resources for a launch are no longer free.
         NotEnough "NOT_ENOUGH";
-        /// Names that a topology change removed.
+        /// The launch names cores or devices that the node no longer has.
         StaleEpoch "STALE_EPOCH";
-        /// More than the offer or the claim carries.
+        /// The launch exceeds its offer or its claim.
         NotOffered "NOT_OFFERED";
-        /// The agent is unreachable, recovering or gone.
+        /// The node cannot accept tasks.
         AgentUnavailable "AGENT_UNAVAILABLE";
-        /// This run exists; says its phase and place.
+        /// A run with this task id and attempt number already exists.
         AlreadyExists "ALREADY_EXISTS";
-        /// Offers of several agents in one accept.
+        /// An accept combined offers that cannot be used together.
         BundleSplit "BUNDLE_SPLIT";
-        /// Refused because another operation of the same accept was.
+        /// This launch was refused because another one in the same call was.
         NotAlone "NOT_ALONE";
-        /// A store key has another revision than expected.
+        /// The data changed after the caller read it, so the master wrote nothing.
         Conflict "CONFLICT";
-        /// The framework's store would pass its limit.
+        /// The write would exceed the size limit of the framework's store.
         StoreFull "STORE_FULL";
-        /// The run is over; says how.
+        /// The run or job has already ended.
         AlreadyTerminal "ALREADY_TERMINAL";
-        /// Nothing of this name is known.
+        /// No object has this name or id.
         NotFound "NOT_FOUND";
-        /// A name or prefix that means several things.
+        /// The name or prefix matches more than one object.
         Ambiguous "AMBIGUOUS";
-        /// A role that frameworks still hold.
+        /// The role, node name or master address is still in use.
         InUse "IN_USE";
-        /// It would leave fewer answering masters than a majority; carries the arithmetic.
+        /// The change would leave the masters without a responsive majority.
         QuorumLoss "QUORUM_LOSS";
-        /// This master was taken out of its cluster.
+        /// This master is no longer a member of its cluster, so it exits.
         MasterRemoved "MASTER_REMOVED";
-        /// Outcome unknown: ask again with the same call number.
+        /// The call may or may not have taken effect.
         Unknown "UNKNOWN";
-        /// This release does not have it.
+        /// The requested feature is not available.
         Unsupported "UNSUPPORTED";
     }
     End {
-        /// Ended with an exit code other than 0.
+        /// The task's main process exited with a non-zero code.
         ExitCode "EXIT_CODE";
-        /// Ended by a signal nobody of ours sent.
+        /// The task's main process was killed by a signal that mete did not send.
         Signal "SIGNAL";
-        /// The command could not be executed.
+        /// The agent could not execute the command of a task or an exec session.
         ExecFailed "EXEC_FAILED";
-        /// It ended, but nobody saw how.
+        /// The task ended, but its exit status is unknown.
         ExitUnknown "EXIT_UNKNOWN";
-        /// Directory, limits or files could not be made.
+        /// The agent could not set up a task or an exec session.
         PrepareFailed "PREPARE_FAILED";
-        /// Not running in time.
+        /// The task did not start within its launch timeout.
         LaunchTimeout "LAUNCH_TIMEOUT";
-        /// Ran longer than it may.
+        /// The task exceeded its time limit.
         TimeLimit "TIME_LIMIT";
-        /// Passed its memory limit.
+        /// The task exceeded its memory limit, and the kernel killed one of its processes.
         OutOfMemory "OUT_OF_MEMORY";
-        /// The machine ran out of memory.
+        /// The node ran out of memory, and the kernel killed this task.
         NodeOutOfMemory "NODE_OUT_OF_MEMORY";
-        /// The process that watched over it died.
+        /// The task's supervisor process died.
         SupervisorLost "SUPERVISOR_LOST";
-        /// Its framework asked for it.
+        /// The task's framework killed it, for example to cancel a job.
         KilledByFramework "KILLED_BY_FRAMEWORK";
-        /// An operator asked for it.
+        /// An operator killed the task with `mete task kill`.
         KilledByOperator "KILLED_BY_OPERATOR";
-        /// Its framework was torn down, and so are all its runs.
+        /// The master killed the task because its framework was torn down.
         KilledByTeardown "KILLED_BY_TEARDOWN";
-        /// Its agent is gone.
+        /// The run was lost because its agent did not return.
         AgentGone "AGENT_GONE";
-        /// An operator said that its node never comes back.
+        /// The run was lost because an operator removed its node.
         GoneByOperator "GONE_BY_OPERATOR";
-        /// Its node was started anew.
+        /// The run was lost because its node rebooted.
         NodeRebooted "NODE_REBOOTED";
-        /// Its node came back with an empty state directory.
+        /// The run was lost because its node returned with an empty state directory.
         AgentWiped "AGENT_WIPED";
-        /// Its agent came back without it.
+        /// The run was lost because its agent reconnected with no record of it.
         NotOnNode "NOT_ON_NODE";
-        /// Its agent never got it.
+        /// The launch was committed but never reached the agent.
         NeverStarted "NEVER_STARTED";
-        /// The agent has no room on its disk.
+        /// The agent refused to start the task because its disk is nearly full.
         DiskPressure "DISK_PRESSURE";
-        /// A device of the grant is gone.
+        /// A granted device is missing or has failed.
         DeviceGone "DEVICE_GONE";
     }
     Waiting {
-        /// Can never fit this cluster; carries the failing number.
+        /// No node could run the claim, even in an empty cluster.
         Infeasible "INFEASIBLE";
-        /// An offer is out.
+        /// The leader has made an offer for the claim and awaits the framework's reply.
         Offered "OFFERED";
-        /// The sum is free, no single place has the shape.
+        /// The claim is waiting because free resources are fragmented.
         NoShape "NO_SHAPE";
-        /// Not enough is free.
+        /// The claim is waiting because the cluster has too few free resources.
         NoCapacity "NO_CAPACITY";
-        /// Another claim goes first.
+        /// Another claim is ahead in the queue.
         Order "ORDER";
-        /// The framework is disconnected or suppressed.
+        /// The framework is disconnected or has paused its offers.
         FrameworkAway "FRAMEWORK_AWAY";
-        /// Everything that fits was declined.
+        /// The claim is waiting because its framework declined every node that fits.
         Declined "DECLINED";
-        /// No agent is ready.
+        /// The claim is waiting because no node is ready.
         NoAgents "NO_AGENTS";
-        /// Not looked at yet.
+        /// The leader has not evaluated the claim yet.
         NotDecided "NOT_DECIDED";
-        /// Nothing waits.
+        /// The object is not waiting for resources.
         NothingWaits "NOTHING_WAITS";
     }
     Node {
-        /// Too little CPU free.
+        /// The node has too little free CPU for one task.
         CpuShort "CPU_SHORT";
-        /// Too little memory free.
+        /// The node has too little free memory for one task.
         MemoryShort "MEMORY_SHORT";
-        /// Too little disk free.
+        /// The node has too little free disk space for one task.
         DiskShort "DISK_SHORT";
-        /// Too few exclusive cores free.
+        /// The node has too few free exclusive cores for one task.
         CoresShort "CORES_SHORT";
-        /// Too few devices free.
+        /// The node has too few free devices of the requested class for one task.
         DeviceShort "DEVICE_SHORT";
-        /// No such device on the node at all.
+        /// The node has no device of the requested class.
         NoDevice "NO_DEVICE";
-        /// Too small even when empty.
+        /// The node could not fit one task of the claim even if it were empty.
         TooSmall "TOO_SMALL";
-        /// Unreachable, recovering or gone.
+        /// The node is not accepting tasks, or the task is not running.
         NotReady "NOT_READY";
-        /// The framework declined it.
+        /// The claim's framework declined this node.
         NodeDeclined "NODE_DECLINED";
     }
     Local {
         /// No cluster is configured.
         NoContext "NO_CONTEXT";
-        /// No master could be reached.
+        /// None of the configured masters could be reached.
         Unreachable "UNREACHABLE";
-        /// Wrong flags, keys or values.
+        /// A flag, setting or value is invalid.
         Usage "USAGE";
-        /// A port is in use.
+        /// Another process is already listening on the address.
         AddressInUse "ADDRESS_IN_USE";
-        /// An address that is not loopback, without `--insecure`.
+        /// The daemon refused to listen on a non-loopback address.
         NotLoopback "NOT_LOOPBACK";
-        /// The state directory belongs to something else, or is missing.
+        /// The daemon cannot use its state directory.
         StateDirectory "STATE_DIRECTORY";
-        /// Another process uses the state directory.
+        /// Another process is using the state directory.
         StateLocked "STATE_LOCKED";
-        /// A store file is damaged.
+        /// The master's stored data is corrupt, so it refuses to start.
         StoreDamaged "STORE_DAMAGED";
-        /// A backup is cut, or not what was written.
+        /// The backup is truncated or corrupt.
         SnapshotDamaged "SNAPSHOT_DAMAGED";
-        /// A file is no backup, or one that only a newer release reads.
+        /// The file is not a mete backup, or needs a newer release.
         SnapshotForeign "SNAPSHOT_FOREIGN";
-        /// No space left where state is kept.
+        /// The disk that holds a master's state directory is full or nearly full.
         DiskFull "DISK_FULL";
-        /// Agents on this machine were given more than it has.
+        /// The agent's share of the machine conflicts with another agent's.
         PartTaken "PART_TAKEN";
-        /// `--check`: what is shown is not as one wants it.
+        /// The command ran, but `--check` found a problem.
         CheckFailed "CHECK_FAILED";
-        /// Waited as long as asked; the work goes on.
+        /// The command stopped waiting because its timeout expired.
         TimedOut "TIMED_OUT";
         /// A file could not be read or written.
         File "FILE";
-        /// Something that must not happen: a defect of mete.
+        /// mete hit an unexpected error, probably a bug.
         Internal "INTERNAL";
-        /// The state of a master breaks its own rules, or differs from another one's.
+        /// A master's state is inconsistent or differs from another master's.
         StateBroken "STATE_BROKEN";
     }
     Answer {
-        /// Fewer tasks than start together.
+        /// The launch would leave a gang with fewer live tasks than its minimum.
         GangBelowMinimum "GANG_BELOW_MINIMUM";
-        /// The run that a launch is to replace may not be replaced now.
+        /// The launch names a run that cannot be replaced now.
         NotReplaceable "NOT_REPLACEABLE";
     }
     End {
-        /// Another run of its task took its place while its agent was unreachable.
+        /// The run was stopped because another run of the same task was kept.
         Replaced "REPLACED";
-        /// Its node had not heard from a leader for too long.
+        /// The task was stopped because its node lost contact with the leader.
         OutOfContact "OUT_OF_CONTACT";
     }
     Waiting {
-        /// The job's own throttle lets no more of it run.
+        /// The job is running as many elements as its throttle allows.
         Throttled "THROTTLED";
-        /// It would pass the limit of its role, or of one above it.
+        /// Another task would exceed the limit of the role or one of its ancestors.
         QuotaLimit "QUOTA_LIMIT";
-        /// Its role is due more, and gets it when tasks of others end.
+        /// The claim is waiting for its role's fair share.
         FairWait "FAIR_WAIT";
-        /// Its role has all that is due to it, and nothing is left to borrow.
+        /// The claim is waiting because its role has its share and cannot borrow more.
         QuotaBorrowExhausted "QUOTA_BORROW_EXHAUSTED";
     }
     Answer {
-        /// Work is moved away from the agent: nothing new is started there.
+        /// The node is being drained and accepts no new tasks.
         AgentDraining "AGENT_DRAINING";
-        /// Out in another framework's offer; says for how long at the most.
+        /// The requested resources are currently offered to another framework.
         NamesOffered "NAMES_OFFERED";
     }
     End {
-        /// Its resources were taken back; the ticket says for whom and by which rule.
+        /// The task was preempted.
         Evicted "EVICTED";
     }
     Waiting {
-        /// Capacity is set aside, the next offer carries it.
+        /// Preemption has freed resources for the claim, and they are being held.
         Earmarked "EARMARKED";
-        /// A ticket takes capacity back; carries its deadline.
+        /// The claim is waiting for preemption to free resources.
         Reclaiming "RECLAIMING";
-        /// Runs that are ending will make room in time.
+        /// The claim is waiting for tasks that are about to end.
         Ending "ENDING";
-        /// Owed to the role, but only lumps could be taken that cost others more than it gains.
+        /// The claim is waiting because the only preemption victims are too large.
         LumpBlocked "LUMP_BLOCKED";
     }
     Node {
-        /// A constraint of the claim rules it out; carries the constraint.
+        /// A placement constraint excludes the node.
         Constrained "CONSTRAINED";
-        /// It has a taint that the claim does not tolerate; carries the taint.
+        /// The node has a taint that the claim does not tolerate.
         Tainted "TAINTED";
-        /// Too few huge pages of the size free.
+        /// The node has too few free huge pages of the requested size for one task.
         PagesShort "PAGES_SHORT";
-        /// All of it is free, but not in one place.
+        /// The node has enough free resources, but not with the requested alignment.
         NotAligned "NOT_ALIGNED";
     }
     End {
-        /// It touched more huge pages than it was granted.
+        /// The task used more huge pages than it was granted.
         HugePagesExhausted "HUGE_PAGES_EXHAUSTED";
-        /// The job's deadline came before its end.
+        /// The job did not finish, or could not have finished, by its `--deadline`.
         Deadline "DEADLINE";
     }
     Waiting {
-        /// Until its user releases it.
+        /// The job is on hold, or the pod has scheduling gates.
         Held "HELD";
-        /// It may not begin before a time.
+        /// The job is waiting for its `--begin` time.
         BeginTime "BEGIN_TIME";
-        /// Other jobs go before it; or, as the reason of an end, cannot end as they would have to.
+        /// The job is waiting for other jobs, or its dependency can no longer be met.
         Dependency "DEPENDENCY";
     }
     Answer {
-        /// Two agents use one identity, because a state directory was copied.
+        /// Two agents have the same identity.
         DuplicateAgent "DUPLICATE_AGENT";
     }
     End {
-        /// The node is unreachable, so the outcome of its runs is unknown.
+        /// The job's node is unreachable, so the outcome of its run is unknown.
         NodeUnreachable "NODE_UNREACHABLE";
     }
     Local {
-        /// Part of a task's output was lost.
+        /// The task's log is incomplete.
         LogIncomplete "LOG_INCOMPLETE";
     }
 }
 
 impl Code {
-    /// Says whether the same call may be sent again later, unchanged.
+    /// Returns whether the same call may be retried unchanged.
     #[must_use]
     pub fn is_retryable(self) -> bool {
         matches!(
