@@ -1,8 +1,8 @@
-//! Direct grants: the framework reads what is free, chooses itself, and takes it without an offer.
+//! Direct grants: the framework reads the free resources and places tasks without offers.
 //!
-//! For schedulers that must see everything before they decide. What somebody else takes meanwhile
-//! is refused with its names and counted as a conflict; nothing was started then. Most frameworks
-//! are better off with offers, which nobody takes from them.
+//! This is optimistic scheduling, for schedulers that need the whole cluster's state. If another
+//! framework takes the resources first, the launch is refused with their names and counted as a
+//! conflict, and nothing starts. Most frameworks should use offers, which avoid such conflicts.
 //!
 //! ```no_run
 //! # use mete_sdk::{Launch, Result, Session};
@@ -38,27 +38,27 @@ use crate::wire;
 /// An agent on which tasks may be started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreeAgent {
-    /// Which.
+    /// The agent's id.
     pub agent: AgentId,
     /// Its node's name.
     pub node: String,
-    /// Its node API, `host:port`; empty when there is none.
+    /// The `host:port` of its node API; empty if it has none.
     pub node_address: String,
-    /// Its topology.
+    /// The version of its topology.
     pub topology_epoch: u64,
-    /// Neither granted, nor out on offer, nor kept for somebody who gets it back.
+    /// The resources that are not granted, offered or held for a ticket's beneficiary.
     pub free: Resources,
-    /// All that may be granted there, whoever has it now.
+    /// All allocatable resources, including those in use.
     pub total: Resources,
-    /// How its parts lie to each other; `None` = in one place.
+    /// Its hardware topology; `None` if it is flat.
     pub topology: Option<Arc<Topology>>,
-    /// All its devices with their attributes and health, whoever has them now.
+    /// All its devices with their attributes and health, including those in use.
     pub devices: Vec<Device>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
 }
 
-/// What is free at one moment. Old the moment it is there: the verdict of a grant is the law.
+/// A snapshot of the free resources. It may already be stale; only a grant's verdict is final.
 #[derive(Clone, Debug, Default)]
 pub struct FreeView {
     revision: u64,
@@ -66,23 +66,23 @@ pub struct FreeView {
     basis: String,
 }
 
-/// Room for one task, by name, taken out of a view.
+/// The resources for one task, taken from a view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spot {
-    /// Where.
+    /// The agent that has the resources.
     pub agent: AgentId,
     /// The node's name.
     pub node: String,
-    /// The node API of the agent; empty when there is none.
+    /// The address of the agent's node API; empty if it has none.
     pub node_address: String,
-    /// The agent's topology in the view.
+    /// The version of the agent's topology in the view.
     pub topology_epoch: u64,
-    /// Exactly what the task gets.
+    /// The exact resources that the task gets.
     pub resources: Resources,
 }
 
 impl FreeView {
-    /// The point in the broker's log that it is of.
+    /// The revision of the master's log that the view reflects.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -93,15 +93,15 @@ impl FreeView {
         self.agents.values()
     }
 
-    /// One agent; `None` when nothing can be started there.
+    /// Looks up an agent. Returns `None` if no task can start on it.
     #[must_use]
     pub fn agent(&self, agent: AgentId) -> Option<&FreeAgent> {
         self.agents.get(&agent)
     }
 
-    /// Takes room for a task of this shape out of an agent, by the rules of the broker's own
-    /// allocator; `None` when it does not fit. [`FreeView::put_back`] and
-    /// [`Session::refresh`] undo it.
+    /// Subtracts one task of this shape from an agent in the view, by the allocator's rules.
+    /// Returns `None` if it does not fit. [`FreeView::put_back`] undoes this; [`Session::refresh`]
+    /// does so only if the master sends that agent again.
     pub fn take(&mut self, agent: AgentId, shape: &Shape) -> Option<Spot> {
         let here = self.agents.get_mut(&agent)?;
         let resources = mete_model::fit_on(shape, &here.free, here.topology.as_deref()).ok()?;
@@ -115,7 +115,7 @@ impl FreeView {
         })
     }
 
-    /// Gives room back that is not used after all.
+    /// Returns an unused spot to the view.
     pub fn put_back(&mut self, spot: &Spot) {
         if let Some(here) = self.agents.get_mut(&spot.agent) {
             here.free.add(&spot.resources);
@@ -153,7 +153,7 @@ impl FreeView {
     }
 }
 
-/// Tasks on room that the framework has chosen itself, for one role.
+/// A request to launch tasks for one role on resources that the framework chose.
 #[derive(Clone, Debug)]
 pub struct Grant {
     role: RolePath,
@@ -163,10 +163,10 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// An empty one that this role is charged for. One refused launch refuses all.
+    /// Creates an empty grant charged to `role`. If one launch is refused, all are.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the role cannot have this name.
+    /// [`Error::Invalid`] if the role name is invalid.
     pub fn new(role: &str) -> Result<Self> {
         Ok(Self {
             role: RolePath::new(role)?,
@@ -176,15 +176,15 @@ impl Grant {
         })
     }
 
-    /// Each launch stands alone. Then all have to be on one agent.
+    /// Lets each launch succeed or fail independently. All launches must then be on one agent.
     #[must_use]
     pub fn each_alone(mut self) -> Self {
         self.mode = Mode::Each;
         self
     }
 
-    /// Adds a task. With a claim it counts for it, and may use what the claim is entitled to;
-    /// without one it gets only what is due to nobody else.
+    /// Adds a task. With a claim, it counts against the claim and may use the claim's entitlement.
+    /// Without one, it gets only resources that no one else is entitled to.
     #[must_use]
     pub fn launch(mut self, spot: Spot, claim: Option<ClaimId>, launch: Launch) -> Self {
         self.epochs.insert(spot.agent, spot.topology_epoch);
@@ -202,14 +202,14 @@ impl Grant {
         self
     }
 
-    /// What it launches, in order.
+    /// The runs to launch, in order.
     pub fn runs(&self) -> impl Iterator<Item = &RunId> {
         self.launches.iter().map(|placed| &placed.launch.run)
     }
 }
 
 impl Session {
-    /// Reads what is free on all agents.
+    /// Reads the free resources of all agents.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -219,11 +219,11 @@ impl Session {
         Ok(view)
     }
 
-    /// Brings a view up to date; only what has changed is sent. What was taken out of it and is not
-    /// granted is in it again.
+    /// Updates a view incrementally. The master sends only the agents that changed. Their entries
+    /// are replaced, which restores any resources that were taken from them but not granted.
     ///
     /// # Errors
-    /// As [`Session::accept`]; the view is as old as before then, or older in parts.
+    /// As [`Session::accept`]. On error, the view may be stale or only partly updated.
     pub async fn refresh(&self, view: &mut FreeView) -> Result<()> {
         let mut request = fw::ViewRequest {
             since: view.basis.clone(),
@@ -252,7 +252,7 @@ impl Session {
         }
     }
 
-    /// Launches on what the framework has chosen itself, and waits for the verdicts.
+    /// Launches tasks on resources that the framework chose and waits for the verdicts.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -260,7 +260,7 @@ impl Session {
         self.begin_grant(grant).await?.await
     }
 
-    /// Gives a grant its place in the order of calls; its verdicts come later.
+    /// Queues a grant in call order without waiting for its verdicts.
     ///
     /// # Errors
     /// As [`Session::accept`].

@@ -1,9 +1,9 @@
-//! At a task, through its agent's node API: what it writes, and sessions with it. The bytes never
-//! pass a master.
+//! Client for an agent's node API: task logs and interactive sessions. This traffic never passes
+//! through a master.
 //!
-//! A log that breaks is opened again where it stopped: nothing is lost, nothing comes twice. It
-//! always ends with a reason, unless the node stays out of reach. A session that breaks is over,
-//! and so is the command that it was for.
+//! A broken log stream resumes at its last position, without loss or duplicates. It always ends
+//! with a reason unless the node stays unreachable. A broken interactive session is not resumed,
+//! and the command that it started ends.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub use self::sessions::{Exec, Session, SessionEvent, SessionInput, SessionOutpu
 /// Failures in a row before a follower hears that the node is out of reach.
 const TRIES: u32 = 8;
 
-/// Which of a task's streams.
+/// One of a task's output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogStream {
     /// Standard output.
@@ -35,20 +35,20 @@ pub enum LogStream {
     Stderr,
 }
 
-/// Which lines are wanted.
+/// Selects the log lines to read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Only this stream; both if not said.
+    /// The stream to read; `None` reads both.
     pub stream: Option<LogStream>,
-    /// Goes on with lines that are written later, until the task is over.
+    /// Whether to keep streaming new lines until the task ends.
     pub follow: bool,
-    /// Only so many lines at the end.
+    /// Reads only this many lines from the end of the log.
     pub tail_lines: Option<u64>,
     /// Only lines from this time on, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
-    /// Where an earlier stream stopped ([`Logs::position`]).
+    /// The position at which to resume an earlier stream ([`Logs::position`]).
     pub resume: Vec<u8>,
-    /// Of a task that is a group of containers: whose; empty = the task's own.
+    /// The container to read in a container group; empty for the task's own log.
     pub container: String,
 }
 
@@ -57,50 +57,50 @@ pub struct LogOptions {
 pub struct LogLine {
     /// When it was written, in nanoseconds since the Unix epoch.
     pub at_ns: u64,
-    /// Where to.
+    /// The stream that it was written to.
     pub stream: LogStream,
-    /// As it came, without its newline.
+    /// The raw bytes, without the newline.
     pub text: Vec<u8>,
-    /// The line goes on in the next one.
+    /// Whether the line continues in the next entry.
     pub partial: bool,
 }
 
-/// The last word of a log.
+/// The final message of a log stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEnd {
-    /// Why nothing follows.
+    /// Why the stream ended.
     pub reason: String,
-    /// Where the task is in its life; `None` if the agent does not say.
+    /// The task's phase; `None` if the agent does not report it.
     pub phase: Option<TaskPhase>,
-    /// How its process ended, if it did.
+    /// The exit status, if the process exited.
     pub exit: Option<Exit>,
 }
 
-/// What a node does before a task begins, such as to fetch its image.
+/// Progress of a step that precedes the task's start, such as an image pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogPreparing {
-    /// "pull the image python:3.12"
+    /// A description of the step, such as "pull the image python:3.12".
     pub stage: String,
-    /// Since when, Unix time in milliseconds.
+    /// When the step began, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Bytes that are here; 0 = not known.
+    /// Bytes received so far; 0 if unknown.
     pub done_bytes: u64,
-    /// Bytes in all, as far as known; 0 = not known.
+    /// Total bytes, as far as known; 0 if unknown.
     pub total_bytes: u64,
 }
 
-/// A piece of a log.
+/// One message of a log stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogChunk {
     /// Lines in the order in which they were written.
     Lines(Vec<LogLine>),
-    /// What the node does for a task that has not begun, if it takes long.
+    /// Progress of a slow step before the task starts.
     Preparing(LogPreparing),
-    /// Always the last.
+    /// The end of the stream. Always the last chunk.
     End(LogEnd),
 }
 
-/// The node API of one agent.
+/// A client for the node API of one agent.
 #[derive(Clone, Debug)]
 pub struct NodeClient {
     dial: SharedDial,
@@ -108,7 +108,7 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// The agent's node API at `host:port`. Connects when it is used.
+    /// Creates a client for the node API at `host:port`. It connects lazily.
     #[must_use]
     pub fn new(dial: SharedDial, address: &str) -> Self {
         Self {
@@ -117,7 +117,7 @@ impl NodeClient {
         }
     }
 
-    /// What a run writes.
+    /// Returns a reader for a run's logs.
     #[must_use]
     pub fn logs(&self, framework_id: &str, run: &RunId, options: LogOptions) -> Logs {
         Logs {
@@ -137,7 +137,7 @@ impl NodeClient {
     }
 }
 
-/// A log that is being read.
+/// A reader for a run's logs.
 #[derive(Debug)]
 pub struct Logs {
     node: NodeClient,
@@ -152,7 +152,7 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// Where to go on after what was read, for [`LogOptions::resume`].
+    /// The position after the last chunk read, for [`LogOptions::resume`].
     #[must_use]
     pub fn position(&self) -> &[u8] {
         &self.position
@@ -164,11 +164,11 @@ impl Logs {
         (!self.incomplete.is_empty()).then_some(&self.incomplete)
     }
 
-    /// The next piece; `None` after [`LogChunk::End`].
+    /// Returns the next chunk, or `None` after [`LogChunk::End`].
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when the node stays out of reach: reading may go on later from
-    /// [`Logs::position`]. [`Error::Refused`] when the agent does not have the run.
+    /// [`Error::Unavailable`] if the node stays unreachable; reading can resume later from
+    /// [`Logs::position`]. [`Error::Refused`] if the agent does not have the run.
     pub async fn next(&mut self) -> Result<Option<LogChunk>> {
         while !self.ended {
             match self.read().await {

@@ -1,4 +1,4 @@
-//! Runs of containers that change their size while they go on.
+//! In-place resizing of running container groups.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use crate::error::{Error, Result};
 use crate::session::Session;
 
 impl Session {
-    /// Gives a running group of containers more or less CPU, cores and memory. What it gains is
-    /// named out of a [`crate::FreeView`] and granted at once; what it loses is free when its node
-    /// has let go of it. [`Session::run`] has the new grant from now on, and
-    /// [`crate::node::groups::size_of`] says what is in force.
+    /// Changes the CPU, cores and memory of a running container group. Added resources are chosen
+    /// from a [`crate::FreeView`] and granted immediately; removed ones become free once the node
+    /// releases them. [`Session::run`] then shows the new grant, and
+    /// [`crate::node::groups::size_of`] the limits in force.
     ///
     /// # Errors
-    /// Nothing changes. `INVALID`: see [`Size::fault`]. `UNSUPPORTED`: it is a command, not
-    /// containers. `NOT_READY`: it is not running. Else what refuses a [`Session::grant`].
+    /// On error nothing changes. `INVALID`: see [`Size::fault`]. `UNSUPPORTED`: the run is not a
+    /// container group. `NOT_READY`: it is not running. Otherwise as a refused [`Session::grant`].
     pub async fn resize(&self, run: &RunId, size: &Size) -> Result<()> {
         let request = fw::ResizeRequest {
             header: None,

@@ -1,7 +1,7 @@
-//! The framework's own records in the broker: small, durable, fenced by incarnation.
+//! A small, durable key-value store per framework, kept by the masters and fenced by incarnation.
 //!
-//! For a framework that needs no disk: rebuild from [`Store::list`] after `connected`, write before
-//! acknowledging. Not for secrets, files or results. Keys and values are bytes that nobody reads.
+//! It replaces a local disk: rebuild state from [`Store::list`] after `connected`, and write before
+//! acknowledging an update. Keys and values are opaque. Do not store secrets, files or results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,15 @@ const PAGE: u32 = 1_000;
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its key, 512 bytes at the most.
+    /// The key, at most 512 bytes.
     pub key: Vec<u8>,
-    /// Its value, 256 KiB at the most; empty when only keys were asked for.
+    /// The value, at most 256 KiB; empty if only keys were requested.
     pub value: Vec<u8>,
     /// Revision of its last change.
     pub revision: u64,
 }
 
-/// Records put and deleted together: all or nothing.
+/// An atomic batch of puts and deletes.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
     puts: Vec<fw::StorePut>,
@@ -38,13 +38,13 @@ pub struct Write {
 }
 
 impl Write {
-    /// Nothing yet.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Puts a value, whatever was there.
+    /// Puts a value unconditionally.
     #[must_use]
     pub fn put(mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         self.puts.push(fw::StorePut {
@@ -55,7 +55,7 @@ impl Write {
         self
     }
 
-    /// Puts a value if the key is still at `revision`; 0 = it must not exist.
+    /// Puts a value if the key is still at `revision`. With 0, the key must not exist.
     #[must_use]
     pub fn put_at(
         mut self,
@@ -71,7 +71,7 @@ impl Write {
         self
     }
 
-    /// Deletes a key; that it is not there is no error.
+    /// Deletes a key. A missing key is not an error.
     #[must_use]
     pub fn delete(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.deletes.push(fw::StoreDelete {
@@ -99,13 +99,13 @@ impl Write {
         }
     }
 
-    /// Says whether there is nothing to do.
+    /// Returns whether the batch is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.puts.is_empty() && self.deletes.is_empty()
     }
 
-    /// Bytes of all keys and values; one write takes 512 KiB.
+    /// The total size of all keys and values. The limit for one write is 512 KiB.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let puts = self.puts.iter().map(|put| put.key.len() + put.value.len());
@@ -114,7 +114,7 @@ impl Write {
     }
 }
 
-/// The store of one framework. See the module.
+/// A handle to a framework's key-value store.
 #[derive(Clone, Debug)]
 pub struct Store {
     core: Arc<Core>,
@@ -125,15 +125,15 @@ impl Store {
         Self { core }
     }
 
-    /// One record, if it is there.
+    /// Reads a record, if it exists.
     ///
     /// # Errors
-    /// [`Error::Invalid`], or why the session is over.
+    /// [`Error::Invalid`], or the error that closed the session.
     pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<Option<Record>> {
         Ok(self.get_all(vec![key.into()]).await?.pop().flatten())
     }
 
-    /// Records in the order of the keys; `None` where there is none.
+    /// Reads records in the order of `keys`, with `None` for each missing key.
     ///
     /// # Errors
     /// As [`Store::get`].
@@ -160,7 +160,7 @@ impl Store {
         Ok(records)
     }
 
-    /// All records under a prefix, in the order of their keys.
+    /// Lists all records under a prefix, in key order.
     ///
     /// # Errors
     /// As [`Store::get`].
@@ -168,7 +168,7 @@ impl Store {
         self.list_pages(prefix.into(), false).await
     }
 
-    /// All keys under a prefix, without their values.
+    /// Lists all keys under a prefix, without their values.
     ///
     /// # Errors
     /// As [`Store::get`].
@@ -200,23 +200,23 @@ impl Store {
         }
     }
 
-    /// Writes all of it or nothing, and gives the revision that every key put now has. Durable when
-    /// it returns; repeated after a lost reply it has no second effect.
+    /// Applies a batch atomically and returns the new revision of the keys that it put. The write
+    /// is durable on return, and a retry after a lost reply has no second effect.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with every key that has another revision, [`Error::Refused`] with
-    /// `STORE_FULL`, [`Error::Invalid`], or why the session is over.
+    /// [`Error::Conflict`] with every key whose revision differs, [`Error::Refused`] with
+    /// `STORE_FULL`, [`Error::Invalid`], or the error that closed the session.
     pub async fn write(&self, write: Write) -> Result<u64> {
         written(ask(&self.core, write.request()).await?)
     }
 
-    /// As [`Store::write`], but waits no longer than said: a master that cannot write at the
-    /// moment, because none leads or its disk is full, takes no record for as long as that lasts.
+    /// Like [`Store::write`], but waits at most `longest`. Without a timeout, a write blocks for as
+    /// long as there is no leader or the master's disk is full.
     ///
     /// # Errors
-    /// As [`Store::write`], and [`Error::Unavailable`] with what was said last. With `UNKNOWN`
-    /// nobody can tell whether it was written, and it may be written later, before every later
-    /// write. With any other code nothing was written and nothing will be.
+    /// As [`Store::write`], and [`Error::Unavailable`] with the last reason received. With
+    /// `UNKNOWN`, the write may have been applied or may still be, ahead of every later write. With
+    /// any other code, it was not applied and never will be.
     pub async fn write_within(&self, write: Write, longest: Duration) -> Result<u64> {
         written(crate::calls::ask_within(&self.core, write.request(), longest).await?)
     }

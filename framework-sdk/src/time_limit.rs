@@ -1,4 +1,4 @@
-//! Changed time limits of running tasks, as the masters know them.
+//! Reports changed time limits of running tasks to the masters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::{Code, Reason};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Session {
-    /// Tells the masters the time limit that running tasks have now, for backfill and preemption,
-    /// and replaces the values of these of their labels. Other runs are left as they are.
+    /// Records the current time limit of running tasks for backfill and preemption, and updates
+    /// those of `labels` that they already have. Runs that are not running are left unchanged.
     ///
     /// [`NodeClient::set_time_limit`](crate::node::NodeClient::set_time_limit) changes the limit
-    /// itself. Record `None` before that call and the new limit after it: the masters then never
-    /// count on an end that does not come.
+    /// itself. Record `None` before that call and the new limit after it, so that the masters never
+    /// plan with an outdated end time.
     ///
     /// # Errors
     /// `UNSUPPORTED` until every master has a release that knows this call.

@@ -1,8 +1,7 @@
-//! Groups of containers on a node: how they are, what belongs to them and passes no master, and
-//! streams to them in the container runtime's own protocol.
+//! Container groups on a node: their state, their secrets and projected files, and tunnels to the
+//! container runtime's streaming server. Secrets and files never pass through a master.
 //!
-//! States, files and uses are told in the messages of the wire, so that nothing of them is lost on
-//! the way.
+//! States, files and usage are exposed as protobuf messages, so no field is lost in conversion.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,64 +26,63 @@ use super::sessions::{LONGEST_PIECE, MOST_PIECES, down, reference, refused, up};
 use crate::core::Backoff;
 use crate::error::{Error, Reason, Result};
 
-/// The limits that are in force for a group; `None` = its agent cannot change them.
+/// The limits in force for a group, or `None` if its agent cannot change them.
 #[must_use]
 pub fn size_of(state: &GroupState) -> Option<GroupSize> {
     read_group_size(state.size.clone()?, At::root("size"), &mut Faults::new())
 }
 
-/// What belongs to a group and passes no master; each time all of it.
+/// A group's secrets, files and other data that bypass the masters. Always sent in full.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Supplies {
-    /// For each volume that is supplied.
+    /// The files of each supplied volume.
     pub volumes: Vec<VolumeFiles>,
-    /// By the container's name.
+    /// Per-container data, by container name.
     pub containers: BTreeMap<String, ContainerSupplies>,
-    /// For its images.
+    /// Registry credentials for the group's images.
     pub logins: Vec<RegistryLogin>,
-    /// What DRA drivers on the node prepare before it begins; the same each time.
+    /// The claims that DRA drivers prepare before the group starts. Must be the same in every call.
     pub claims: Vec<DriverClaim>,
-    /// Who joins the group while it runs.
+    /// Ephemeral containers to add to the running group.
     pub guests: Vec<Guest>,
-    /// How long the run may take from its beginning; zero = as long as it wants, `None` = what was
-    /// said before.
+    /// The run's time limit, from its start. Zero means no limit; `None` keeps the previous value.
     pub time_limit: Option<Span>,
-    /// By the container's name: its image from now on. One that runs in another begins anew.
+    /// New images, by container name. A container that runs a different image is restarted.
     pub images: BTreeMap<String, String>,
 }
 
-/// A container that joins a group to look at it. It begins once, when the others have begun, and
-/// its end ends nothing. From then on it is as it was when it was named first.
+/// An ephemeral container for inspecting a group. It starts once, after the other containers, and
+/// its exit does not affect them. Later changes to its definition are ignored.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Guest {
-    /// Its name is no other container's of the group.
+    /// The container. Its name must be unique within the group.
     pub container: Container,
-    /// The container whose processes it sees, by name; empty = those that others of the group see.
+    /// The container whose processes it sees; empty for those that the group's containers see.
     pub beside: String,
 }
 
-/// What a stream to a group is for. A container without a name is the first.
+/// The purpose of a tunnel to a group. An empty container name selects the first container.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Tunnel {
-    /// A command beside a container.
+    /// Executes a command in a container.
     Exec(pb::TunnelExec),
-    /// Its own input and output.
+    /// Attaches to a container's input and output.
     Attach(pb::TunnelAttach),
-    /// Ports on which the group listens; none where the protocol names them later.
+    /// Forwards these ports of the group; empty if the protocol names them later.
     Ports(Vec<u16>),
 }
 
-/// A stream to the container runtime's own server.
+/// An open tunnel to the container runtime's streaming server.
 #[derive(Debug)]
 pub struct Opened {
-    /// What has to be asked for there, once: `http://host:port/path`.
+    /// The single-use URL to request over the tunnel: `http://host:port/path`.
     pub url: String,
-    /// The connection to it.
+    /// The connection to the server.
     pub stream: DuplexStream,
 }
 
-/// How the groups of a framework are on one node, as they change. A connection that breaks is made
-/// again, and then all of them are told anew.
+/// A watch on the state of a framework's groups on one node. After a broken connection it
+/// reconnects and reports all of them again.
 #[derive(Debug)]
 pub struct Groups {
     node: NodeClient,
@@ -94,12 +92,11 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// The next state; `None` when the one run that was asked for is over.
+    /// Returns the next state, or `None` when a watch on a single run ends with that run.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] each time the node cannot be reached: calling again tries again,
-    /// after a growing pause. [`Error::Refused`] when it does not have the run, or is of a release
-    /// without groups.
+    /// [`Error::Unavailable`] each time the node is unreachable; the next call retries, with
+    /// backoff. [`Error::Refused`] if the agent does not have the run or is too old for groups.
     pub async fn next(&mut self) -> Result<Option<GroupState>> {
         let told = self.read().await;
         match &told {
@@ -144,12 +141,12 @@ impl NodeClient {
         Ok(GroupServiceClient::new(self.channel().await?))
     }
 
-    /// Gives a run of containers its files, variables and logins, and lets it begin. Every call
-    /// names all of them. It may come before the launch has reached the node, by some seconds.
+    /// Sends a group its files, variables and registry credentials, which lets it start. Every call
+    /// carries the full set. It may arrive a few seconds before the launch reaches the node.
     ///
     /// # Errors
-    /// [`Error::Refused`] with `INVALID`, or `NOT_FOUND` when the run is not there;
-    /// [`Error::Unavailable`] when asking again may help.
+    /// [`Error::Refused`] with `INVALID`, or with `NOT_FOUND` if the agent does not have the run.
+    /// [`Error::Unavailable`] if a retry may succeed.
     pub async fn supply(&self, framework_id: &str, run: &RunId, supplies: Supplies) -> Result<()> {
         let request = pb::SupplyRequest {
             run: Some(reference(framework_id, run)),
@@ -165,7 +162,7 @@ impl NodeClient {
         answer.map(drop).map_err(|status| refused(&status))
     }
 
-    /// How all groups of a framework are, now and whenever one changes.
+    /// Watches all groups of a framework: reports their current state, then every change.
     #[must_use]
     pub fn groups(&self, framework_id: &str) -> Groups {
         Groups {
@@ -179,8 +176,8 @@ impl NodeClient {
         }
     }
 
-    /// How one group is, until it is over. Of one that is over the last state is told as long as
-    /// its logs are there.
+    /// Watches one group until it ends. An ended group's final state remains available for as long
+    /// as its logs do.
     #[must_use]
     pub fn group(&self, framework_id: &str, run: &RunId) -> Groups {
         let mut groups = self.groups(framework_id);
@@ -188,7 +185,7 @@ impl NodeClient {
         groups
     }
 
-    /// What the node and the groups of a framework use now.
+    /// Returns the current resource usage of the node and of a framework's groups.
     ///
     /// # Errors
     /// As [`NodeClient::supply`].
@@ -202,8 +199,8 @@ impl NodeClient {
             .map_err(|status| refused(&status))
     }
 
-    /// Opens a stream to the container runtime's own server. Whoever speaks its protocol (SPDY or
-    /// WebSockets) asks there for [`Opened::url`].
+    /// Opens a tunnel to the container runtime's streaming server. The caller then requests
+    /// [`Opened::url`] in the server's protocol (SPDY or WebSockets).
     ///
     /// # Errors
     /// As [`NodeClient::exec`].

@@ -1,4 +1,4 @@
-//! Sessions with a running task: a command beside it, its own input and output, its ports.
+//! Exec, attach, port forwarding and time limit changes for a running task.
 
 use std::collections::BTreeMap;
 
@@ -28,70 +28,70 @@ pub(super) const LONGEST_PIECE: usize = 64 << 10;
 /// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WindowSize {
-    /// Characters of a line.
+    /// The width in characters.
     pub columns: u16,
-    /// Lines.
+    /// The height in lines.
     pub rows: u16,
 }
 
-/// A command to run beside a task, in what the task sees and within its limits.
+/// A command to execute inside a running task, with the task's view of the system and its limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exec {
-    /// Which container of a group; empty = the task itself.
+    /// The target container in a group; empty for the task itself.
     pub container: String,
-    /// The program and its arguments, as they are.
+    /// The program and its arguments, passed verbatim.
     pub command: Vec<String>,
-    /// Over the task's own variables.
+    /// Environment variables that extend and override the task's.
     pub environment: BTreeMap<String, String>,
-    /// Input will come; else the command's input is empty.
+    /// Whether to keep stdin open. Otherwise the command's stdin is empty.
     pub stdin: bool,
-    /// Input and output are a terminal of this size; stderr goes with stdout.
+    /// Allocates a pseudo-terminal of this size, which merges stderr into stdout.
     pub terminal: Option<WindowSize>,
 }
 
-/// A session that is open. Dropping its output ends it, and the command that it was opened for;
-/// never the task.
+/// An open exec or attach session. Dropping its output ends the session and the command that it
+/// started, but never the task.
 #[derive(Debug)]
 pub struct Session {
-    /// To the command or task.
+    /// Sends input to the command or task.
     pub input: SessionInput,
-    /// From it.
+    /// Receives its output.
     pub output: SessionOutput,
-    /// Input reaches it.
+    /// Whether the command or task accepts input.
     pub takes_input: bool,
-    /// Input and output are a terminal.
+    /// Whether it runs on a terminal.
     pub is_terminal: bool,
 }
 
-/// The way to a command or task. Dropping it ends the input of a command, never that of a task.
+/// The sending half of a session. Dropping it closes a command's stdin, but never a task's.
 #[derive(Clone, Debug)]
 pub struct SessionInput(mpsc::Sender<pb::SessionInput>);
 
-/// The way from it.
+/// The receiving half of a session.
 #[derive(Debug)]
 pub struct SessionOutput(tonic::Streaming<pb::SessionOutput>);
 
-/// What comes from a session.
+/// An output event of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionEvent {
     /// Written to standard output.
     Stdout(Vec<u8>),
     /// Written to standard error.
     Stderr(Vec<u8>),
-    /// Always the last.
+    /// The session has ended. Always the last event.
     Ended {
-        /// How; `None` when the task itself has ended, or nobody knows.
+        /// The exit status; `None` if the task itself ended or the status is unknown.
         exit: Option<Exit>,
-        /// For people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
 impl SessionInput {
-    /// Bytes for the input. Waits while the command does not read.
+    /// Writes to stdin. Waits while the command is not reading.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: the session is over.
+    /// [`Error::Unavailable`] if the session has ended.
     pub async fn stdin(&self, bytes: &[u8]) -> Result<()> {
         for piece in bytes.chunks(LONGEST_PIECE) {
             let piece = piece.to_vec().into();
@@ -100,7 +100,7 @@ impl SessionInput {
         Ok(())
     }
 
-    /// Ends the input, also that of a task.
+    /// Closes stdin, even that of an attached task.
     ///
     /// # Errors
     /// As [`SessionInput::stdin`].
@@ -108,7 +108,7 @@ impl SessionInput {
         self.send(pb::session_input::What::EndOfStdin(true)).await
     }
 
-    /// The terminal has another size.
+    /// Resizes the terminal.
     ///
     /// # Errors
     /// As [`SessionInput::stdin`].
@@ -117,7 +117,7 @@ impl SessionInput {
             .await
     }
 
-    /// A signal for the command, by its number.
+    /// Sends the signal with this number to the command.
     ///
     /// # Errors
     /// As [`SessionInput::stdin`].
@@ -136,10 +136,10 @@ impl SessionInput {
 }
 
 impl SessionOutput {
-    /// What comes next; `None` after [`SessionEvent::Ended`].
+    /// Returns the next event, or `None` after [`SessionEvent::Ended`].
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when the connection to the node breaks: the session is over.
+    /// [`Error::Unavailable`] if the connection to the node breaks, which ends the session.
     pub async fn next(&mut self) -> Result<Option<SessionEvent>> {
         loop {
             let message = self.0.message().await.map_err(|status| refused(&status))?;
@@ -192,8 +192,8 @@ impl NodeClient {
         Ok(NodeServiceClient::new(self.channel().await?))
     }
 
-    /// Gives a running task another time limit, counted from its start. The masters need to know
-    /// too: see [`crate::Session::record_time_limit`].
+    /// Changes a running task's time limit, measured from its start. Report the change to the
+    /// masters with [`crate::Session::record_time_limit`].
     ///
     /// # Errors
     /// [`Error::Refused`] with `TIME_LIMIT` if the old limit has expired, `ALREADY_TERMINAL` if the
@@ -212,11 +212,11 @@ impl NodeClient {
         answer.map(drop).map_err(|status| refused(&status))
     }
 
-    /// Runs a command beside a task.
+    /// Executes a command inside a running task.
     ///
     /// # Errors
-    /// [`Error::Refused`] with `EXEC_FAILED` when it cannot be executed, `ALREADY_TERMINAL` or
-    /// `NOT_FOUND` when the task does not run; [`Error::Unavailable`] when asking again may help.
+    /// [`Error::Refused`] with `EXEC_FAILED` if it cannot be executed, or `ALREADY_TERMINAL` or
+    /// `NOT_FOUND` if the task is not running. [`Error::Unavailable`] if a retry may succeed.
     pub async fn exec(&self, framework_id: &str, run: &RunId, exec: Exec) -> Result<Session> {
         let begin = pb::exec_request::What::Begin(pb::ExecBegin {
             run: Some(reference(framework_id, run)),
@@ -232,8 +232,8 @@ impl NodeClient {
         open(input, answer).await
     }
 
-    /// The input and output of a task itself, from now on; of one of its containers if `container`
-    /// is not empty.
+    /// Attaches to a task's input and output, or to those of `container` if that is not empty.
+    /// Earlier output is not replayed.
     ///
     /// # Errors
     /// As [`NodeClient::exec`].
@@ -253,11 +253,11 @@ impl NodeClient {
         open(input, answer).await
     }
 
-    /// Connects to a TCP port on which a task listens. A connection that breaks reads as one that
-    /// the task has closed.
+    /// Connects to a TCP port on which a task listens. A broken connection is indistinguishable
+    /// from one that the task closed.
     ///
     /// # Errors
-    /// [`Error::Refused`] with `UNREACHABLE` when nothing listens there; else as
+    /// [`Error::Refused`] with `UNREACHABLE` if nothing listens on the port; otherwise as
     /// [`NodeClient::exec`].
     pub async fn forward(
         &self,
