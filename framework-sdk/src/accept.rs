@@ -1,8 +1,8 @@
-//! Accepts: launches on offers of one agent, or on a bundle, in one call. Direct grants go the same
-//! way.
+//! Sends accepts: calls that launch tasks on one agent's offers or on a bundle. Direct grants use
+//! the same path.
 //!
-//! Distinct specs are sent once; launches refer to them. A launch counts as live from here on, and
-//! stops to count when it is refused.
+//! Each distinct spec is sent once, and launches refer to it. A launch counts as live from the
+//! moment it is sent, unless it is refused.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -22,12 +22,12 @@ use crate::error::{Error, Reason, Result};
 use crate::task::{Launch, RunInfo};
 use crate::wire;
 
-/// How the launches of an accept hang together.
+/// Whether the launches of an accept are atomic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// One refused launch refuses all.
+    /// If one launch is refused, all are.
     All,
-    /// Each launch stands alone.
+    /// Each launch succeeds or fails independently.
     #[default]
     Each,
 }
@@ -41,13 +41,13 @@ impl Mode {
     }
 }
 
-/// How long what was not taken stays hidden from this framework.
+/// A decline filter: how long unused resources are withheld from this framework.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Refuse {
     /// Until the framework's demand changes.
     #[default]
     UntilDemandChanges,
-    /// For so long, 7 days at the most.
+    /// For this duration, at most 7 days.
     For(Duration),
 }
 
@@ -62,59 +62,59 @@ impl Refuse {
     }
 }
 
-/// One launch of an accept: what, and on which resources of the offers.
+/// One launch of an accept, with the offered resources that it uses.
 #[derive(Clone, Debug)]
 pub struct Placed {
-    /// What is launched.
+    /// The task to launch.
     pub launch: Launch,
-    /// The claim it is counted against; `None` only on plain offers.
+    /// The claim that it counts against; `None` only for plain offers.
     pub claim: Option<ClaimId>,
-    /// Where in a bundle; `None` = where the accept is.
+    /// Its location within a bundle; `None` means the accept's location.
     pub place: Option<Place>,
-    /// Exactly what it gets, by name.
+    /// The exact resources that it gets, with cores and devices identified by name.
     pub resources: Resources,
 }
 
-/// Launches on offers of one agent, or on a bundle.
+/// A request to launch tasks on one agent's offers or on a bundle.
 #[derive(Clone, Debug)]
 pub struct Accept {
-    /// Offers of one agent, or any one of a bundle, which stands for all of it.
+    /// Offers of one agent, or any one offer of a bundle, which selects the whole bundle.
     pub offers: Vec<OfferId>,
     /// The launches.
     pub launches: Vec<Placed>,
-    /// How they hang together.
+    /// Whether the launches are atomic.
     pub mode: Mode,
-    /// Why what is not used is not used; shown by `mete why`.
+    /// The reason for leaving resources unused, shown by `mete why`.
     pub unused_reason: String,
-    /// How long what is not used stays hidden; `None` = it may be offered at once.
+    /// How long unused resources are withheld; with `None` they may be offered again immediately.
     pub unused_refuse: Option<Refuse>,
-    /// Where it is, for the session's own picture; not sent.
+    /// The location of the offers, for the session's local state. It is not sent.
     pub place: Place,
 }
 
-/// Where an accept's offers are.
+/// The location and role of an accept's offers.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
     /// The agent.
     pub agent: Option<AgentId>,
     /// Its node's name.
     pub node: String,
-    /// Its node API.
+    /// The address of its node API.
     pub node_address: String,
     /// The role that is charged.
     pub role: Option<RolePath>,
 }
 
-/// What became of one launch of an accept.
+/// The outcome of one launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchVerdict {
     /// The run.
     pub run: RunId,
-    /// The grant behind it, or why there is none.
+    /// The id of the grant, or the reason for the refusal.
     pub outcome: Result<GrantId, Reason>,
 }
 
-/// Verdicts that are on their way. Dropping it does not take the accept back.
+/// A future for the verdicts of an accept. Dropping it does not cancel the accept.
 #[derive(Debug)]
 pub struct Accepting {
     runs: Vec<RunId>,
@@ -122,14 +122,14 @@ pub struct Accepting {
 }
 
 impl Accepting {
-    /// What the accept launches, in its order.
+    /// The runs that the accept launches, in order.
     #[must_use]
     pub fn runs(&self) -> &[RunId] {
         &self.runs
     }
 
-    /// Waits for a verdict on every launch. An accept of which nothing was evaluated has launched
-    /// nothing: then each launch is refused with the error's code.
+    /// Waits for the verdict of every launch. If the call fails as a whole, nothing was launched
+    /// and each launch is reported as refused with the error's code.
     pub async fn verdicts(self) -> Vec<LaunchVerdict> {
         let runs = self.runs.clone();
         self.await.unwrap_or_else(|error| {

@@ -1,8 +1,8 @@
-//! Acknowledges statuses: one call for many, and whatever is handled meanwhile goes into the next.
+//! Acknowledges status updates in batches. Updates handled during a call go into the next batch.
 //!
-//! Whatever the broker says short of the session's end, what was handled is kept and sent again,
-//! with pauses of 5 s at the most and at once on a new stream: one item for each run, so that there
-//! are never more than the framework has runs. Only an item that the broker calls wrong is dropped.
+//! Until the session closes, failed acknowledgements are retried with a backoff of at most 5 s, and
+//! immediately on a new stream. The queue holds one item per run, which bounds its size. An item is
+//! dropped only if the master rejects it as invalid.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

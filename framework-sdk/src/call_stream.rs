@@ -1,7 +1,7 @@
-//! One stream that carries many calls: what a session has to say at once leaves together.
+//! Multiplexes a session's calls on one gRPC stream, so that concurrent calls are sent together.
 //!
-//! Opened beside the event stream of a link, and gone with it. Until it is open, at a master that
-//! does not know it, and when it has broken, calls go one by one.
+//! The stream is opened with a link's event stream and closes with it. Calls fall back to unary
+//! RPCs until it is open, if the master does not support it, and after it breaks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

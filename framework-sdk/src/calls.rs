@@ -1,9 +1,8 @@
-//! Calls: numbered in order, sent again with the same number until they are answered.
+//! Numbers calls in order and retries each with the same number until it is answered.
 //!
-//! A call that has a number runs in a task of its own, so that a caller who gives up leaves no gap
-//! behind. One that is refused for now is repeated at its place: those after it that have not been
-//! sent wait for its answer. Reads and acknowledgements need neither order nor repeat protection
-//! and have number 0.
+//! A numbered call runs in its own task, so a cancelled caller leaves no gap in the sequence. A
+//! temporarily refused call keeps its position: later calls that have not been sent wait for its
+//! answer. Reads and acknowledgements need neither ordering nor deduplication and use number 0.
 
 use std::future::Future;
 use std::pin::Pin;

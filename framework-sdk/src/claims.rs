@@ -1,7 +1,7 @@
-//! Claims: what a framework wants, built up in words.
+//! The builder for claims, which declare a framework's demand.
 //!
-//! A claim is plain data until it is declared with [`crate::Session::want`]; only then are texts
-//! checked and is a role filled in. Integers only: thousandths of a CPU, bytes, counts.
+//! A claim is plain data. Its strings are validated and its default role is set only when it is
+//! declared with [`crate::Session::want`]. All amounts are integers: milli-CPUs, bytes or counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use mete_model::{
 
 use crate::error::{Error, Result};
 
-/// What one task needs, and how many of it.
+/// A resource request: the shape of one task, the number of tasks and their placement constraints.
 ///
 /// ```
 /// use mete_sdk::Claim;
@@ -54,7 +54,7 @@ impl Default for Claim {
 }
 
 impl Claim {
-    /// One task that needs nothing yet.
+    /// Creates a claim for one task with no resources.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -71,13 +71,13 @@ impl Claim {
         }
     }
 
-    /// A task that needs so many CPUs, shared with others.
+    /// Creates a claim for one task with `count` shared CPUs.
     #[must_use]
     pub fn cpus(count: u32) -> Self {
         Self::cpu_milli(u64::from(count).saturating_mul(1000))
     }
 
-    /// A task that needs so many thousandths of a CPU.
+    /// Creates a claim for one task with `milli` thousandths of a CPU.
     #[must_use]
     pub fn cpu_milli(milli: u64) -> Self {
         let mut claim = Self::new();
@@ -85,7 +85,7 @@ impl Claim {
         claim
     }
 
-    /// A task of this shape.
+    /// Creates a claim for one task of this shape.
     #[must_use]
     pub fn from_shape(shape: Shape) -> Self {
         Self {
@@ -120,7 +120,7 @@ impl Claim {
         self
     }
 
-    /// Exclusive logical CPUs for each task, by name in the offer; shared CPU is left out.
+    /// Requests exclusive logical CPUs per task instead of shared CPU. The offer names them.
     #[must_use]
     pub fn cores(mut self, count: u32) -> Self {
         self.shape.cores = count;
@@ -128,22 +128,22 @@ impl Claim {
         self
     }
 
-    /// Makes the CPUs asked for exclusive; a part of a CPU counts as a whole one.
+    /// Converts the requested shared CPU to exclusive cores, rounding up.
     #[must_use]
     pub fn pinned(self) -> Self {
         let cores = u32::try_from(self.shape.cpu.0.div_ceil(1000)).unwrap_or(u32::MAX);
         self.cores(cores)
     }
 
-    /// How cores, memory, pages and devices of one task shall lie on its machine.
+    /// Sets the topology layout of a task's cores, memory, huge pages and devices on its node.
     #[must_use]
     pub fn layout(mut self, layout: Layout) -> Self {
         self.shape.layout = layout;
         self
     }
 
-    /// All that a task gets in one place of its machine, or it waits: `Level::Numa` for cores,
-    /// memory and devices of one NUMA node.
+    /// Requires a task's resources to share one topology domain; the task waits until they can.
+    /// `Level::Numa` takes cores, memory and devices from one NUMA node.
     #[must_use]
     pub fn aligned(mut self, level: Level) -> Self {
         let required = true;
@@ -151,34 +151,34 @@ impl Claim {
         self
     }
 
-    /// Huge pages of a size for each task, beside its memory.
+    /// Requests `count` huge pages of this size per task, in addition to its memory.
     #[must_use]
     pub fn huge_pages(mut self, size: Bytes, count: u64) -> Self {
         self.shape.pages.add(&[(size, count)].into_iter().collect());
         self
     }
 
-    /// So many whole devices of a class, or of any class below it.
+    /// Requests `count` whole devices of a class or any of its subclasses.
     #[must_use]
     pub fn device(mut self, class: &str, count: u32) -> Self {
         self.devices.push((class.to_owned(), count, WHOLE));
         self
     }
 
-    /// Thousandths of one device of a class.
+    /// Requests a share of one device of a class, in thousandths.
     #[must_use]
     pub fn device_milli(mut self, class: &str, milli: u32) -> Self {
         self.devices.push((class.to_owned(), 1, milli));
         self
     }
 
-    /// So many whole GPUs of any model.
+    /// Requests `count` whole GPUs of any model.
     #[must_use]
     pub fn gpus(self, count: u32) -> Self {
         self.device("gpu", count)
     }
 
-    /// Narrows the class named last: `gpus(1).model("a100")` asks for `gpu/a100`.
+    /// Narrows the last device class added: `gpus(1).model("a100")` requests `gpu/a100`.
     #[must_use]
     pub fn model(mut self, model: &str) -> Self {
         if let Some((class, ..)) = self.devices.last_mut() {
@@ -187,36 +187,36 @@ impl Claim {
         self
     }
 
-    /// So many floating licences for each task, or pieces of whatever else is counted at the root
-    /// of the role tree. They are on no node: they come with each offer.
+    /// Requests `count` floating licences per task, or units of any other resource counted at the
+    /// root of the role tree. They belong to no node and are included in each offer.
     #[must_use]
     pub fn licences(mut self, name: &str, count: u32) -> Self {
         self.licences.push((name.to_owned(), count));
         self
     }
 
-    /// How many tasks in all. Launches count against it for ever: raise it to ask for more.
+    /// Sets the total number of tasks. Launches count against it permanently; raise it for more.
     #[must_use]
     pub fn count(mut self, count: u32) -> Self {
         self.count = count;
         self
     }
 
-    /// The role that is charged; needed only where the framework holds several.
+    /// Sets the role to charge. Required only if the framework has several roles.
     #[must_use]
     pub fn role(mut self, role: &str) -> Self {
         self.role = Some(role.to_owned());
         self
     }
 
-    /// Order inside the role, higher first.
+    /// Sets the priority within the role. Higher values go first.
     #[must_use]
     pub fn priority(mut self, priority: i32) -> Self {
         self.priority = priority;
         self
     }
 
-    /// A label that is shown and searched, never interpreted.
+    /// Adds a label for display and search. The master does not interpret it.
     #[must_use]
     pub fn label(mut self, name: &str, value: &str) -> Self {
         self.labels.insert(name.to_owned(), value.to_owned());
@@ -230,8 +230,8 @@ impl Claim {
         self
     }
 
-    /// So many tasks start together or not at all: their offers come as one bundle, and go out in
-    /// one accept. What [`Claim::count`] has above that starts when there is room.
+    /// Makes the claim a gang: `min` tasks start together or not at all, offered as one bundle and
+    /// launched in one accept. Further tasks up to [`Claim::count`] start as resources allow.
     #[must_use]
     pub fn together(mut self, min: u32) -> Self {
         self.terms.min = min.max(1);
@@ -239,9 +239,10 @@ impl Claim {
         self
     }
 
-    /// It is one set of a super-gang, such as a driver and its workers: `needed` of these claims
-    /// reach what starts [together](Claim::together) in one bundle, or none starts. Each of them
-    /// says the same, and names itself too. Launch in the slots of all in one turn.
+    /// Joins a gang of several claims, such as a driver and its workers. Either `needed` of
+    /// `claims` get their [together](Claim::together) minimum in one bundle, or none starts. Every
+    /// member passes the same arguments and lists itself. Launch all members from the same offer
+    /// batch.
     #[must_use]
     pub fn set_of(mut self, claims: &[&str], needed: u32) -> Self {
         self.terms.sets = Some(Sets {
@@ -253,54 +254,54 @@ impl Claim {
         self
     }
 
-    /// Its tasks make do with so little of their [expected runtime](Claim::expected_runtime) where
-    /// they start earlier by that. [`Slot::longest`](crate::Slot::longest) then says how much they
-    /// get.
+    /// Sets the minimum run time for backfill. Tasks accept as little as this instead of their
+    /// [expected runtime](Claim::expected_runtime) if they can then start earlier.
+    /// [`Slot::longest`](crate::Slot::longest) reports the time they get.
     #[must_use]
     pub fn shortest(mut self, time: Duration) -> Self {
         self.terms.shortest = Some(crate::wire::span(time));
         self
     }
 
-    /// The tasks are made ready and wait until so many are as start together: then all begin at
-    /// once. For tasks that talk to each other from their first moment on.
+    /// Adds a start barrier: prepared tasks wait until the gang's minimum is ready, then all start
+    /// at once. Use it for tasks that communicate as soon as they start.
     #[must_use]
     pub fn at_once(mut self) -> Self {
         self.terms.barrier = true;
         self
     }
 
-    /// Only on nodes and devices that pass: `gpu=a100`, `zone!=b`, `dev/gpu:memory_gib>=40`,
-    /// several joined by commas.
+    /// Restricts placement to nodes and devices that match comma-separated constraints, such as
+    /// `gpu=a100`, `zone!=b` or `dev/gpu:memory_gib>=40`.
     #[must_use]
     pub fn only_where(mut self, tests: &str) -> Self {
         self.written.push((Kind::Where, tests.to_owned()));
         self
     }
 
-    /// Also on nodes with this taint: `NAME`, `NAME=VALUE`, or `*` for every one.
+    /// Tolerates a node taint: `NAME`, `NAME=VALUE`, or `*` for all taints.
     #[must_use]
     pub fn tolerate(mut self, taint: &str) -> Self {
         self.written.push((Kind::Tolerates, taint.to_owned()));
         self
     }
 
-    /// All tasks where this label of the nodes has one value: `rack`; `rack?` if they rather run
-    /// apart than wait.
+    /// Places all tasks on nodes with the same value of a label, such as `rack`. With `rack?` this
+    /// is a preference: the tasks run apart instead of waiting.
     #[must_use]
     pub fn in_one(mut self, label: &str) -> Self {
         self.written.push((Kind::Together, label.to_owned()));
         self
     }
 
-    /// Tasks spread over the values of a label: `zone` evenly, `node:2` two on each at the most.
+    /// Spreads tasks over a label's values: `zone` spreads evenly, `node:2` allows two per node.
     #[must_use]
     pub fn spread(mut self, over: &str) -> Self {
         self.written.push((Kind::Spread, over.to_owned()));
         self
     }
 
-    /// How urgent it is in the whole cluster; at most what its role may use.
+    /// Sets the cluster-wide priority class. It must not exceed the role's `max_band`.
     #[must_use]
     pub fn band(mut self, band: Band) -> Self {
         self.terms.band = band;
@@ -314,22 +315,22 @@ impl Claim {
         self
     }
 
-    /// Waiting time after which capacity is kept for it, instead of the role's. Later claims of the
-    /// role may then have to wait until it has started, if they would still run at that time.
+    /// Sets how long the claim waits before it gets a backfill reservation, overriding the role's
+    /// `starve_after`. Later claims of the role may then wait if they would overlap its start.
     #[must_use]
     pub fn reserve_after(mut self, time: Duration) -> Self {
         self.terms.reserve_after = Some(crate::wire::span(time));
         self
     }
 
-    /// What is kept for it before the `starve_after` of its role is kept from that role alone.
+    /// Makes the reservation bind other roles only after the `starve_after` of the claim's role.
     #[must_use]
     pub fn reserve_in_role(mut self) -> Self {
         self.terms.reserve_in_role = true;
         self
     }
 
-    /// Its tasks start only on what the role owns, and are not taken back by quota.
+    /// Starts tasks only within the role's guarantee and exempts them from preemption by quota.
     #[must_use]
     pub fn no_reclaim(mut self) -> Self {
         self.terms.no_reclaim = true;
@@ -358,7 +359,7 @@ impl Claim {
     /// The shape of one task.
     ///
     /// # Errors
-    /// [`Error::Invalid`] with every device class or share that is not permitted.
+    /// [`Error::Invalid`] for the first invalid device class, device share or licence name.
     pub fn shape(&self) -> Result<Shape> {
         let mut shape = self.shape.clone();
         for (class, count, milli) in &self.devices {

@@ -1,12 +1,12 @@
-//! Layer 0: the generated clients, and what a gRPC status of the broker says.
+//! Layer 0: the generated gRPC clients and the classification of gRPC statuses.
 //!
-//! Called by the session only; other languages have the same in their own generated code. Nothing
-//! here retries: a status is sorted into "go elsewhere", "come again", "this is over" or "no".
+//! Only the session calls this layer; other languages generate their own clients. It never retries,
+//! but classifies each status as a redirect, a temporary failure, a fatal error or a refusal.
 //!
-//! Who speaks to a cluster of another build compares first: [`PROTOCOLS`] are the packages that
-//! this crate was built with, `mete version -o json` says those of the program, and `mete dev
-//! --headless --ready-json` those of the cluster that it has started, both as `protocols`. A
-//! framework needs `mete.framework.v1` on both sides; what only one side has is not spoken.
+//! To check compatibility with another build, compare protobuf packages. [`PROTOCOLS`] lists this
+//! crate's. The `protocols` key of `mete version -o json` lists the binary's, and that of
+//! `mete dev --headless --ready-json` the started cluster's. A framework needs `mete.framework.v1`
+//! on both sides; a package that only one side has is not used.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::error::{Error, FieldError, FieldErrors, Reason};
 /// The largest message that is taken; the broker sends at most 4 MiB.
 const LARGEST_MESSAGE: usize = 8 << 20;
 
-/// A client of the framework service over an open channel.
+/// Creates a client of the framework service on an open channel.
 #[must_use]
 pub fn framework_client(channel: Channel) -> FrameworkServiceClient<Channel> {
     FrameworkServiceClient::new(channel)
@@ -32,23 +32,23 @@ pub fn framework_client(channel: Channel) -> FrameworkServiceClient<Channel> {
         .max_encoding_message_size(LARGEST_MESSAGE)
 }
 
-/// What to do after a call that ended with a status.
+/// What to do after a call fails with a gRPC status.
 #[derive(Clone, Debug)]
 pub enum Advice {
-    /// Ask the leader; its address if it was told.
+    /// Retry at the leader, whose address is included if known.
     Elsewhere(Option<String>),
-    /// Ask again later, here or at another master.
+    /// Retry later, at this master or another.
     Later {
-        /// Not before this time has passed; zero when nothing was said.
+        /// The minimum delay before the retry; zero if the status gives none.
         after: Duration,
-        /// What was said.
+        /// The reason for the failure.
         reason: Reason,
     },
-    /// Nothing can be cured by asking again.
+    /// Do not retry.
     No(Error),
 }
 
-/// Sorts a status by what the caller should do.
+/// Classifies a status by what the caller should do.
 #[must_use]
 pub fn advise(status: &tonic::Status) -> Advice {
     let reason = reason_of(status);
@@ -78,7 +78,7 @@ pub fn advise(status: &tonic::Status) -> Advice {
     }
 }
 
-/// The reason that a status carries; the gRPC code's name where nothing of ours answered.
+/// Extracts the reason from a status. Without a mete code, uses `GRPC_` and the gRPC code's name.
 #[must_use]
 pub fn reason_of(status: &tonic::Status) -> Reason {
     let info = status.get_details_error_info();

@@ -1,5 +1,5 @@
-//! What the parts of one session share. Each part has its own small lock; none is held across an
-//! await, and no two are held together.
+//! The state shared by the parts of a session. Each part has its own lock. No lock is held across
+//! an await, and no two are held together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,7 +1,7 @@
-//! Declares claims: one update at a time, and whatever was asked for meanwhile goes into the next.
+//! Sends claim changes, one update at a time. Changes made meanwhile are merged into the next.
 //!
-//! Declaring what is already declared sends nothing. When a merged update is refused, each part is
-//! sent alone, so that everybody hears about their own claim only.
+//! An unchanged claim is not sent. If a merged update is refused, each change is resent separately,
+//! so that every caller gets the result of its own change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! Keeps one event stream open: finds the leader, subscribes, reads, and starts again.
+//! Keeps a session's event stream open: finds the leader, subscribes, reads and reconnects.
 //!
-//! A task of its own for each session. It tries all masters, follows redirects at once, backs off
-//! with full jitter otherwise, and takes silence for a dead stream. It gives up only when it hears
-//! that this process is superseded, the framework torn down, or the request itself is wrong.
+//! Each session runs one driver task. It tries all masters, follows redirects immediately,
+//! otherwise backs off with full jitter, and treats a heartbeat timeout as a dead stream. It stops
+//! only on a fatal error: a newer process, a teardown, a restore or an invalid request.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};

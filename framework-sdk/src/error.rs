@@ -1,7 +1,7 @@
-//! What can go wrong, sorted by what the caller can do about it.
+//! Errors, classified by what the caller can do about them.
 //!
-//! Made by the session from gRPC statuses and verdicts. "May I retry" is a property of the code,
-//! never of a text; the session has already retried whatever waiting or another master can cure.
+//! The session builds them from gRPC statuses and verdicts, after retrying whatever a delay or
+//! another master can fix. The reason code, never the message, determines whether to retry.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,22 +10,22 @@ use std::sync::Arc;
 use mete_model::Code;
 use serde::Serialize;
 
-/// What every call of the SDK gives.
+/// The result type of SDK calls.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why something was refused, as the broker put it.
+/// The master's reason for refusing a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Reason {
-    /// The stable code as it came, for example `NAMES_TAKEN`; a newer broker may send new ones.
+    /// The stable reason code, such as `NAMES_TAKEN`. A newer master may send unknown codes.
     pub code: String,
-    /// For people: facts and what to do next.
+    /// A human-readable explanation with the next step.
     pub detail: String,
-    /// Facts by name, for programs.
+    /// Machine-readable details, by name.
     pub facts: BTreeMap<String, String>,
 }
 
 impl Reason {
-    /// A reason of our own.
+    /// Creates a reason with no `facts`.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {
@@ -41,8 +41,8 @@ impl Reason {
         self.code.parse().ok()
     }
 
-    /// The code that a person should be told. A refusal that programs are to take for `BUSY` may
-    /// begin its sentence with the exact one, as in `DISK_FULL: the disk of …`.
+    /// The most specific code, for display. A refusal that programs should treat as `BUSY` may
+    /// start its message with a more exact code, as in `DISK_FULL: the disk of …`.
     #[must_use]
     pub fn exact_code(&self) -> Option<Code> {
         let named = self.detail.split_once(": ").map(|(first, _)| first);
@@ -50,7 +50,7 @@ impl Reason {
         named.or_else(|| self.known_code())
     }
 
-    /// Says whether it is this code.
+    /// Returns whether the reason has this code.
     #[must_use]
     pub fn is(&self, code: Code) -> bool {
         self.code == code.as_str()
@@ -67,21 +67,21 @@ impl fmt::Display for Reason {
     }
 }
 
-/// One field of a call that is wrong.
+/// An invalid field of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FieldError {
-    /// Its path, for example `upsert[0].shape.cores`.
+    /// The field's path, for example `upsert[0].shape.cores`.
     pub field: String,
     /// What is wrong, and the permitted range.
     pub fault: String,
 }
 
-/// Every field of a call that is wrong.
+/// All invalid fields of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FieldErrors {
-    /// The sentence that came with them.
+    /// The accompanying error message.
     pub detail: String,
-    /// The fields; empty when the broker named none.
+    /// The invalid fields; empty if the master named none.
     pub fields: Vec<FieldError>,
 }
 
@@ -98,12 +98,12 @@ impl fmt::Display for FieldErrors {
     }
 }
 
-/// A key of the store that has another revision than the write expected.
+/// A store key whose revision differs from the one that a write expected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct KeyConflict {
     /// The key.
     pub key: Vec<u8>,
-    /// Its present revision; 0 = it does not exist.
+    /// The key's current revision; 0 if it does not exist.
     pub revision: u64,
 }
 
@@ -111,49 +111,49 @@ pub struct KeyConflict {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The master that was asked does not lead. The session follows it by itself.
+    /// The master is not the leader. The session follows the redirect automatically.
     #[error("the master that was asked does not lead; {}", leader_hint(.leader))]
     NotLeader {
-        /// Where the leader is, if known.
+        /// The leader's address, if known.
         leader: Option<String>,
     },
-    /// Nobody could serve the call at the moment.
+    /// The call cannot be served at the moment.
     #[error("no master could serve the call: {0}")]
     Unavailable(Reason),
-    /// Not permitted.
+    /// Permission was denied.
     #[error("not permitted: {0}")]
     Denied(Reason),
-    /// Fields at fault; sending it again unchanged cannot help.
+    /// The request has invalid fields. Retrying it unchanged cannot succeed.
     #[error("the call has wrong fields: {0}")]
     Invalid(FieldErrors),
-    /// A store write expected other revisions; nothing of it was done.
+    /// A conditional store write found different revisions. Nothing was written.
     #[error("{} key(s) changed since they were read; read them again", .keys.len())]
     Conflict {
         /// The revision at which the write was refused.
         revision: u64,
-        /// Each key that differs, with its present revision.
+        /// Each conflicting key, with its current revision.
         keys: Vec<KeyConflict>,
     },
-    /// The broker said no for a reason that has no variant of its own.
+    /// The master refused the call for a reason that has no variant of its own.
     #[error("refused: {0}")]
     Refused(Reason),
-    /// A newer process of this framework has taken over: stop.
+    /// A newer process of this framework has taken over. This process must stop.
     #[error("a newer process of this framework has taken over; this one stops")]
     Superseded,
-    /// The cluster was restored from a backup, and this process may remember what it does not know:
-    /// forget everything and begin anew, as a process that has just started.
+    /// The cluster was restored from a backup, so this process's state may be ahead of it. Discard
+    /// all state and start again as a new process.
     #[error("the cluster was restored from a backup; this process is from before, begin anew")]
     Restored,
-    /// The framework was ended on purpose.
+    /// The framework was torn down.
     #[error("the framework was torn down")]
     TornDown,
-    /// This session was disconnected by its own process.
+    /// This process closed the session.
     #[error("the session is closed")]
     Closed,
-    /// An answer that makes no sense: a defect, or releases too far apart.
+    /// A malformed or unexpected response, caused by a bug or by incompatible releases.
     #[error("unexpected answer from the master: {0}")]
     Protocol(String),
-    /// An error of the framework's own code.
+    /// An error from the framework's own code.
     #[error("{0}")]
     Handler(Arc<dyn std::error::Error + Send + Sync>),
 }
@@ -200,7 +200,7 @@ impl Error {
         }
     }
 
-    /// Says whether the same call may be made again later, unchanged.
+    /// Returns whether the same call may be retried later, unchanged.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -218,14 +218,14 @@ impl Error {
         }
     }
 
-    /// Says whether a claim was refused for a band above its role's `max_band`.
+    /// Returns whether a claim was refused because its band exceeds its role's `max_band`.
     #[must_use]
     pub fn is_band_refused(&self) -> bool {
         let is_band = |fault: &FieldError| fault.field.ends_with(".terms.band");
         matches!(self, Self::Invalid(faults) if faults.fields.iter().any(is_band))
     }
 
-    /// Says whether the session is over and no call can succeed any more.
+    /// Returns whether the session is closed, so that no further call can succeed.
     #[must_use]
     pub fn is_final(&self) -> bool {
         matches!(

@@ -1,9 +1,9 @@
 //! Layer 1: the events of a session as a stream.
 //!
-//! Offers travel on a queue of their own and come first, so that a backlog of statuses never makes
-//! them stale; they never overtake [`Event::Connected`], and those that lapsed while they waited
-//! are dropped here. Everything else comes in the order in which the broker sent it. A status is
-//! acknowledged by whoever handled it, with [`crate::Session::acknowledge`].
+//! Offers have their own queue and are delivered first, so a backlog of status updates cannot make
+//! them stale. They never overtake [`Event::Connected`], and those that expire in the queue are
+//! dropped. All other events arrive in the order the master sent them. The consumer acknowledges
+//! each status update with [`crate::Session::acknowledge`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,80 +20,80 @@ use crate::error::Error;
 use crate::offers::Offer;
 use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
 
-/// What the broker knows of this framework.
+/// The state of this framework's runs and claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Runs that are not over, or whose end was not acknowledged.
+    /// Runs whose terminal update has not yet been delivered to this process.
     pub runs: Vec<RunInfo>,
-    /// Claims with what has been launched for them.
+    /// The claims, with their launch counts.
     pub claims: Vec<ClaimInfo>,
-    /// Roles without offers.
+    /// Roles whose offers are suppressed.
     pub suppressed_roles: Vec<String>,
-    /// The point in the broker's log that this is the state of.
+    /// The revision of the master's log that this snapshot reflects.
     pub revision: u64,
 }
 
-/// The stream is open, and this is where things stand.
+/// Reports that the event stream is open, with the framework's current state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connected {
-    /// The broker knew this framework before: its tasks may be running.
+    /// Whether the master already knew this framework. If so, it may have running tasks.
     pub resumed: bool,
-    /// Everything there is. What is not acknowledged follows as updates.
+    /// The full state. Unacknowledged status updates follow as separate events.
     pub snapshot: Snapshot,
 }
 
-/// Offers that no longer stand.
+/// Offers that the master has rescinded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rescinded {
-    /// Which.
+    /// The ids of the offers.
     pub offers: Vec<OfferId>,
-    /// Why: `AGENT`, `ROLE_LEFT`, `SUPPRESSED`, `CLAIM_WITHDRAWN`, `LEADER_CHANGE` …
+    /// The reason, such as `AGENT`, `ROLE_LEFT`, `SUPPRESSED`, `CLAIM_WITHDRAWN`, `LEADER_CHANGE`.
     pub reason: String,
 }
 
-/// An agent that holds runs of this framework is in another condition.
+/// A change in the condition of an agent that has runs of this framework.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentChanged {
-    /// Which.
+    /// The agent's id.
     pub agent: AgentId,
     /// Its node's name.
     pub node: String,
-    /// How it is now.
+    /// The new condition.
     pub condition: AgentCondition,
-    /// Since when.
+    /// When the agent entered this condition.
     pub since: Timestamp,
-    /// Its topology.
+    /// The version of the agent's topology.
     pub topology_epoch: u64,
-    /// Nothing new starts there, whatever its condition; what runs there goes on.
+    /// If set, no new task starts on the agent in any condition. Running tasks continue.
     pub deactivated: bool,
 }
 
-/// Runs whose agent has been unreachable for as long as their specs say: a launch may take the
-/// place of each. Told again by every snapshot, until it was replaced, is over, or its agent is
-/// back.
+/// Runs that may be replaced because their agent has been unreachable for their `replace_after`.
+///
+/// Every snapshot marks such a run until it is replaced, it ends or its agent returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replaceable {
-    /// Their agent.
+    /// The unreachable agent.
     pub agent: AgentId,
-    /// Since when.
+    /// When the runs became replaceable.
     pub since: Timestamp,
-    /// Which.
+    /// The replaceable runs.
     pub runs: Vec<RunId>,
 }
 
-/// Runs of this framework are to make room by a deadline; what still runs then is evicted, with the
-/// reason `EVICTED`. Told again whenever they change. Without runs: nothing more is wanted.
+/// A preemption notice. Victims still running at the deadline are evicted with reason `EVICTED`.
+/// The notice is sent again whenever the victims change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reclaim {
-    /// The ticket; an answer names it.
+    /// The ticket to name when answering the notice.
     pub ticket: TicketId,
-    /// The rule behind it.
+    /// The rule that caused the preemption.
     pub cause: Cause,
-    /// When the rest is evicted.
+    /// When the remaining victims are evicted.
     pub deadline: Instant,
-    /// Which are to make room.
+    /// The victims. Empty if the ticket needs no more.
     pub runs: Vec<RunId>,
-    /// Whom the room is for, for people.
+    /// A human-readable description of the beneficiary.
     pub because: String,
 }
 
@@ -101,28 +101,28 @@ pub struct Reclaim {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// The stream is open, first or again.
+    /// The session has connected or reconnected.
     Connected(Connected),
-    /// Offers that stand at this moment.
+    /// Offers that are currently valid.
     Offers(Vec<Offer>),
-    /// Offers that no longer stand.
+    /// Offers were rescinded.
     Rescinded(Rescinded),
-    /// A status of a run; acknowledge it once it is dealt with.
+    /// A status update of a run. Acknowledge it after handling it.
     Update(TaskUpdate),
-    /// An agent is in another condition.
+    /// An agent's condition changed.
     AgentChanged(AgentChanged),
     /// Runs may be replaced.
     Replaceable(Replaceable),
-    /// Runs are to make room.
+    /// A preemption notice.
     Reclaim(Reclaim),
-    /// The stream is lost; the session is opening another one.
+    /// The stream was lost and the session is reconnecting.
     Disconnected(String),
-    /// The session is over; nothing comes after it.
+    /// The session is closed. This is the last event.
     Closed(Error),
 }
 
-/// The events of one session. Dropping it does not close the session: its calls still work, and
-/// whatever is not handled stays owed.
+/// The event stream of a session. Dropping it does not close the session: calls still work, and the
+/// master keeps the updates that were not acknowledged.
 #[derive(Debug)]
 pub struct Events {
     core: Arc<Core>,
@@ -140,13 +140,12 @@ impl Events {
         }
     }
 
-    /// The next event; `None` after [`Event::Closed`].
+    /// Returns the next event, or `None` after [`Event::Closed`].
     pub async fn next(&mut self) -> Option<Event> {
         std::future::poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// Updates that are there already, so that they can be dealt with together; `most` at the most,
-    /// and none behind an event of another kind.
+    /// Takes up to `most` queued updates without waiting. Stops at any other kind of event.
     pub fn ready_updates(&mut self, most: usize) -> Vec<TaskUpdate> {
         let updates = self.core.events.pop_updates(most);
         let mut view = self.core.view();

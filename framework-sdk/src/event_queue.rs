@@ -1,9 +1,8 @@
-//! Events that came in and were not handed over yet, in the order in which the broker sent them.
+//! The queue of undelivered events, in the order the master sent them.
 //!
-//! Putting one in never waits, so that a framework whose handler waits for an answer cannot keep
-//! its own session from finding a new leader. The bound is kept by the driver, which does not read
-//! on while there is no room: what stands here is at the most the bound, one snapshot's statuses,
-//! and one word about the stream.
+//! Pushing never blocks, so a handler that awaits a call cannot stop its session from finding a new
+//! leader. The driver enforces the bound by not reading while the queue is full. The queue holds at
+//! most the bound, the status updates of one snapshot and one connection event.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

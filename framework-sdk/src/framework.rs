@@ -1,8 +1,8 @@
 //! Layer 2: the trait that a framework implements.
 //!
-//! The runner calls one method at a time, so that no locks are needed. Only `offers` and `update`
-//! must be written. An error or a panic never ends tasks: a failed update comes again, failed
-//! offers go back, and after a panic `connected` is called anew.
+//! The runner calls one method at a time, so handlers need no locks. Only `offers` and `update` are
+//! required. An error or panic never kills tasks: a failed update is redelivered, unused offers are
+//! declined, and `connected` is called again after a panic.
 
 use std::future::Future;
 
@@ -13,10 +13,10 @@ use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::TaskUpdate;
 
-/// A framework, as the runner drives it.
+/// The event handlers of a framework, called by the runner.
 pub trait Framework: Send + 'static {
-    /// The stream is open, first or again, and this is where things stand. Declare claims here:
-    /// those that stand already cost nothing. Also called after a panic.
+    /// Called with a snapshot after every connection or reconnection, and after a panic. Declare
+    /// claims here: declaring an unchanged claim again has no effect.
     fn connected(
         &mut self,
         session: &Session,
@@ -26,25 +26,25 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Offers that stand now. What is launched is sent when it returns, what is not used goes back.
-    /// On an error the launches noted so far are sent all the same; after a panic none is.
+    /// Handles the current offers. On return, launches are sent and unused offers are declined.
+    /// After an error the launches recorded so far are still sent; after a panic none are.
     fn offers(
         &mut self,
         session: &Session,
         offers: &mut Offers,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// One status. Acknowledged after `Ok`; after an error it comes again, with growing pauses,
-    /// while other runs go on.
+    /// Handles one status update. `Ok` acknowledges it. After an error it is redelivered with
+    /// backoff, which does not block the updates of other runs.
     fn update(
         &mut self,
         session: &Session,
         update: TaskUpdate,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Statuses that are there at the same time, in order. Override it to deal with many at once:
-    /// after `Ok` all are acknowledged, after an error all come again that
-    /// [`Session::acknowledge`] was not called for.
+    /// Handles the queued status updates, in order. Override it to process them as a batch. `Ok`
+    /// acknowledges all of them. After an error, those that were not passed to
+    /// [`Session::acknowledge`] are redelivered.
     fn updates(
         &mut self,
         session: &Session,
@@ -70,8 +70,8 @@ pub trait Framework: Send + 'static {
         }
     }
 
-    /// Launches that were not granted. Nothing was counted against their tasks or claims; what is
-    /// still wanted is offered again.
+    /// Handles refused launches. They do not count against their tasks or claims, and the master
+    /// makes new offers for the remaining demand.
     fn refused(
         &mut self,
         session: &Session,
@@ -81,7 +81,7 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Offers that no longer stand.
+    /// Called when the master rescinds offers.
     fn rescinded(
         &mut self,
         session: &Session,
@@ -91,7 +91,7 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// An agent that holds tasks of this framework is unreachable, back, or gone.
+    /// Called when an agent with tasks of this framework becomes unreachable, returns or is gone.
     fn agent_changed(
         &mut self,
         session: &Session,
@@ -101,9 +101,8 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Runs of this framework may be replaced: a launch may name each in
-    /// [`crate::Launch::replaces`]. Those that the snapshot of `connected` shows as replaceable are
-    /// not told again here.
+    /// Called when runs become replaceable: a launch may name each in [`crate::Launch::replaces`].
+    /// Runs that are already replaceable in the snapshot passed to `connected` are not repeated.
     fn replaceable(
         &mut self,
         session: &Session,
@@ -113,10 +112,10 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Runs of this framework are to make room by a deadline. Doing nothing lets them work until
-    /// then: what ends by itself is not evicted. Ending them earlier ([`Session::kill`]) hands them
-    /// back; [`Session::answer_reclaim`] names others in their place, [`Session::counter_reclaim`]
-    /// other agents, and [`Session::decline_reclaim`] says why it would rather not.
+    /// Handles a preemption notice. By default the runs continue, and those still running at the
+    /// deadline are evicted. [`Session::kill`] releases them early, [`Session::answer_reclaim`]
+    /// names other victims, [`Session::counter_reclaim`] proposes other agents, and
+    /// [`Session::decline_reclaim`] records an objection.
     fn reclaim(
         &mut self,
         session: &Session,
@@ -126,7 +125,7 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// The stream is lost; the session is opening another one. Tasks go on.
+    /// Called when the event stream is lost. The session reconnects, and tasks keep running.
     fn disconnected(
         &mut self,
         session: &Session,
@@ -136,8 +135,8 @@ pub trait Framework: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Called in the runner's rhythm, and soon after [`Session::wake`]; never before `connected`
-    /// has returned `Ok` once.
+    /// Called at the runner's tick interval and soon after [`Session::wake`], but never before
+    /// `connected` has returned `Ok` once.
     fn tick(&mut self, session: &Session) -> impl Future<Output = Result<()>> + Send {
         let _ = session;
         std::future::ready(Ok(()))

@@ -1,14 +1,14 @@
-//! Write a framework: connect, declare demand, take offers, launch, hear what happened.
+//! SDK for mete frameworks: connect, declare claims, launch tasks and handle their status updates.
 //!
-//! A framework is whatever decides what runs: a queue of jobs, a keeper of services, a workflow.
-//! The broker says what may run where, and remembers everything that matters; the framework says
-//! what it needs, and what each offer is used for. It needs no disk, and may crash at any moment:
-//! its tasks run on, and the next process of the same name goes on with them.
+//! A framework is a scheduler, such as a job queue, a service supervisor or a workflow engine. The
+//! master allocates resources and stores the durable state; the framework declares its demand and
+//! chooses what to run on each offer. It needs no disk and may crash at any time: its tasks keep
+//! running, and the next process with the same name takes them over.
 //!
-//! # The smallest complete one
+//! # A minimal framework
 //!
-//! Three tasks that say hi; then it ends itself. It is `examples/hello.rs`; with `mete dev`
-//! running, `cargo run -p mete-sdk --example hello` runs it.
+//! This framework runs three tasks and then tears itself down. It is `examples/hello.rs`; with
+//! `mete dev` running, start it with `cargo run -p mete-sdk --example hello`.
 //!
 //! ```no_run
 //! use mete_sdk::{
@@ -46,12 +46,12 @@
 //! }
 //! ```
 //!
-//! The master's address comes from `METE_MASTER`, or [`Runner::new`] is given it. The role must be
-//! there: `mete quota set dev` makes one.
+//! The master's address comes from `METE_MASTER`, or is passed to [`Runner::new`]. The role must
+//! exist: create it with `mete quota set dev`.
 //!
 //! # Four layers
 //!
-//! Take the highest that does. Our own frameworks use nothing else.
+//! Use the highest layer that fits. The built-in frameworks use only these layers.
 //!
 //! | layer | for | begin with |
 //! |---|---|---|
@@ -60,41 +60,39 @@
 //! | 2 trait and runner | most frameworks | [`Framework`], [`Runner`] |
 //! | 3 task pool | "keep these tasks running" | [`TaskPool`] |
 //!
-//! Beside them [`store`] (the framework's own records, kept by the broker), [`node`] (what a task
-//! writes, from its agent) and [`free`] (for schedulers that choose among all agents themselves).
+//! See also [`store`] (a replicated key-value store for the framework), [`node`] (task logs, read
+//! from the agent) and [`free`] (for schedulers that place tasks without offers).
 //!
-//! # What is promised
+//! # Promises
 //!
-//! - **Statuses** come at least once, in order for each run, and nothing comes after an end. What
-//!   was handled is acknowledged until the broker has it, also over reconnects.
-//! - **Calls** are done once and in the order in which they were made, whatever is lost or refused
-//!   for now on the way. Most wait as long as no master can answer; bound them with a timeout of
-//!   your own, or, for the store, with [`store::Store::write_within`].
-//! - **Launches** are granted or refused, each with a reason. One that was refused is counted
-//!   against nothing: what is still wanted is offered again.
-//! - **Errors and panics** of a handler end no task. Only [`Session::teardown`] does.
-//! - **A newer process** of the same name takes over; the older one ends with
+//! - **Status updates** arrive at least once and in order per run, and none follows a terminal
+//!   update. Acknowledgements are retried until the master has them, also across reconnections.
+//! - **Calls** take effect once and in the order they were made, despite lost messages and
+//!   temporary refusals. Most wait for as long as no master answers; add your own timeout or, for
+//!   the store, use [`store::Store::write_within`].
+//! - **Launches** are each granted, or refused with a reason. A refused launch counts against
+//!   nothing, and the master makes new offers for the remaining demand.
+//! - **Errors and panics** in a handler kill no task. Only [`Session::teardown`] does.
+//! - **A newer process** with the same name takes over; the older one ends with
 //!   [`Error::Superseded`].
 //!
-//! What a framework has to do itself: know its tasks again after a restart, by their labels or by
-//! its own records in the [`store`]; write such a record before it acknowledges what made it true;
-//! and never launch one piece of work under two run ids while the first may still run.
+//! The framework must identify its tasks after a restart, by their labels or its records in the
+//! [`store`]. It must write such a record before it acknowledges the update that caused it, and
+//! never launch the same work under a second run id while the first may still be running.
 //!
-//! # Test it
+//! # Testing
 //!
-//! The crate `mete-testing`, as a dev-dependency, has the real broker in the test's own process,
-//! with a clock that costs nothing. `TestBroker` runs a framework in it and lets things go wrong;
-//! `conformance` runs it through every fault script there is: leaders that die, calls whose answers
-//! are lost, statuses that come twice and late, a full disk, a process that restarts in the middle
-//! of everything. Its front page has both as a test to copy.
+//! The `mete-testing` crate, a dev-dependency, runs the real master inside the test process on
+//! virtual time. `TestBroker` runs a framework and injects faults. `conformance` runs it through
+//! all fault scripts: leader crashes, lost replies, duplicate and late updates, a full disk and
+//! restarts of the framework. That crate's front page has an example of both.
 //!
 //! # How it works
 //!
-//! The session owns the connection's life: it finds the leader, resumes, numbers calls so that a
-//! retry cannot act twice, acknowledges what was handled and filters duplicates. It forgets who it
-//! is only when the framework is torn down, and it never ends a task by itself. It knows nothing of
-//! Raft or of leaders' terms, and it decides nothing that the broker decides: an offer is a hint,
-//! the verdict of a launch is the law.
+//! The session manages the connection: it finds the leader, resumes the event stream, numbers calls
+//! so that retries are idempotent, acknowledges handled updates and drops duplicates. It discards
+//! its identity only at teardown and never kills a task on its own. It knows nothing about Raft or
+//! terms and leaves allocation to the master: an offer is a hint, and a launch's verdict is final.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! Offers that came in and were not handed over yet. Beside the other events, so that a backlog of
-//! statuses never makes them stale; bounded; what lapses while it waits is dropped.
+//! A bounded queue of undelivered offers, which drops those that expire. It is separate from the
+//! event queue so that a backlog of status updates cannot make offers stale.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};

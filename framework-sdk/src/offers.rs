@@ -1,9 +1,8 @@
-//! Layer 2's offers: take slots made for a claim, pack plain offers, launch, give back the rest.
+//! Offer handling for layer 2: take a claim's slots, pack plain offers, launch, decline the rest.
 //!
-//! [`Offers`] is a batch that stands at this moment. Launches are noted and sent when the handler
-//! returns (or on [`Offers::submit`]): one accept for each agent or bundle, many on their way at
-//! once. What was not used is declined, with the reason that the framework gave. Nothing here
-//! decides what fits: that is `mete_model::fit`, the same function the allocator uses.
+//! [`Offers`] is a batch of current offers. It records launches and sends them when the handler
+//! returns or on [`Offers::submit`], as concurrent accepts, one per agent or bundle. Unused offers
+//! are declined with the framework's reason. Fitting uses `mete_model::fit`, as the allocator does.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -26,39 +25,39 @@ use crate::wire;
 /// Launches in one accept; the broker refuses more.
 const MOST_LAUNCHES: usize = 10_000;
 
-/// Resources of one agent, for one role, until it lapses. A hint, never a promise.
+/// Resources of one agent, offered to one role until the offer expires. A launch may still fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// Of the leader's term.
+    /// The offer's id, valid within the leader's term.
     pub id: OfferId,
-    /// Who is charged.
+    /// The role to charge.
     pub role: RolePath,
-    /// The claim it was carved for; `None` for a plain offer.
+    /// The claim that the offer was made for; `None` for a plain offer.
     pub claim: Option<ClaimId>,
-    /// How many tasks of the claim's shape it carries; 0 for a plain offer.
+    /// How many tasks of the claim's shape fit in the offer; 0 for a plain offer.
     pub slots: u32,
-    /// The first offer of the bundle that it is part of: all of a bundle is used in one accept, or
-    /// given back. `None` if it stands alone.
+    /// The id of the first offer of its bundle, or `None` if it is in no bundle. A bundle is used
+    /// in one accept or declined as a whole.
     pub bundle: Option<OfferId>,
     /// How many offers the bundle has.
     pub(crate) bundle_offers: u32,
     /// See [`Slot::longest`].
     pub longest: Option<Duration>,
-    /// Where.
+    /// The agent that has the resources.
     pub agent: AgentId,
     /// The node's name.
     pub node: String,
-    /// The node API of the agent, `host:port`; empty when there is none.
+    /// The `host:port` of the agent's node API; empty if it has none.
     pub node_address: String,
-    /// The agent's topology when it was made.
+    /// The version of the agent's topology when the offer was made.
     pub topology_epoch: u64,
-    /// What, by name.
+    /// The offered resources, with cores and devices identified by name.
     pub resources: Resources,
-    /// How the agent's parts lie to each other; `None` = in one place, or nothing has a name.
+    /// The agent's hardware topology; `None` if it is flat or the offer has no named resources.
     pub topology: Option<Arc<Topology>>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
-    /// What the agent can enforce, by kind.
+    /// How the agent enforces each kind of resource.
     pub enforcement: BTreeMap<String, Enforcement>,
     pub(crate) deadline: Instant,
 }
@@ -101,63 +100,62 @@ impl Offer {
         }
     }
 
-    /// How long it still stands, on this process's own clock.
+    /// The time until the offer expires, on this process's clock.
     #[must_use]
     pub fn expires_in(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
-/// Room for one task, by name.
+/// The resources for one task, taken from an offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     at: usize,
-    /// The claim it is for; `None` on plain offers.
+    /// The claim that the slot is for; `None` for a plain offer.
     pub claim: Option<ClaimId>,
-    /// Who is charged.
+    /// The role to charge.
     pub role: RolePath,
-    /// Where.
+    /// The agent that has the resources.
     pub agent: AgentId,
     /// The node's name.
     pub node: String,
-    /// The node API of the agent; empty when there is none.
+    /// The address of the agent's node API; empty if it has none.
     pub node_address: String,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
-    /// Exactly what the task gets.
+    /// The exact resources that the task gets.
     pub resources: Resources,
-    /// The time limit to give the task, where that is less than its claim expects:
-    /// [`Claim::shortest`].
+    /// The time limit to give the task, if less than its expected runtime. See [`Claim::shortest`].
     pub longest: Option<Duration>,
 }
 
-/// Why a claim does not fit an offer: the first thing that is short.
+/// Why a claim does not fit an offer: the first insufficient resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Miss {
     /// The node.
     pub node: String,
     /// The stable code.
     pub reason: Code,
-    /// What is short, for example `cpu_milli` or `dev/gpu`.
+    /// The insufficient resource, for example `cpu_milli` or `dev/gpu`.
     pub kind: String,
-    /// Asked for.
+    /// The amount requested.
     pub want: u64,
-    /// There.
+    /// The amount available.
     pub have: u64,
-    /// The difference.
+    /// The shortfall.
     pub short_by: u64,
 }
 
-/// Which of several plain offers a task goes to.
+/// How to choose among the plain offers that fit a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Strategy {
-    /// The first that fits.
+    /// First fit.
     #[default]
     First,
-    /// The one with the least left afterwards, so that large holes stay large.
+    /// Best fit: the offer with the least left over, which preserves large free blocks.
     Best,
-    /// The one whose value of this node label has got the fewest tasks so far.
+    /// The offer whose value of this node label has received the fewest tasks in this batch.
     Spread(String),
 }
 
@@ -169,7 +167,7 @@ struct Open {
     launches: Vec<Placed>,
 }
 
-/// Offers that stand at this moment. Dropping it gives back what was not used.
+/// A batch of current offers. Dropping it without submitting declines all of them.
 #[derive(Debug)]
 pub struct Offers {
     session: Session,
@@ -186,7 +184,7 @@ pub struct Offers {
 }
 
 impl Offers {
-    /// A batch to pack; what comes with [`crate::Event::Offers`].
+    /// Creates a batch from the offers of a [`crate::Event::Offers`].
     #[must_use]
     pub fn new(session: &Session, offers: Vec<Offer>) -> Self {
         let mut by_claim: HashMap<ClaimId, VecDeque<usize>> = HashMap::new();
@@ -209,7 +207,7 @@ impl Offers {
         }
     }
 
-    /// The offers as they came.
+    /// Iterates over the offers as they were received.
     pub fn iter(&self) -> impl Iterator<Item = &Offer> {
         self.open.iter().map(|open| &open.offer)
     }
@@ -231,7 +229,7 @@ impl Offers {
         self.open.get(at).is_some_and(|open| open.slots_left > 0)
     }
 
-    /// The next slot made for this claim; it names node, cores and devices already.
+    /// Takes the next slot offered for this claim. Its node, cores and devices are already chosen.
     pub fn take(&mut self, claim: &str) -> Option<Slot> {
         let claim = ClaimId::new(claim).ok()?;
         let session = &self.session;
@@ -256,8 +254,8 @@ impl Offers {
         }
     }
 
-    /// All slots made for this claim, neighbours behind one another. For tasks that start together:
-    /// launch in all of them, or in its minimum at least, and they go out in one accept.
+    /// Takes all slots offered for a gang's claim, with neighbouring slots adjacent. Launch in all
+    /// of them, or at least in the gang's minimum; the launches are sent in one accept.
     pub fn take_gang(&mut self, claim: &str) -> Vec<Slot> {
         std::iter::from_fn(|| self.take(claim)).collect()
     }
@@ -265,7 +263,7 @@ impl Offers {
     /// Packs a task of this claim's shape into the first plain offer that has room.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a claim that is not permitted.
+    /// [`Error::Invalid`] if the claim is invalid.
     pub fn fit(&mut self, claim: &Claim) -> Result<Option<Slot>> {
         self.fit_by(claim, &Strategy::First)
     }
@@ -273,7 +271,7 @@ impl Offers {
     /// Packs a task of this claim's shape into a plain offer, chosen by `strategy`.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a claim that is not permitted.
+    /// [`Error::Invalid`] if the claim is invalid.
     pub fn fit_by(&mut self, claim: &Claim, strategy: &Strategy) -> Result<Option<Slot>> {
         let shape = claim.shape()?;
         let now = Instant::now();
@@ -299,10 +297,10 @@ impl Offers {
         Ok(open.take(at, &shape))
     }
 
-    /// Why a task of this claim's shape does not fit: one line for each offer that it misses.
+    /// Explains why a task of this claim's shape does not fit, with one entry per such offer.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a claim that is not permitted.
+    /// [`Error::Invalid`] if the claim is invalid.
     pub fn explain(&self, claim: &Claim) -> Result<Vec<Miss>> {
         let shape = claim.shape()?;
         let misses = self.open.iter().filter_map(|open| {
@@ -320,7 +318,7 @@ impl Offers {
         Ok(misses.collect())
     }
 
-    /// Gives a slot back to its offer, to be taken again.
+    /// Returns a slot to its offer so that it can be taken again.
     pub fn put_back(&mut self, slot: Slot) {
         if let Some(open) = self.open.get_mut(slot.at) {
             open.left.add(&slot.resources);
@@ -331,8 +329,8 @@ impl Offers {
         }
     }
 
-    /// Launches a task in this slot under an id that the SDK makes: `name-incarnation-number`.
-    /// Whether it was granted is heard with its statuses, or with `refused`.
+    /// Launches a task with the generated id `name-incarnation-number`. The outcome arrives as
+    /// status updates or in `refused`. An invalid name returns `None` and puts the slot back.
     pub fn launch(&mut self, slot: Slot, spec: TaskSpec) -> Option<RunId> {
         let run = match self.session.new_run(&spec.name) {
             Ok(run) => run,
@@ -363,7 +361,7 @@ impl Offers {
         shared
     }
 
-    /// Launches under a run id of the framework's own, unique for ever.
+    /// Launches a task with a run id that the framework chose and must never reuse.
     pub fn launch_as(&mut self, slot: Slot, launch: Launch) {
         if let Some(open) = self.open.get_mut(slot.at) {
             let place = open.offer.bundle.map(|_| open.offer.place());
@@ -376,8 +374,8 @@ impl Offers {
         }
     }
 
-    /// Says why what is left is not used, and for how long it need not be offered again. Shown by
-    /// `mete why`.
+    /// Sets the reason for declining the unused offers, which `mete why` shows, and how long their
+    /// resources are withheld from this framework.
     pub fn decline(&mut self, reason: &str, refuse: Refuse) {
         reason.clone_into(&mut self.reason);
         self.refuse = refuse;
@@ -390,15 +388,15 @@ impl Offers {
         }
     }
 
-    /// How much of the shortest life among these offers is over, in percent.
+    /// The earliest expiry time among these offers.
     pub(crate) fn first_deadline(&self) -> Option<Instant> {
         self.open.iter().map(|open| open.offer.deadline).min()
     }
 
-    /// Sends the accepts and declines the rest. The verdicts come later, one set for each agent.
+    /// Sends the accepts and declines the rest. The verdicts arrive later, one set per accept.
     ///
     /// # Errors
-    /// Why the session is over.
+    /// The error that closed the session.
     pub async fn submit(mut self) -> Result<Submitted> {
         let session = self.session.clone();
         let plan = self.plan();
@@ -477,10 +475,10 @@ struct Plan {
     unsent: Vec<LaunchVerdict>,
 }
 
-/// What [`Offers::submit`] sent.
+/// The result of [`Offers::submit`].
 #[derive(Debug)]
 pub struct Submitted {
-    /// Verdicts that are on their way, one for each agent.
+    /// The pending verdicts, one entry per accept.
     pub accepting: Vec<Accepting>,
     /// Launches that were not sent, with the reason.
     pub unsent: Vec<LaunchVerdict>,

@@ -1,8 +1,8 @@
-//! Layer 2: runs a [`Framework`]: opens its session, calls it, and cleans up after it.
+//! Layer 2: runs a [`Framework`] by opening its session, calling its handlers and cleaning up.
 //!
-//! Ends when the framework is torn down, when a newer process takes over, or when it is told to
-//! stop; tasks end in the first case only. Everything else (a lost leader, a failed handler, a
-//! panic) is dealt with here.
+//! The runner exits when the framework is torn down, a newer process takes over, the cluster is
+//! restored or it is asked to stop. Only teardown kills tasks. It recovers from leader loss,
+//! handler errors and panics.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Masters from `METE_MASTER` (addresses joined by commas), else the one on this machine.
+    /// Reads comma-separated master addresses from `METE_MASTER`. Defaults to `127.0.0.1:7443`.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the variable is set and is not a list of `host:port`.
@@ -43,7 +43,7 @@ impl Runner {
         }
     }
 
-    /// Masters as `host:port`; one is enough to find the others.
+    /// Creates a runner for these masters (`host:port`). One is enough to discover the others.
     #[must_use]
     pub fn new(masters: Vec<String>) -> Self {
         let mut config = SessionConfig::new(masters, "", "");
@@ -51,28 +51,28 @@ impl Runner {
         Self { config, tick: None }
     }
 
-    /// The framework's name: with its principal the identity that survives restarts.
+    /// Sets the framework's name. With its principal, it identifies the framework across restarts.
     #[must_use]
     pub fn name(mut self, name: &str) -> Self {
         name.clone_into(&mut self.config.name);
         self
     }
 
-    /// A role that may be charged; may be called for several.
+    /// Adds a role that grants may be charged to. Call it once per role.
     #[must_use]
     pub fn role(mut self, role: &str) -> Self {
         self.config.roles.push(role.to_owned());
         self
     }
 
-    /// How long tasks live without their framework; 7 days if not said.
+    /// Sets how long tasks keep running while the framework is disconnected. The default is 7 days.
     #[must_use]
     pub fn failover_timeout(mut self, timeout: Duration) -> Self {
         self.config.failover_timeout = Some(timeout);
         self
     }
 
-    /// The framework ends with its stream, and its tasks with it.
+    /// Tears the framework down, killing its tasks, when its event stream closes.
     #[must_use]
     pub fn ephemeral(mut self) -> Self {
         self.config.ephemeral = true;
@@ -80,52 +80,52 @@ impl Runner {
         self
     }
 
-    /// Takes whole-node offers without claims.
+    /// Requests plain offers: whole-node offers that need no claim.
     #[must_use]
     pub fn plain_offers(mut self) -> Self {
         self.config.plain_offers = true;
         self
     }
 
-    /// A label that is shown, never interpreted.
+    /// Adds a label for display. The master does not interpret it.
     #[must_use]
     pub fn label(mut self, name: &str, value: &str) -> Self {
         self.config.labels.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// Where the framework serves an API of its own, `host:port`.
+    /// Advertises the `host:port` of the framework's own API.
     #[must_use]
     pub fn service_address(mut self, address: &str) -> Self {
         address.clone_into(&mut self.config.service_address);
         self
     }
 
-    /// Calls `tick` in this rhythm.
+    /// Calls `tick` at this interval.
     #[must_use]
     pub fn tick(mut self, every: Duration) -> Self {
         self.tick = Some(every.max(Duration::from_millis(1)));
         self
     }
 
-    /// How addresses are reached; TCP if not said.
+    /// Sets the dialer that opens connections. The default uses TCP.
     #[must_use]
     pub fn dial(mut self, dial: SharedDial) -> Self {
         self.config.dial = dial;
         self
     }
 
-    /// Runs until the framework is torn down or superseded, or the process is told to stop by
-    /// Ctrl-C or SIGTERM: then it disconnects and leaves its tasks alone.
+    /// Runs until the framework is torn down or superseded, or the process receives Ctrl-C or
+    /// SIGTERM. On a signal it disconnects and leaves its tasks running.
     ///
     /// # Errors
-    /// [`Error::Superseded`], [`Error::TornDown`] when somebody else did it, or what makes the
-    /// broker refuse this framework: [`Error::Invalid`], [`Error::Denied`].
+    /// [`Error::Superseded`], `Error::Restored`, [`Error::TornDown`] if someone else tore it down,
+    /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration.
     pub async fn run<F: Framework>(self, framework: F) -> Result<()> {
         self.run_until(framework, told_to_stop()).await
     }
 
-    /// As [`Runner::run`], but stops when `stop` completes instead of at signals.
+    /// Like [`Runner::run`], but stops when `stop` completes instead of on a signal.
     ///
     /// # Errors
     /// As [`Runner::run`].
@@ -140,7 +140,7 @@ impl Runner {
             .await
     }
 
-    /// As [`Runner::run_until`], in a task of its own; gives the session at once.
+    /// Like [`Runner::run_until`], but spawns a tokio task and returns the session immediately.
     ///
     /// # Errors
     /// [`Error::Invalid`] as [`Session::open`].
@@ -154,7 +154,7 @@ impl Runner {
         Ok((session, tokio::spawn(handlers.run(stop))))
     }
 
-    /// Shares the dial with other clients of the same masters.
+    /// Returns the dialer, to share with other clients of the same masters.
     #[must_use]
     pub fn shared_dial(&self) -> SharedDial {
         Arc::clone(&self.config.dial)

@@ -1,8 +1,8 @@
-//! Layer 1: a session with the broker. Cheap to clone; usable from any task.
+//! Layer 1: a session with the master. The handle is cheap to clone and usable from any task.
 //!
-//! [`Session::open`] gives the handle and its [`Events`]. A task of the session's own keeps the
-//! stream open; the handle numbers calls and sends them again until they are answered. What a call
-//! promises is written at each of them; all of them fail at once when the session is over.
+//! [`Session::open`] returns the handle and its [`Events`]. A background task keeps the event
+//! stream open. The handle numbers calls and retries them until they are answered. Each method
+//! documents its guarantees; all calls fail immediately once the session is closed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,33 +39,33 @@ const KILLS_AT_ONCE: usize = 4_096;
 /// How long a polite end may take.
 const POLITE_END: Duration = Duration::from_secs(2);
 
-/// How a framework presents itself, and where its masters are.
+/// A framework's registration settings and master addresses.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
-    /// `host:port` of every master that is known; one is enough to find the others.
+    /// The `host:port` of each known master. One is enough to discover the others.
     pub masters: Vec<String>,
-    /// The framework's name: with the principal it is its identity.
+    /// The framework's name. The name and the principal together identify the framework.
     pub name: String,
-    /// Roles that may be charged; at least one.
+    /// The roles that grants may be charged to. At least one is required.
     pub roles: Vec<String>,
-    /// How long tasks live without their framework; `None` = 7 days.
+    /// How long tasks keep running while the framework is disconnected; `None` means 7 days.
     pub failover_timeout: Option<Duration>,
-    /// Ends with its last stream.
+    /// Whether the framework is torn down when its last event stream closes.
     pub ephemeral: bool,
-    /// Whole-node offers without claims.
+    /// Whether to receive plain offers: whole-node offers that need no claim.
     pub plain_offers: bool,
-    /// Shown, never interpreted.
+    /// Labels for display; the master does not interpret them.
     pub labels: BTreeMap<String, String>,
-    /// Where the framework serves an API of its own, `host:port`; empty = nowhere.
+    /// The `host:port` of the framework's own API; empty if it has none.
     pub service_address: String,
-    /// A stream that says nothing for so long is dead.
+    /// Heartbeat timeout: the session reconnects if the stream is idle for this long.
     pub silence: Duration,
-    /// How addresses are reached.
+    /// The dialer that opens connections.
     pub dial: SharedDial,
 }
 
 impl SessionConfig {
-    /// The configuration that a framework of this name in one role needs at least.
+    /// Creates a default configuration for a framework with one role.
     #[must_use]
     pub fn new(masters: Vec<String>, name: &str, role: &str) -> Self {
         Self {
@@ -84,10 +84,10 @@ impl SessionConfig {
 }
 
 impl SessionConfig {
-    /// Holds name and roles against what a master takes: [`Session::open`] does the same.
+    /// Validates the name and roles by the master's rules, as [`Session::open`] does.
     ///
     /// # Errors
-    /// [`Error::Invalid`] with every field that is wrong.
+    /// [`Error::Invalid`], listing every invalid field.
     pub fn check(&self) -> Result<()> {
         let mut faults = Faults::new();
         check_framework_name(&self.name, At::root("name"), &mut faults);
@@ -123,7 +123,7 @@ fn roles_of(roles: &[String]) -> Result<Vec<RolePath>> {
     Ok(read?)
 }
 
-/// Whether the stream is open.
+/// The state of the session's event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Connection {
@@ -134,24 +134,23 @@ pub enum Connection {
         /// The leader's address.
         address: String,
     },
-    /// The session is over.
+    /// The session has ended.
     Closed,
 }
 
-/// A session with the broker. See the module. It goes on until it is over or
-/// [`Session::disconnect`], [`Session::sever`] or [`Session::teardown`] ends it, also when every
-/// handle was dropped.
+/// A session with the master. Dropping every handle does not close it: it runs until a fatal error,
+/// [`Session::disconnect`], [`Session::sever`] or [`Session::teardown`].
 #[derive(Clone, Debug)]
 pub struct Session {
     pub(crate) core: Arc<Core>,
 }
 
 impl Session {
-    /// Opens a session. Returns at once; the first [`crate::Event::Connected`] says that it stands.
-    /// Must be called within a tokio runtime.
+    /// Opens a session and returns immediately. The first [`crate::Event::Connected`] reports that
+    /// it is connected. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no master, no role, or a name that is not permitted.
+    /// [`Error::Invalid`] if there is no master or no role, or if a name is invalid.
     pub fn open(config: SessionConfig) -> Result<(Self, Events)> {
         if config.masters.is_empty() {
             return Err(Error::field("masters", "at least one address is needed"));
@@ -165,27 +164,27 @@ impl Session {
         Ok((Self { core }, events))
     }
 
-    /// Whether the stream is open, as something to wait on.
+    /// Returns a receiver that tracks the connection state.
     #[must_use]
     pub fn connection(&self) -> watch::Receiver<Connection> {
         self.core.connection.subscribe()
     }
 
-    /// Waits until the session stands.
+    /// Waits until the session is connected.
     ///
     /// # Errors
-    /// Why the session is over.
+    /// The error that closed the session.
     pub async fn ready(&self) -> Result<()> {
         self.core.link_after(0).await.map(drop)
     }
 
-    /// The framework's id, once the session has stood.
+    /// The framework's id, or `None` before the first connection.
     #[must_use]
     pub fn framework_id(&self) -> Option<String> {
         self.identity().map(|identity| identity.framework_id)
     }
 
-    /// Which process of this framework it is, from 1, once the session has stood.
+    /// This process's incarnation number, starting at 1, or `None` before the first connection.
     #[must_use]
     pub fn incarnation(&self) -> Option<u64> {
         self.identity().map(|identity| identity.incarnation)
@@ -201,31 +200,31 @@ impl Session {
         &self.core.config.name
     }
 
-    /// Tasks that are not over, launches on their way included.
+    /// The number of tasks that have not ended, including launches in flight.
     #[must_use]
     pub fn live_tasks(&self) -> usize {
         self.core.view().live()
     }
 
-    /// Tasks that the claims still want, launches on their way left out.
+    /// The number of tasks that the claims still need, excluding launches in flight.
     #[must_use]
     pub fn wanted(&self) -> u64 {
         self.core.view().wanted()
     }
 
-    /// Runs and claims as this process knows them at this moment.
+    /// Returns this process's current view of its runs and claims.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         self.core.view().snapshot()
     }
 
-    /// The runs of a [`snapshot`](Self::snapshot) in no order and without a copy. The session
-    /// stands still meanwhile: a `visit` that calls it never returns.
+    /// Visits the runs of a [`snapshot`](Self::snapshot) in arbitrary order without copying them.
+    /// The session is locked meanwhile, so calling it from `visit` deadlocks.
     pub fn for_each_run(&self, visit: impl FnMut(&RunInfo)) {
         self.core.view().live_runs().for_each(visit);
     }
 
-    /// A run that is not over.
+    /// Looks up a run that has not ended.
     #[must_use]
     pub fn run(&self, run: &RunId) -> Option<RunInfo> {
         self.core.view().run(run).cloned()
@@ -238,19 +237,19 @@ impl Session {
         self.core.view().claim(&id).cloned()
     }
 
-    /// Declares a claim, or changes it. Harmless when it stands already, also after a restart:
-    /// what was launched for it counts against it for ever. Raise the count to ask for more.
+    /// Declares or updates a claim. Repeating it has no effect, even after a restart, because every
+    /// launch counts against the claim permanently. Raise the count to ask for more tasks.
     ///
     /// # Errors
-    /// [`Error::Invalid`], [`Error::Denied`], or why the session is over.
+    /// [`Error::Invalid`], [`Error::Denied`], or the error that closed the session.
     pub async fn want(&self, id: &str, claim: Claim) -> Result<()> {
         self.want_all([(id, claim)]).await
     }
 
-    /// Declares many claims in one step.
+    /// Declares several claims atomically.
     ///
     /// # Errors
-    /// As [`Session::want`]; nothing is declared then.
+    /// As [`Session::want`]. On error, no claim is declared.
     pub async fn want_all<'a>(
         &self,
         claims: impl IntoIterator<Item = (&'a str, Claim)>,
@@ -266,10 +265,10 @@ impl Session {
         self.change_demand(upsert, Vec::new()).await
     }
 
-    /// Asks for `more` tasks of a claim that stands.
+    /// Raises the count of an existing claim by `more`.
     ///
     /// # Errors
-    /// [`Error::Refused`] with `NOT_FOUND` when there is no such claim, else as [`Session::want`].
+    /// [`Error::Refused`] with `NOT_FOUND` for an unknown claim; otherwise as [`Session::want`].
     pub async fn want_more(&self, id: &str, more: u32) -> Result<()> {
         self.ready().await?;
         let Some(mut info) = self.claim(id) else {
@@ -280,11 +279,11 @@ impl Session {
         self.change_demand(vec![info.claim], Vec::new()).await
     }
 
-    /// Declares a claim so that `remaining` tasks are wanted beyond those launched for it already,
-    /// launches on their way included. The claim's own count does not matter.
+    /// Declares a claim for `remaining` tasks beyond those already launched or in flight. The count
+    /// set on `claim` is ignored.
     ///
-    /// Nothing wanted and nothing launched is no claim. A claim whose launches come near the
-    /// largest count is made anew.
+    /// If nothing is wanted and nothing was launched, the claim is withdrawn. If the count would
+    /// exceed the maximum of 100,000, the claim is withdrawn and declared again for what remains.
     ///
     /// # Errors
     /// As [`Session::want`].
@@ -305,7 +304,7 @@ impl Session {
             .await
     }
 
-    /// Withdraws claims; their offers are taken back, their tasks go on.
+    /// Withdraws claims. Their offers are rescinded; their tasks keep running.
     ///
     /// # Errors
     /// As [`Session::want`].
@@ -314,8 +313,8 @@ impl Session {
         self.change_demand(Vec::new(), remove?).await
     }
 
-    /// Puts and withdraws claims in one committed step. Changes that wait go out together.
-    /// Dropping the future takes a change back that was not sent yet.
+    /// Declares and withdraws claims in one commit. Queued changes are sent as one batch. Dropping
+    /// the future cancels a change that has not been sent yet.
     ///
     /// # Errors
     /// As [`Session::want`].
@@ -327,16 +326,15 @@ impl Session {
         declare(&self.core, Change { upsert, remove }).await
     }
 
-    /// Launches on offers of one agent and waits for the verdicts.
+    /// Launches tasks on offers of one agent and waits for the verdicts.
     ///
     /// # Errors
-    /// When nothing was evaluated: wrong fields, not permitted, or why the session is over.
+    /// If no launch was evaluated: invalid fields, denied permission or a closed session.
     pub async fn accept(&self, accept: Accept) -> Result<Vec<LaunchVerdict>> {
         self.begin_accept(accept).await?.await
     }
 
-    /// Gives an accept its place in the order of calls; its verdicts come later. Many may be on
-    /// their way at once.
+    /// Queues an accept in call order without waiting for its verdicts. Many can be in flight.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -345,11 +343,11 @@ impl Session {
         crate::accept::begin(&self.core, request, &accept.launches, &accept.place).await
     }
 
-    /// Gives offers back. `refuse` hides what they carried, until demand changes if not said
-    /// otherwise; the reason is shown by `mete why`.
+    /// Declines offers. `refuse` sets how long their resources are withheld from this framework, by
+    /// default until its demand changes. `mete why` shows the reason.
     ///
     /// # Errors
-    /// As [`Session::accept`]. Offers that lapsed meanwhile are no error.
+    /// As [`Session::accept`]. Declining an expired offer is not an error.
     pub async fn decline(&self, offers: &[OfferId], reason: &str, refuse: Refuse) -> Result<()> {
         if offers.is_empty() {
             return Ok(());
@@ -373,7 +371,7 @@ impl Session {
         crate::calls::submit(&self.core, request).await.map(drop)
     }
 
-    /// No more offers for these roles (all if none is named) until [`Session::revive`].
+    /// Stops offers for these roles (all roles if empty) until [`Session::revive`].
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -397,7 +395,7 @@ impl Session {
         Ok(())
     }
 
-    /// Offers again for these roles (all if none is named); clears their refusals.
+    /// Resumes offers for these roles (all roles if empty) and clears their decline filters.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -413,8 +411,8 @@ impl Session {
         Ok(())
     }
 
-    /// Asks for runs to be ended; the broker owes it until they are. `grace` is the time from
-    /// SIGTERM to SIGKILL, the spec's if not said. A verdict for each run, in order.
+    /// Kills runs and returns one verdict per run, in order. The master keeps the request until the
+    /// runs have ended. `grace` is the time from SIGTERM to SIGKILL and defaults to the spec's.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -443,21 +441,21 @@ impl Session {
         Ok(verdicts)
     }
 
-    /// Says which runs of its own make room for a ticket, in place of the suggested ones of the
-    /// same nodes; none named: the suggested ones. Gives those that are to make room now. Without
-    /// an answer the suggestion stands.
+    /// Chooses a ticket's victims from this framework's runs, replacing the suggested victims on
+    /// the same nodes. An empty list accepts the suggestion, which also applies if the framework
+    /// does not answer. Returns the resulting victims.
     ///
     /// # Errors
-    /// `INVALID` when they would leave too little room, `NOT_FOUND` when the ticket wants nothing
-    /// any more, else as [`Session::accept`].
+    /// `INVALID` if the runs would free too little, `NOT_FOUND` if the ticket needs no more
+    /// victims; otherwise as [`Session::accept`].
     pub async fn answer_reclaim(&self, ticket: TicketId, runs: &[RunId]) -> Result<Vec<RunId>> {
         let runs = runs.iter().map(write_run).collect();
         self.say_to(ticket, Answer::Accept(fw::ReclaimRuns { runs }))
             .await
     }
 
-    /// Offers room on other agents in place of the suggested runs. The broker takes it where runs
-    /// of the same roles leave as much room there; it gives those that are to make room now.
+    /// Proposes to preempt on other agents instead of the suggested runs. The master agrees where
+    /// runs of the same roles free as much there. Returns the resulting victims.
     ///
     /// # Errors
     /// As [`Session::answer_reclaim`].
@@ -471,8 +469,8 @@ impl Session {
             .await
     }
 
-    /// Says that it would rather not make room, and why: `mete ticket show` has it. The deadline
-    /// stands, and so does the suggestion, which is given back.
+    /// Objects to a preemption with a reason that `mete ticket show` displays. The deadline and the
+    /// suggested victims do not change. Returns those victims.
     ///
     /// # Errors
     /// As [`Session::answer_reclaim`].
@@ -481,7 +479,7 @@ impl Session {
             .await
     }
 
-    /// The claims that stand, without the cost of a whole [`Session::snapshot`].
+    /// Returns the declared claims, without the cost of a full [`Session::snapshot`].
     #[must_use]
     pub fn claims(&self) -> Vec<ClaimInfo> {
         self.core.view().claims()
@@ -498,11 +496,11 @@ impl Session {
         runs.map(|run| wire::run_from(Some(run))).collect()
     }
 
-    /// [`Session::kill`] for every run that has all of these labels and is not over, launches on
-    /// their way included; a verdict for each.
+    /// Calls [`Session::kill`] for every live run that has all of these labels, including launches
+    /// in flight. Returns one verdict per run.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when no label is given, else as [`Session::kill`].
+    /// [`Error::Invalid`] if `labels` is empty; otherwise as [`Session::kill`].
     pub async fn kill_labelled(
         &self,
         labels: &[(&str, &str)],
@@ -522,13 +520,13 @@ impl Session {
         Ok(runs.into_iter().zip(verdicts).collect())
     }
 
-    /// Says that a status is dealt with, and all before it of the same run. Sent soon, together
-    /// with others; the runner does it by itself after the handler returned `Ok`.
+    /// Acknowledges a status update and all earlier ones of its run. Acknowledgements are batched
+    /// and sent in the background. The runner acknowledges for you when a handler returns `Ok`.
     pub fn acknowledge(&self, run: &RunId, sequence: u64) {
         self.acknowledge_all([(run.clone(), sequence)]);
     }
 
-    /// Says that many statuses are dealt with.
+    /// Acknowledges several status updates.
     pub fn acknowledge_all(&self, items: impl IntoIterator<Item = (RunId, u64)>) {
         let mut known_here = Vec::new();
         {
@@ -546,11 +544,11 @@ impl Session {
         crate::acknowledge::acknowledge(&self.core, known_here);
     }
 
-    /// Follows what a run writes, from its agent. A run that has ended and was acknowledged is
-    /// known no more: keep its node address for later, with [`crate::node::NodeClient`].
+    /// Streams a run's logs from its agent. A run is forgotten once its end is acknowledged; to
+    /// read its logs later, keep its node address and use [`crate::node::NodeClient`].
     ///
     /// # Errors
-    /// [`Error::Refused`] with `NOT_FOUND` when nobody knows the run or where it is.
+    /// [`Error::Refused`] with `NOT_FOUND` if the run or its node is unknown.
     pub async fn logs(&self, run: &RunId, options: LogOptions) -> Result<Logs> {
         let known = self.core.view().node_address(run);
         let address = match known.filter(|address| !address.is_empty()) {
@@ -562,7 +560,7 @@ impl Session {
         Ok(node.logs(&framework_id, run, options))
     }
 
-    /// The node API of an agent at `host:port`, as offers and runs name it.
+    /// Returns a client for the node API at `host:port`, the `node_address` of an offer or run.
     #[must_use]
     pub fn node(&self, address: &str) -> NodeClient {
         NodeClient::new(Arc::clone(self.core.dial()), address)
@@ -586,18 +584,18 @@ impl Session {
         })
     }
 
-    /// Waits until everything acknowledged so far has been committed, not longer than said.
+    /// Waits until all acknowledgements so far are committed, or until `longest` has elapsed.
     pub async fn acknowledged(&self, longest: Duration) {
         crate::acknowledge::flush(&self.core, longest).await;
     }
 
-    /// The framework's own records in the broker.
+    /// Returns the framework's key-value store.
     #[must_use]
     pub fn store(&self) -> Store {
         Store::new(Arc::clone(&self.core))
     }
 
-    /// Changes the roles that may be charged. Leaving one takes its offers back; tasks stay.
+    /// Replaces the framework's roles. A removed role's offers are rescinded; its tasks continue.
     ///
     /// # Errors
     /// As [`Session::accept`].
@@ -634,15 +632,15 @@ impl Session {
         Ok(RunId::new(task, 1))
     }
 
-    /// Makes the runner call `tick` soon; for other tasks of the framework that changed something.
+    /// Makes the runner call `tick` soon. Use it when another async task has changed shared state.
     pub fn wake(&self) {
         self.core.wake.notify_one();
     }
 
-    /// Ends the framework on purpose: its runs are killed, its store is deleted, its name is free.
+    /// Removes the framework: kills its runs, deletes its store and frees its name.
     ///
     /// # Errors
-    /// As [`Session::accept`]. That it is torn down already is no error.
+    /// As [`Session::accept`]. Succeeds if the framework is already torn down.
     pub async fn teardown(&self) -> Result<()> {
         self.core.ask_teardown();
         match ask(&self.core, fw::TeardownRequest { header: None }).await {
@@ -654,19 +652,19 @@ impl Session {
         }
     }
 
-    /// Ends the session politely: what was handled is acknowledged, tasks are left alone. The
-    /// framework goes on when a process of its name opens a session within the failover timeout.
+    /// Flushes acknowledgements and closes the session, leaving tasks running. The framework
+    /// resumes if a process with the same name opens a session within the failover timeout.
     pub async fn disconnect(&self) {
         crate::acknowledge::flush(&self.core, POLITE_END).await;
         self.core.close(Error::Closed);
     }
 
-    /// Ends the session on the spot, as a crash of the process would: nothing more is sent.
+    /// Closes the session immediately, as a crash would. Nothing more is sent.
     pub fn sever(&self) {
         self.core.close(Error::Closed);
     }
 
-    /// Why the session is over, if it is.
+    /// The error that closed the session, or `None` while it is open.
     #[must_use]
     pub fn closed(&self) -> Option<Error> {
         self.core.closed()

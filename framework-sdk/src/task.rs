@@ -1,4 +1,4 @@
-//! Tasks as a framework sees them: what to run, what became of it.
+//! Task specifications, launches, status updates and run state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use mete_model::{
     TaskPhase, Timestamp, Usage,
 };
 
-/// How a task runs, and what its task ids begin with.
+/// A task's specification and the prefix of its task ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskSpec {
-    /// Task ids made by the SDK are `name-incarnation-number`: unique for ever.
+    /// The prefix of generated task ids, which are `name-incarnation-number` and never repeat.
     pub name: String,
-    /// What the agent gets.
+    /// The specification that the agent receives.
     pub run: mete_model::TaskSpec,
 }
 
 impl TaskSpec {
-    /// A command, argv by argv; never passed through a shell.
+    /// Creates a spec that runs `argv` directly, without a shell.
     #[must_use]
     pub fn command<I, S>(name: &str, argv: I) -> Self
     where
@@ -36,9 +36,9 @@ impl TaskSpec {
         }
     }
 
-    /// Containers of the node's container runtime. Only nodes with the label
-    /// [`RUNTIME`](mete_model::container::RUNTIME) have one, so their claim is for those:
-    /// [`Claim::only_where`](crate::Claim::only_where).
+    /// Creates a spec that runs a container group. Only nodes with the label
+    /// [`RUNTIME`](mete_model::container::RUNTIME) have a container runtime, so restrict the claim
+    /// to them with [`Claim::only_where`](crate::Claim::only_where).
     #[must_use]
     pub fn containers(name: &str, group: mete_model::ContainerGroup) -> Self {
         Self {
@@ -50,7 +50,7 @@ impl TaskSpec {
         }
     }
 
-    /// A variable of the command's environment.
+    /// Sets an environment variable.
     #[must_use]
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.run
@@ -59,103 +59,103 @@ impl TaskSpec {
         self
     }
 
-    /// Its input stays open for sessions ([`crate::node::NodeClient::attach`]); else it is empty.
+    /// Keeps stdin open for [`crate::node::NodeClient::attach`]. By default stdin is empty.
     #[must_use]
     pub fn open_input(mut self) -> Self {
         self.run.stdin = true;
         self
     }
 
-    /// Its input and output are a terminal.
+    /// Runs the task on a pseudo-terminal.
     #[must_use]
     pub fn terminal(mut self) -> Self {
         self.run.terminal = true;
         self
     }
 
-    /// Where it runs; otherwise in a directory of its own, made by the agent.
+    /// Sets the working directory. By default the agent creates one for the task.
     #[must_use]
     pub fn working_directory(mut self, path: &str) -> Self {
         path.clone_into(&mut self.run.working_directory);
         self
     }
 
-    /// Whose user it runs as; another one than the agent's needs an agent that runs as root.
+    /// Sets the user to run as. A user other than the agent's requires an agent running as root.
     #[must_use]
     pub fn user(mut self, user: &str) -> Self {
         user.clone_into(&mut self.run.user);
         self
     }
 
-    /// From SIGTERM to SIGKILL; 10 s if not said.
+    /// Sets the time from SIGTERM to SIGKILL. The default is 10 s.
     #[must_use]
     pub fn kill_grace(mut self, grace: Duration) -> Self {
         self.run.kill_grace = Some(crate::wire::span(grace));
         self
     }
 
-    /// The longest it may run.
+    /// Sets the maximum run time.
     #[must_use]
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.run.time_limit = Some(crate::wire::span(limit));
         self
     }
 
-    /// When its agent has been unreachable for so long, another run may take its place; otherwise
-    /// nothing does until the agent is back or gone. See [`crate::Launch::replaces`].
+    /// Lets another run replace this one once its agent has been unreachable for this long. By
+    /// default none may until the agent returns or is gone. See [`crate::Launch::replaces`].
     #[must_use]
     pub fn replace_after(mut self, patience: Duration) -> Self {
         self.run.partition.replace_after = Some(crate::wire::span(patience));
         self
     }
 
-    /// Which of the two runs stays when a replaced one comes back; the newest if not said.
+    /// Sets which of the two runs survives if a replaced run returns. The default is the newest.
     #[must_use]
     pub fn keep(mut self, keep: mete_model::Keep) -> Self {
         self.run.partition.keep = keep;
         self
     }
 
-    /// It ends by itself when its node has not heard from a leader for so long, also while the
-    /// agent is down: for work that must never run twice. Not longer than `replace_after`, and not
-    /// for containers.
+    /// Stops the task when its node has had no contact with a leader for this long, even while the
+    /// agent is down. Use this self-fencing for work that must never run twice. The timeout must
+    /// not exceed `replace_after`. Containers do not support it.
     #[must_use]
     pub fn stop_if_silent(mut self, silence: Duration) -> Self {
         self.run.partition.stop_if_silent = Some(crate::wire::span(silence));
         self
     }
 
-    /// A label that is shown and searched, and comes back in snapshots.
+    /// Adds a label for display and search. Snapshots include it.
     #[must_use]
     pub fn label(mut self, name: &str, value: &str) -> Self {
         self.run.labels.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// Most CPU time for each time in milli-CPUs, also while nobody else wants any; 0 = none. It
-    /// never holds for cores of its own.
+    /// Caps CPU usage in milli-CPUs, even when CPUs are idle; 0 means no cap. The cap never applies
+    /// to exclusive cores.
     #[must_use]
     pub fn cpu_limit_milli(mut self, milli: u64) -> Self {
         self.run.cpu_limit = (milli > 0).then_some(mete_model::MilliCpu(milli));
         self
     }
 
-    /// Most processes and threads at a time; 0 = its node's limit, which it cannot raise.
+    /// Limits concurrent processes and threads. 0 means the node's limit, which is the maximum.
     #[must_use]
     pub fn pids_limit(mut self, most: u32) -> Self {
         self.run.pids_limit = (most > 0).then_some(most);
         self
     }
 
-    /// It is ended, `DEVICE_GONE`, when a device of it fails. Else it goes on, and a status tells
-    /// of it.
+    /// Ends the task with `DEVICE_GONE` if one of its devices fails. By default it keeps running
+    /// and a status update reports the failure.
     #[must_use]
     pub fn end_with_device(mut self) -> Self {
         self.run.end_with_device = true;
         self
     }
 
-    /// How many log files of which size are kept.
+    /// Sets log rotation: the size of each file and the number of files to keep.
     #[must_use]
     pub fn logs(mut self, file: Bytes, files: u32) -> Self {
         self.run.log_file = Some(file);
@@ -163,7 +163,7 @@ impl TaskSpec {
         self
     }
 
-    /// How a simulated agent plays it: for how long (zero = until killed), and the exit code.
+    /// Sets the run time (zero means until killed) and exit code on a simulated agent.
     #[must_use]
     pub fn fake(mut self, runs_for: Duration, exit_code: u8) -> Self {
         self.run.fake = FakeTask {
@@ -174,25 +174,25 @@ impl TaskSpec {
     }
 }
 
-/// A launch with a run id of the framework's own.
+/// A launch with a run id that the framework chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
-    /// Never used twice within the framework; a second launch of it is `ALREADY_EXISTS`, as long as
-    /// the broker knows the first (`RunId` says how long that is).
+    /// The run id, which the framework must never reuse. A second launch fails with
+    /// `ALREADY_EXISTS` while the master remembers the first (see `RunId` for how long).
     pub run: RunId,
-    /// Shared by all launches that have it; sent once for each accept.
+    /// The spec. Launches can share one; it is sent once per accept.
     pub spec: Arc<mete_model::TaskSpec>,
-    /// Added to the spec's environment, over it: what differs from task to task.
+    /// Per-task environment variables, which extend and override the spec's.
     pub environment: BTreeMap<String, String>,
     /// Added to the spec's labels.
     pub labels: BTreeMap<String, String>,
-    /// A run that may be replaced ([`crate::Event::Replaceable`]) and whose place this one takes:
-    /// when its agent is back, one of the two is ended with `REPLACED`, as the old one's spec says.
+    /// The replaceable run ([`crate::Event::Replaceable`]) that this launch replaces. If its agent
+    /// returns, one of the two runs ends with `REPLACED`, as the old run's spec determines.
     pub replaces: Option<RunId>,
 }
 
 impl Launch {
-    /// A launch that adds nothing to its spec.
+    /// Creates a launch that uses the spec unchanged.
     #[must_use]
     pub fn new(run: RunId, spec: Arc<mete_model::TaskSpec>) -> Self {
         Self {
@@ -204,7 +204,7 @@ impl Launch {
         }
     }
 
-    /// Takes the place of a run that may be replaced.
+    /// Makes this launch replace a replaceable run.
     #[must_use]
     pub fn replacing(mut self, old: RunId) -> Self {
         self.replaces = Some(old);
@@ -212,34 +212,34 @@ impl Launch {
     }
 }
 
-/// One numbered status of one run. Comes at least once, in order per run.
+/// A numbered status update of a run. Updates arrive at least once and in order per run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskUpdate {
     /// The task.
     pub task: TaskId,
-    /// Which launch of it, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// 1, 2, 3 … for each run; 0 for what the SDK found out by itself.
+    /// The sequence number within the run, starting at 1; 0 for an update that the SDK generated.
     pub sequence: u64,
-    /// Where the run is now.
+    /// The run's phase.
     pub phase: TaskPhase,
-    /// Stable reason of an end; `None` also for one that this release does not know.
+    /// The reason code of a terminal update. Also `None` if this release does not know the code.
     pub reason: Option<Code>,
-    /// For people.
+    /// A human-readable message.
     pub message: String,
-    /// Who says so.
+    /// The component that reported the status.
     pub source: StatusSource,
-    /// When, on the source's clock.
+    /// The time of the status, on the source's clock.
     pub at: Timestamp,
-    /// How the process ended, if one did.
+    /// The exit status, if a process exited.
     pub exit: Option<Exit>,
-    /// What it used.
+    /// The run's resource usage.
     pub usage: Option<Usage>,
-    /// Statuses that were not ends were merged into this one.
+    /// Whether non-terminal updates were merged into this one.
     pub coalesced: bool,
-    /// Where it runs, as far as it is known.
+    /// The run's agent, if known.
     pub agent: Option<AgentId>,
-    /// The claim it was launched for, as far as it is known.
+    /// The claim that the run was launched for, if known.
     pub claim: Option<ClaimId>,
 }
 
@@ -250,53 +250,53 @@ impl TaskUpdate {
         RunId::new(self.task.clone(), self.attempt)
     }
 
-    /// Says whether nothing of this run comes after it.
+    /// Returns whether this is the run's final update.
     #[must_use]
     pub fn is_terminal(&self) -> bool {
         self.phase.is_terminal()
     }
 }
 
-/// What the broker knows of an agent.
+/// An agent's condition as the master sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum AgentCondition {
     /// Connected.
     Ready,
-    /// Known, not back yet since this leader took over.
+    /// Registered, but not reconnected since the current leader took over.
     Recovering,
-    /// Not heard of for a while; its tasks go on as far as anybody knows.
+    /// Out of contact for some time. Its tasks are presumed to be still running.
     Unreachable,
-    /// Never comes back.
+    /// Permanently gone.
     Gone,
 }
 
-/// A run that is not over, or whose end has not been acknowledged yet.
+/// A run that has not ended, or whose end has not been acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunInfo {
     /// The run.
     pub run: RunId,
-    /// Where it is in its life, as far as this process has been told.
+    /// The latest phase delivered to this process.
     pub phase: TaskPhase,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: Option<RolePath>,
-    /// What it was launched for.
+    /// The claim that the run was launched for.
     pub claim: Option<ClaimId>,
-    /// Where.
+    /// The run's agent.
     pub agent: Option<AgentId>,
     /// The node's name; empty if not known.
     pub node: String,
-    /// The node API of its agent, `host:port`; empty if not known.
+    /// The `host:port` of the agent's node API; empty if not known.
     pub node_address: String,
-    /// What it holds.
+    /// The resources granted to the run.
     pub resources: Resources,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// How its agent is.
+    /// The condition of the run's agent.
     pub agent_condition: AgentCondition,
-    /// Since when another run may take its place; `None` = none may.
+    /// When the run became replaceable; `None` if it is not.
     pub replaceable: Option<Timestamp>,
-    /// The run whose place it took.
+    /// The run that this one replaced.
     pub replaces: Option<RunId>,
 }
 
@@ -320,12 +320,12 @@ impl RunInfo {
     }
 }
 
-/// A claim as the broker has it.
+/// A declared claim and its launch count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimInfo {
     /// The claim.
     pub claim: mete_model::Claim,
-    /// Launched so far.
+    /// The number of tasks launched so far.
     pub launched: u32,
 }
 

@@ -1,10 +1,10 @@
-//! Layer 3: keep N tasks of each kind running. Offers are invisible.
+//! Layer 3: keeps N tasks of each kind running, without exposing offers.
 //!
-//! A [`TaskPool`] is a [`Framework`]: give it to a [`crate::Runner`] with a tick of about a second
-//! and change it through its [`PoolHandle`] at any time. A task that ends is started again after a
-//! pause that grows while it fails quickly. A pool that is started again, also elsewhere, takes its
-//! tasks over by their labels: none is started twice. It keeps nothing on disk: what is wanted has
-//! to be set again, for example from the [`crate::store`].
+//! A [`TaskPool`] is a [`Framework`]. Pass it to a [`crate::Runner`] with a tick of about a second,
+//! and change it at any time through its [`PoolHandle`]. A task that ends is restarted after a
+//! backoff that grows while it fails quickly. A restarted pool, even on another machine, adopts its
+//! tasks by their labels and starts none twice. It keeps nothing on disk: set the desired state
+//! again after a restart, for example from the [`crate::store`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,21 +36,21 @@ pub(crate) const KIND: &str = "pool";
 /// The label, and the environment variable `METE_INDEX`, that count the tasks of a kind from 0.
 pub(crate) const INDEX: &str = "pool-index";
 
-/// Tasks that shall run.
+/// The desired state of one kind of task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// How many at the same time.
+    /// The number of tasks to keep running.
     pub count: u32,
-    /// What each needs; its own count does not matter.
+    /// The resources of each task. The claim's own count is ignored.
     pub claim: Claim,
-    /// What each runs; a change holds for tasks started later.
+    /// The spec of each task. A change applies only to tasks started later.
     pub task: TaskSpec,
-    /// The pause before a task is started again: from, and at the most.
+    /// The initial and the maximum restart backoff.
     pub pause: (Duration, Duration),
 }
 
 impl Wanted {
-    /// So many of these; pauses from 1 s to 1 min.
+    /// Creates a desired state of `count` tasks, with a restart backoff from 1 s to 1 min.
     #[must_use]
     pub fn new(count: u32, claim: Claim, task: TaskSpec) -> Self {
         Self {
@@ -62,24 +62,24 @@ impl Wanted {
     }
 }
 
-/// How one kind of task stands.
+/// The current state of one kind of task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The kind.
+    /// The name of the kind.
     pub name: String,
-    /// How many shall run.
+    /// The desired number of tasks.
     pub wanted: u32,
-    /// How many run.
+    /// The number of running tasks.
     pub running: u32,
-    /// How many are launched and do not run yet, or are being stopped.
+    /// The number of tasks that are starting or stopping.
     pub moving: u32,
-    /// How many wait for an offer.
+    /// The number of tasks waiting for an offer.
     pub waiting: u32,
-    /// How many wait for the end of their pause.
+    /// The number of tasks in restart backoff.
     pub pausing: u32,
-    /// How many have been started again since this process began.
+    /// The number of tasks that have ended since this process started, whether or not restarted.
     pub restarts: u64,
-    /// What the last end said.
+    /// A description of the most recent terminal update.
     pub last_end: String,
 }
 
@@ -90,7 +90,7 @@ struct Shared {
     session: Option<Session>,
 }
 
-/// Changes a pool and looks at it, from any task.
+/// A handle for changing and inspecting a pool from any async task.
 #[derive(Clone, Debug, Default)]
 pub struct PoolHandle {
     shared: Arc<Mutex<Shared>>,
@@ -101,11 +101,11 @@ impl PoolHandle {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts or changes a kind. Fewer than before: the highest indices are stopped.
+    /// Adds or updates a kind. Lowering the count stops the tasks with the highest indices.
     ///
     /// # Errors
-    /// [`crate::Error::Invalid`] for a name that cannot be a claim's or a task's, or for a claim
-    /// that is not permitted.
+    /// [`crate::Error::Invalid`] if the name is not a valid claim or task name, or if the claim or
+    /// the task's partition policy is invalid.
     pub fn set(&self, name: &str, wanted: Wanted) -> Result<()> {
         mete_model::TaskId::new(name)?;
         let faults = wanted.task.run.partition.faults().into_iter();
@@ -124,14 +124,14 @@ impl PoolHandle {
         Ok(())
     }
 
-    /// Stops all tasks of a kind and forgets it; `false` if there is none.
+    /// Removes a kind and stops its tasks. Returns `false` if it does not exist.
     pub fn remove(&self, name: &str) -> bool {
         let known = self.shared().wanted.remove(name).is_some();
         self.wake();
         known
     }
 
-    /// How each kind stands.
+    /// Returns the state of each kind.
     #[must_use]
     pub fn status(&self) -> Vec<GroupStatus> {
         self.shared().status.values().cloned().collect()
@@ -144,7 +144,7 @@ impl PoolHandle {
     }
 }
 
-/// Keeps tasks running. See the module.
+/// A framework that keeps a set number of tasks of each kind running.
 #[derive(Debug, Default)]
 pub struct TaskPool {
     handle: PoolHandle,
@@ -152,13 +152,13 @@ pub struct TaskPool {
 }
 
 impl TaskPool {
-    /// A pool that wants nothing yet.
+    /// Creates an empty pool.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A handle to it.
+    /// Returns a handle to the pool.
     #[must_use]
     pub fn handle(&self) -> PoolHandle {
         self.handle.clone()
@@ -348,7 +348,7 @@ impl Framework for TaskPool {
         self.lose(&runs.runs, session).await
     }
 
-    /// What never ends by itself gives room at once, and starts again where there is some.
+    /// Kills the victims at once, because pool tasks never finish. They restart where they fit.
     async fn reclaim(&mut self, session: &Session, notice: Reclaim) -> Result<()> {
         if !notice.runs.is_empty() {
             let reason = format!("makes room for {}", notice.because);

@@ -1,9 +1,9 @@
-//! What this process knows of its framework: runs, claims, and which statuses came through.
+//! The session's local cache of runs, claims and status delivery progress.
 //!
-//! Plain data without a clock or a connection. The session feeds it with snapshots, statuses and
-//! verdicts; `live_tasks` and `wanted` are answered from it. It filters duplicates by (run,
-//! sequence) and finds runs that vanished. A launch counts from the moment it is sent, because its
-//! first status may overtake the reply.
+//! It is plain data, with no clock or connection. The session feeds it snapshots, status updates
+//! and verdicts, and answers `live_tasks` and `wanted` from it. It deduplicates updates by run and
+//! sequence number and detects runs missing from a snapshot. A launch counts from the moment it is
+//! sent, because its first status update may arrive before the reply.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 

@@ -1,8 +1,8 @@
-//! From wire messages to what frameworks see.
+//! Converts protobuf messages to the SDK's types.
 //!
-//! Single things are read and written by [`mete_proto::convert`], as everywhere; here they are put
-//! together. A client is lenient where a broker is strict: an enum value, a code or a limit of a
-//! newer release must not cost the framework its stream.
+//! [`mete_proto::convert`] converts the individual values, and this module assembles them. Unlike
+//! the master, the client parses leniently: an enum value, code or limit from a newer release must
+//! not break the event stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

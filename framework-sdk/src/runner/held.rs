@@ -1,5 +1,5 @@
-//! Statuses that their handler refused: they come again with growing pauses, in order for each run,
-//! while other runs go on.
+//! Redelivers status updates whose handler failed, with backoff and in order per run, without
+//! blocking other runs.
 
 use std::collections::BTreeMap;
 

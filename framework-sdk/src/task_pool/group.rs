@@ -1,4 +1,4 @@
-//! One kind of task: which index is taken by which run, and when an empty one is due. No I/O.
+//! Tracks one kind of pool task: the run at each index and when a vacant index is due. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
