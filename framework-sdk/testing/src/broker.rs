@@ -1,7 +1,7 @@
-//! [`TestBroker`]: the real master and fake agents in the test's own runtime.
+//! [`TestBroker`] runs the real master and simulated agents in the test's runtime.
 //!
-//! Frameworks dial [`ADDRESS`], where the proxy listens; the proxy and the agents dial the master.
-//! Killing the master keeps its disk, as a power cut does, and opens another one on it.
+//! Frameworks dial the proxy at [`ADDRESS`]; the proxy and the agents dial the master. Killing the
+//! master simulates a power cut: its disk survives, and a new master starts from it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -35,7 +35,7 @@ use crate::proxy::Proxy;
 use crate::tasks::Tasks;
 use crate::wait;
 
-/// Where frameworks find the broker, through its [`TestBroker::dial`].
+/// The address at which frameworks reach the broker through [`TestBroker::dial`].
 pub const ADDRESS: &str = "broker:7443";
 
 /// Where the master really listens.
@@ -47,7 +47,7 @@ const START: Timestamp = Timestamp(1_767_225_600_000);
 /// How long a cluster may take to stand, on its own clock.
 const STANDS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Describes a broker before it starts.
+/// Configures a test broker.
 #[derive(Clone, Debug)]
 pub struct Builder {
     nodes: Vec<(String, NodeBuilder)>,
@@ -64,7 +64,7 @@ impl Builder {
         self
     }
 
-    /// Adds `count` equal nodes, named `prefix1`, `prefix2` and so on.
+    /// Adds `count` identical nodes, named `prefix1`, `prefix2` and so on.
     #[must_use]
     pub fn nodes(
         mut self,
@@ -78,24 +78,24 @@ impl Builder {
         self
     }
 
-    /// Adds a role beside `dev`.
+    /// Adds a role. The role `dev` always exists.
     #[must_use]
     pub fn role(mut self, role: &str) -> Self {
         self.roles.push(role.to_owned());
         self
     }
 
-    /// What ids are made from; the same seed gives the same ids.
+    /// Sets the seed for generated ids. The same seed gives the same ids.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// Starts the broker and waits until every node is linked.
+    /// Starts the broker and waits until every node is connected.
     ///
     /// # Panics
-    /// When it does not stand in time: the test cannot go on.
+    /// If the cluster is not ready in time.
     pub async fn start(self) -> TestBroker {
         let net = MemoryNet::new();
         let disk = MemoryDisk::new();
@@ -183,7 +183,7 @@ struct Node {
     state: watch::Receiver<AgentState>,
 }
 
-/// A broker in the test process. See the module.
+/// A master with simulated agents and a fault-injecting proxy, inside the test process.
 #[derive(Debug)]
 pub struct TestBroker {
     net: MemoryNet,
@@ -198,7 +198,7 @@ pub struct TestBroker {
 }
 
 impl TestBroker {
-    /// A broker without nodes, to be described.
+    /// Returns a builder that starts with no nodes.
     #[must_use]
     pub fn builder() -> Builder {
         Builder {
@@ -208,13 +208,13 @@ impl TestBroker {
         }
     }
 
-    /// How clients reach this broker, at [`ADDRESS`].
+    /// Returns the dialer with which clients reach this broker at [`ADDRESS`].
     #[must_use]
     pub fn dial(&self) -> SharedDial {
         Arc::new(self.net.clone())
     }
 
-    /// A runner whose framework is called `name`, in role `dev`.
+    /// Returns a runner for a framework called `name`, in role `dev`.
     #[must_use]
     pub fn runner(&self, name: &str) -> Runner {
         Runner::new(vec![ADDRESS.to_owned()])
@@ -224,7 +224,7 @@ impl TestBroker {
             .dial(self.dial())
     }
 
-    /// Runs a framework under a name of its own, in role `dev`.
+    /// Runs a framework under a generated name, in role `dev`.
     pub fn run<F: Framework>(&self, framework: F) -> Running {
         let number = self
             .started
@@ -232,20 +232,20 @@ impl TestBroker {
         self.run_as(&format!("framework-{}", number + 1), framework)
     }
 
-    /// Runs a framework under this name; a second process of a name takes over from the first.
+    /// Runs a framework under this name. A second process with the same name supersedes the first.
     ///
     /// # Panics
-    /// For a name that is not permitted.
+    /// If the name is invalid.
     pub fn run_as<F: Framework>(&self, name: &str, framework: F) -> Running {
         Running::start(self.runner(name), framework)
     }
 
-    /// The owner of so many CPUs, who has lent them, wants all of them back: a framework in role
-    /// `owner` that runs until it is torn down. Whoever borrowed has five seconds. The proxy does
-    /// not see it, so its tasks are not among [`TestBroker::tasks`].
+    /// Triggers preemption: guarantees `cpus` CPUs to role `owner` and starts a framework that uses
+    /// all of them until it is torn down. Borrowers get a grace period of five seconds. The
+    /// framework bypasses the proxy, so [`TestBroker::tasks`] omits its tasks.
     ///
     /// # Panics
-    /// While the master's power is away.
+    /// If the master is stopped.
     pub async fn claim_back(&self, cpus: u32) -> Running {
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(u64::from(cpus) * 1_000))]),
@@ -265,39 +265,39 @@ impl TestBroker {
         Running::start(runner, pool)
     }
 
-    /// What shall go wrong between frameworks and the broker.
+    /// Returns the fault rules of the proxy between frameworks and the master.
     #[must_use]
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// What frameworks were told of their tasks.
+    /// Returns the task states that were reported to frameworks.
     #[must_use]
     pub fn tasks(&self) -> Tasks {
         self.faults.tasks()
     }
 
-    /// Lets time pass. On a paused clock everything that happens meanwhile happens in its order.
+    /// Lets `time` pass. On a paused clock, everything due in that period runs in order.
     pub async fn advance(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
-    /// Waits until `condition` holds, a minute of the broker's time at the most.
+    /// Waits until `condition` holds, for at most a minute on the broker's clock.
     ///
     /// # Panics
-    /// When it waited in vain.
+    /// On timeout.
     pub async fn until(&self, what: &str, condition: impl FnMut() -> bool) {
         wait::until(what, STANDS_WITHIN, condition).await;
     }
 
-    /// The power of the master goes: what was not flushed is lost, every connection breaks. Another
-    /// process opens the same disk.
+    /// Simulates a power cut and restarts the master from the same disk. Unflushed writes are lost
+    /// and every connection breaks.
     pub async fn kill_leader(&self) {
         self.stop_leader().await;
         self.start_leader().await;
     }
 
-    /// The power of the master goes and stays away.
+    /// Simulates a power cut and leaves the master stopped.
     pub async fn stop_leader(&self) {
         let Some(master) = self.master.lock().await.take() else {
             return;
@@ -310,10 +310,10 @@ impl TestBroker {
         self.disk.crash(0);
     }
 
-    /// The master's power is back.
+    /// Restarts the master after a power cut.
     ///
     /// # Panics
-    /// When the disk cannot be opened: that is what the test was to find out.
+    /// If the master cannot recover from its disk.
     pub async fn start_leader(&self) {
         let store = MemoryStore::open(&self.disk).expect("the disk opens after a power cut");
         let mint = Counted::new(self.seed.wrapping_add(self.disk.operations().0));
@@ -322,7 +322,7 @@ impl TestBroker {
         *self.master.lock().await = Some(Master::start(opened, &self.net));
     }
 
-    /// The disk of the master says that it is nearly full: nothing new is logged.
+    /// Makes the master's disk report low space, so that nothing new is logged.
     pub fn fill_disk(&self) {
         self.disk.set_faults(FaultPlan {
             space_low: true,
@@ -330,18 +330,18 @@ impl TestBroker {
         });
     }
 
-    /// There is room on the disk of the master again.
+    /// Clears the low-space condition of the master's disk.
     pub fn empty_disk(&self) {
         self.disk.set_faults(FaultPlan::default());
     }
 
-    /// Everything works again; what was lost stays lost.
+    /// Clears the proxy and disk faults. Lost messages stay lost.
     pub fn heal(&self) {
         self.faults.heal();
         self.empty_disk();
     }
 
-    /// Listens at `host:port` in this broker's network; whoever listened there does so no longer.
+    /// Listens at `host:port` in this broker's network, replacing any previous listener.
     pub fn listen(
         &self,
         address: &str,
@@ -353,7 +353,7 @@ impl TestBroker {
     /// Adds a role.
     ///
     /// # Panics
-    /// For a role path that is not permitted.
+    /// If the role path is invalid.
     pub async fn add_role(&self, role: &str) {
         let channel = self.channel().await.expect("the master listens");
         let request = SetRoleRequest {
@@ -364,7 +364,7 @@ impl TestBroker {
         made.expect("the test names a permitted role");
     }
 
-    /// Makes a role, or changes what is named of it: what it owns, its limit, its grace.
+    /// Creates a role, or changes the fields set in `patch`, such as its guarantee, limit or grace.
     ///
     /// # Panics
     /// When the change is refused.
@@ -379,10 +379,10 @@ impl TestBroker {
         changed.expect("the test wants a permitted change");
     }
 
-    /// Adds a node and waits until it is linked.
+    /// Adds a node and waits until it is connected.
     ///
     /// # Panics
-    /// When it is not linked in time.
+    /// If it does not connect in time.
     pub async fn add_node(&self, name: &str, described: NodeBuilder) {
         let key = NodeKey(uuid::Uuid::from_u128(
             u128::from(self.seed) << 64 | u128::from(hash(name)),
@@ -421,7 +421,7 @@ impl TestBroker {
         self.nodes.lock().await.insert(name.to_owned(), node);
     }
 
-    /// A node loses its power, and with it everything that ran there. `false` if there is none.
+    /// Powers a node off, which loses its tasks. Returns `false` if no such node is running.
     pub async fn lose_node(&self, name: &str) -> bool {
         let mut nodes = self.nodes.lock().await;
         let running = nodes.get_mut(name).and_then(|node| node.running.take());
@@ -434,7 +434,7 @@ impl TestBroker {
         }
     }
 
-    /// A lost node comes back with the same identity and nothing on it. `false` if it is not lost.
+    /// Restarts a lost node with the same identity and no tasks. Returns `false` if it is not lost.
     pub async fn return_node(&self, name: &str) -> bool {
         let lost = {
             let mut nodes = self.nodes.lock().await;
@@ -452,14 +452,14 @@ impl TestBroker {
         }
     }
 
-    /// Tasks that the fake agents hold at this moment.
+    /// The number of tasks currently on the simulated agents.
     pub async fn running_on_nodes(&self) -> usize {
         let nodes = self.nodes.lock().await;
         let here = nodes.values().filter(|node| node.running.is_some());
         here.map(|node| node.state.borrow().live_runs).sum()
     }
 
-    /// Takes back every offer that any framework has.
+    /// Rescinds every outstanding offer.
     pub async fn rescind_all(&self) {
         let offers: Vec<String> = self
             .faults
@@ -486,31 +486,31 @@ impl TestBroker {
         }
     }
 
-    /// Ends every event stream once.
+    /// Drops every open event stream once.
     pub fn drop_stream(&self) {
         self.faults.drop_streams();
     }
 
-    /// Acknowledgements take so much longer from now on.
+    /// Delays all later acknowledgements by `delay`.
     pub fn delay_acks(&self, delay: Duration) {
         self.faults.delay(crate::faults::Method::Acknowledge, delay);
     }
 
-    /// Every status comes twice from now on.
+    /// Delivers every later status update twice.
     pub fn duplicate_updates(&self) {
         self.faults.duplicate_updates();
     }
 
-    /// The master's own door, for looks at its state. `None` while its power is away.
+    /// Returns a handle for inspecting the master's state, or `None` while it is stopped.
     pub async fn master(&self) -> Option<mete_broker::handle::Handle> {
         let master = self.master.lock().await;
         master.as_ref().map(|master| master.handle.clone())
     }
 
-    /// An open channel to the master, past the proxy: for the admin API.
+    /// Opens a channel to the master that bypasses the proxy, for the admin API.
     ///
     /// # Errors
-    /// What the transport says while the master's power is away.
+    /// A transport error while the master is stopped.
     pub async fn channel(&self) -> Result<Channel, tonic::transport::Error> {
         self.net.dial(MASTER).await
     }
@@ -530,7 +530,7 @@ impl Drop for TestBroker {
     }
 }
 
-/// A framework that runs in a test.
+/// A framework process running in a test.
 #[derive(Debug)]
 pub struct Running {
     /// Its session.
@@ -556,8 +556,8 @@ impl Running {
         Self { session, end, stop }
     }
 
-    /// Runs a framework that has a loop of its own, given its session and its loop. The loop ends
-    /// when the session is over; asked to stop, the session is disconnected.
+    /// Runs a framework that has its own event loop. The loop must end when the session closes. A
+    /// request to stop disconnects the session.
     pub fn of(
         session: Session,
         running: impl Future<Output = Result<()>> + Send + 'static,
@@ -582,16 +582,16 @@ impl Running {
         Self { session, end, stop }
     }
 
-    /// The process dies on the spot: nothing is sent, nothing is said.
+    /// Simulates a crash of the process. Nothing more is sent.
     pub fn crash(self) {
         self.end.abort();
         self.session.sever();
     }
 
-    /// Asks it to stop politely and waits for its end.
+    /// Stops the framework gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// What [`Runner::run`] gives.
+    /// As [`Runner::run`].
     ///
     /// # Panics
     /// When the runner itself panicked.
@@ -601,10 +601,10 @@ impl Running {
         self.end.await.expect("the runner does not panic")
     }
 
-    /// Waits for its end.
+    /// Waits for the framework to exit.
     ///
     /// # Errors
-    /// What [`Runner::run`] gives.
+    /// As [`Runner::run`].
     ///
     /// # Panics
     /// When it has not ended after `longest`, or the runner itself panicked.
@@ -615,7 +615,7 @@ impl Running {
         }
     }
 
-    /// Says whether it has ended.
+    /// Returns whether the framework has exited.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.end.is_finished()
@@ -650,7 +650,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
     })
 }
 
-/// A wall clock that goes with the runtime's, which a test may have paused. Fake agents have it.
+/// A wall clock that follows the runtime's clock, which a test may pause. Simulated agents use it.
 #[must_use]
 pub fn virtual_clock() -> Timestamp {
     static BASE: OnceLock<Instant> = OnceLock::new();

@@ -1,7 +1,7 @@
-//! [`Cluster`]: the same broker behind a real port, with a directory and real clocks.
+//! [`Cluster`] runs the master on a real port, with a data directory and real clocks.
 //!
-//! For tests of binaries and of what only sockets and disks can show. Nodes are fake agents here
-//! too; real ones are started by tests as processes.
+//! Use it to test binaries and behaviour that needs real sockets or disks. Its agents are
+//! simulated; a test that needs real agents starts them as processes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,7 +29,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// How to end a master, and its end.
 type Master = (oneshot::Sender<()>, JoinHandle<Result<(), RunError>>);
 
-/// A master at a real port, and fake nodes.
+/// A master on a real port, with simulated nodes.
 #[derive(Debug)]
 pub struct Cluster {
     address: String,
@@ -40,11 +40,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a master at a free port of the loopback. Its state is kept in `directory`, which is
-    /// founded when it is empty.
+    /// Starts a master on a free loopback port with its state in `directory`. An empty directory
+    /// bootstraps a new cluster.
     ///
     /// # Errors
-    /// What keeps the master from starting.
+    /// If the master fails to start.
     pub async fn start(directory: &Path) -> Result<Self, RunError> {
         let mut cluster = Self {
             address: "127.0.0.1:0".to_owned(),
@@ -57,7 +57,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where the master listens, `host:port`; the same over restarts.
+    /// The master's `host:port`, which is stable across restarts.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -71,10 +71,10 @@ impl Cluster {
             .role("dev")
     }
 
-    /// Starts the master again at its address, on its directory. Nothing to do if it runs.
+    /// Restarts the master with the same address and directory. Does nothing if it is running.
     ///
     /// # Errors
-    /// What keeps the master from starting.
+    /// If the master fails to start.
     pub async fn start_master(&mut self) -> Result<(), RunError> {
         if self.master.is_some() {
             return Ok(());
@@ -103,10 +103,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the master gracefully.
+    /// Stops the master gracefully.
     ///
     /// # Errors
-    /// What the master ended with.
+    /// The error that the master exited with.
     ///
     /// # Panics
     /// When the master itself panicked.
@@ -124,7 +124,7 @@ impl Cluster {
     /// Adds a role.
     ///
     /// # Errors
-    /// What the transport or the master says.
+    /// A transport error, or the master's refusal.
     pub async fn add_role(&self, role: &str) -> Result<(), Box<dyn std::error::Error>> {
         let channel = TcpDial::default().dial(&self.address).await?;
         let request = SetRoleRequest {
@@ -135,10 +135,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Adds a fake node and waits until it is linked.
+    /// Adds a simulated node and waits until it is connected.
     ///
     /// # Panics
-    /// When it is not linked in time.
+    /// If it does not connect in time.
     pub async fn add_node(
         &mut self,
         name: &str,

@@ -1,13 +1,13 @@
-//! Runs any framework through fault scripts: no task lost, none doubled, nothing told twice.
+//! Runs a framework through fault scripts and checks for lost or duplicated tasks and updates.
 //!
-//! Each script has a broker of its own with two nodes. After its faults everything heals, and the
-//! framework must come to rest: what was granted is over or runs as it should, every end was
-//! acknowledged, and there are as many tasks as the framework is expected to run. A witness around
-//! the framework checks what it was told on the way.
+//! Each script gets its own broker with two nodes. After the script, the faults are cleared and the
+//! framework must converge: every granted task has ended or is running as expected, every terminal
+//! update is acknowledged, and the task count matches. A wrapper around the framework, the witness,
+//! checks the updates that it receives.
 //!
-//! [`conformance()`] is for what implements [`Framework`]. A framework with a loop of its own on
-//! the session, such as batch, goes through [`conformance_of`]: without a witness, and without the
-//! scripts in which handlers fail.
+//! [`conformance()`] tests an implementation of [`Framework`]. For a framework with its own event
+//! loop, such as batch, use [`conformance_of`], which omits the witness and the scripts that make
+//! handlers fail.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const NODES: u32 = 2;
 /// CPUs of each node.
 const CPUS: u32 = 8;
 
-/// The name under which a framework runs here; a restarted one takes it over.
+/// The name of the framework under test. A restarted process takes over under the same name.
 pub const NAME: &str = "framework";
 
 /// What a framework makes of its tasks.
@@ -49,7 +49,7 @@ enum Work {
     Always,
 }
 
-/// What a framework does when nothing goes wrong.
+/// A framework's expected behaviour when there are no faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expect {
     tasks: usize,
@@ -58,7 +58,7 @@ pub struct Expect {
 }
 
 impl Expect {
-    /// It launches so many tasks in all, each once.
+    /// The framework launches `tasks` tasks in total, each once.
     #[must_use]
     pub fn once(tasks: usize) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Expect {
         }
     }
 
-    /// It has so many tasks, and launches each again, as another attempt, until it has finished.
+    /// The framework has `tasks` tasks and retries each, as a new attempt, until it finishes.
     #[must_use]
     pub fn until_finished(tasks: usize) -> Self {
         Self {
@@ -77,7 +77,7 @@ impl Expect {
         }
     }
 
-    /// It keeps so many tasks running; they never end by themselves here.
+    /// The framework keeps `tasks` tasks running. The simulated tasks never exit on their own.
     #[must_use]
     pub fn always(tasks: usize) -> Self {
         Self {
@@ -86,7 +86,7 @@ impl Expect {
         }
     }
 
-    /// It tears itself down when its tasks are over.
+    /// The framework tears itself down when its tasks have ended.
     #[must_use]
     pub fn and_ends(mut self) -> Self {
         self.ends = true;
@@ -289,11 +289,11 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// Runs the framework that `make` makes through every script. Needs a runtime with a paused clock
-/// (`#[tokio::test(start_paused = true)]`): the scripts let minutes pass.
+/// Runs the framework that `make` creates through every script. The scripts span minutes, so this
+/// needs a paused clock: `#[tokio::test(start_paused = true)]`.
 ///
 /// # Panics
-/// With every script that failed, and what was wrong.
+/// If any script fails. The message lists each failed script and the cause.
 pub async fn conformance<F, M>(make: M, expect: Expect)
 where
     F: Framework,
@@ -302,8 +302,8 @@ where
     all(&Made(make), expect).await;
 }
 
-/// The same for a framework that has a loop of its own: `start` starts one process of it under the
-/// name [`NAME`], which takes over from an earlier one.
+/// Runs a framework with its own event loop through the scripts. `start` must start one process
+/// named [`NAME`], which supersedes any earlier one.
 ///
 /// # Panics
 /// As [`conformance()`].
@@ -334,10 +334,10 @@ async fn all(subject: &dyn Subject, expect: Expect) {
     );
 }
 
-/// Runs a framework through one script; gives what it was told.
+/// Runs a framework through one script and returns the log of what it received.
 ///
 /// # Errors
-/// What was wrong, for people.
+/// A description of the failed checks.
 pub async fn conform_to<F, M>(script: Script, make: M, expect: Expect) -> Result<Log, String>
 where
     F: Framework,
@@ -346,10 +346,10 @@ where
     try_one(script, &Made(make), expect).await
 }
 
-/// Runs a framework that has a loop of its own through one script.
+/// Runs a framework with its own event loop through one script.
 ///
 /// # Errors
-/// What was wrong, for people.
+/// A description of the failed checks.
 pub async fn conform_process_to<S>(script: Script, start: S, expect: Expect) -> Result<(), String>
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,

@@ -1,7 +1,7 @@
-//! What shall go wrong between a framework and its broker, and what went through.
+//! Fault rules for the proxy between frameworks and the master, and a record of its traffic.
 //!
-//! Rules are set by a test and taken by the proxy. Everything is counted, never random: a script
-//! says which call, so that it repeats.
+//! A test sets the rules and the proxy applies them. Rules count calls and are never random, so
+//! scripts are reproducible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::tasks::Tasks;
 
-/// The calls of a framework.
+/// A method of the framework service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(
     missing_docs,
@@ -41,15 +41,15 @@ pub enum Method {
     Teardown,
 }
 
-/// How a subscription that asks for what changed is answered.
+/// How to answer a subscription that resumes from a revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Resumes {
-    /// As the broker does.
+    /// Pass on the master's answer.
     #[default]
     AsTheBroker,
-    /// With everything, as a new leader must.
+    /// Send a full snapshot, as a new leader must.
     WithEverything,
-    /// With what changed, whenever the point that is asked from is known.
+    /// Send only the changes whenever the requested revision is known.
     WithChanges,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Opening {
     changes_only: bool,
 }
 
-/// The rules of one broker. Clones are the same rules.
+/// The fault rules of one test broker. Clones share the same rules.
 #[derive(Clone, Debug)]
 pub struct Faults {
     rules: Arc<Mutex<Rules>>,
@@ -132,62 +132,62 @@ impl Faults {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next `count` calls of this kind never reach the broker; the caller sees a broken call.
+    /// Drops the next `count` requests of this method. The caller sees a transport error.
     pub fn lose_requests(&self, method: Method, count: u32) {
         self.rules().lose_requests.insert(method, count);
     }
 
-    /// The next `count` calls of this kind are done, but the caller sees a broken call.
+    /// Executes the next `count` calls of this method, but the caller sees a transport error.
     pub fn lose_replies(&self, method: Method, count: u32) {
         self.rules().lose_replies.insert(method, count);
     }
 
-    /// The next `count` calls of this kind reach the broker twice.
+    /// Sends the next `count` calls of this method to the master twice.
     pub fn send_twice(&self, method: Method, count: u32) {
         self.rules().twice.insert(method, count);
     }
 
-    /// The next `count` calls of this kind are refused with this code; nothing of them is done.
+    /// Refuses the next `count` calls of this method with `code`, without executing them.
     pub fn refuse(&self, method: Method, code: Code, count: u32) {
         self.rules().refuse.insert(method, (code, count));
     }
 
-    /// Calls of this kind take so much longer from now on.
+    /// Delays all later calls of this method by `delay`.
     pub fn delay(&self, method: Method, delay: Duration) {
         self.rules().delays.insert(method, delay);
     }
 
-    /// Every status comes twice from now on.
+    /// Delivers every later status update twice.
     pub fn duplicate_updates(&self) {
         self.rules().duplicate_updates = true;
     }
 
-    /// Statuses come so much later from now on, and so does what comes behind them.
+    /// Delays every later status update by `delay`, and with it the events that follow.
     pub fn delay_updates(&self, delay: Duration) {
         self.rules().delay_updates = delay;
     }
 
-    /// Every status that ever went through is told again, late and out of place.
+    /// Redelivers past status updates (the first 10,000), late and out of order.
     pub fn replay_updates(&self) {
         self.replays.send_modify(|count| *count += 1);
     }
 
-    /// How reconnects are answered from now on.
+    /// Sets how later reconnections are answered.
     pub fn answer_resumes(&self, how: Resumes) {
         self.rules().resumes = how;
     }
 
-    /// Ends all event streams once.
+    /// Drops every open event stream once.
     pub fn drop_streams(&self) {
         self.drops.send_modify(|count| *count += 1);
     }
 
-    /// From now on nothing passes, and nobody is told: as if a cable were cut.
+    /// Simulates a network partition: blocks all traffic without closing connections.
     pub fn silence(&self) {
         self.silent.send_replace(true);
     }
 
-    /// Everything works again; what was lost stays lost.
+    /// Clears all faults. Lost messages stay lost.
     pub fn heal(&self) {
         let mut rules = self.rules();
         rules.refuse.clear();
@@ -201,19 +201,19 @@ impl Faults {
         self.silent.send_replace(false);
     }
 
-    /// Calls of this kind so far.
+    /// The number of calls of this method so far.
     #[must_use]
     pub fn calls(&self, method: Method) -> u64 {
         self.rules().calls.get(&method).copied().unwrap_or(0)
     }
 
-    /// What frameworks were told of their tasks.
+    /// Returns the task states that were reported to frameworks.
     #[must_use]
     pub fn tasks(&self) -> Tasks {
         self.rules().tasks.clone()
     }
 
-    /// Runs whose end was told and not acknowledged.
+    /// Runs whose terminal update was reported but not acknowledged.
     #[must_use]
     pub fn unacknowledged_ends(&self) -> Vec<RunId> {
         let rules = self.rules();
@@ -228,7 +228,7 @@ impl Faults {
             .collect()
     }
 
-    /// Runs that were told to be at work again after their end: must never be.
+    /// Runs that were reported in two different terminal phases. This must always be empty.
     #[must_use]
     pub fn risen(&self) -> Vec<RunId> {
         self.rules().doubled.clone()

@@ -1,10 +1,10 @@
-//! A broker in the test process: virtual time, fault scripts, and the conformance suite.
+//! An in-process cluster for tests, with virtual time, fault injection and a conformance suite.
 //!
-//! For us and for integrators, as a dev-dependency. [`TestBroker`] is the real master's loop with
-//! the real allocator, on a disk in memory, with fake agents; connections are pipes in memory. In a
-//! test with `start_paused = true` time passes only when nothing else is left to do, so ten seconds
-//! of silence cost nothing. Faults happen at one place, a proxy that every framework call and event
-//! passes ([`Faults`]); what it saw is what [`TestBroker::tasks`] tells.
+//! Use it as a dev-dependency. [`TestBroker`] runs the real master loop and allocator with an
+//! in-memory disk, in-memory connections and simulated agents. With `start_paused = true`, time
+//! advances only when the runtime is idle, so a ten-second timeout takes no real time. All
+//! framework calls and events pass through a proxy that injects [`Faults`]; [`TestBroker::tasks`]
+//! reports what the proxy observed.
 //!
 //! ```
 //! use std::time::Duration;
@@ -49,8 +49,8 @@
 //! # }
 //! ```
 //!
-//! [`conformance()`] runs any framework through fault scripts. [`Cluster`] is the same broker
-//! behind a real port with a directory, for tests of binaries.
+//! [`conformance()`] runs any framework through fault scripts. [`Cluster`] runs the same master on
+//! a real port with a data directory, for testing binaries.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Connections through memory: addresses are names, a connection is a pipe.
+//! An in-memory transport: addresses are plain names and connections are pipes.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,7 +24,7 @@ const BACKLOG: usize = 1_024;
 
 type Listeners = HashMap<String, mpsc::Sender<DuplexStream>>;
 
-/// A network in memory. Clones are the same network.
+/// An in-memory network. Clones share the same network.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryNet {
     listeners: Arc<Mutex<Listeners>>,
@@ -43,7 +43,7 @@ impl MemoryNet {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Listens at `host:port`; whoever listened there before does so no longer.
+    /// Listens at `host:port`, replacing any previous listener.
     pub fn listen(
         &self,
         address: &str,
@@ -53,7 +53,7 @@ impl MemoryNet {
         ReceiverStream::new(receiver).map(Ok)
     }
 
-    /// Nobody listens at this address any more.
+    /// Removes the listener at this address.
     pub fn close(&self, address: &str) {
         self.listeners().remove(address);
     }

@@ -1,4 +1,4 @@
-//! A node of a test, described in words.
+//! The builder for simulated nodes.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use mete_model::device::DeviceId;
 use mete_model::task::FakeTask;
 use mete_model::{Bytes, ClassPath, CpuSet, Device, DeviceShare, Inventory, MilliCpu};
 
-/// Describes one fake node: 4 CPUs, 8 GiB of memory and 100 GiB of disk unless said otherwise.
+/// Describes a simulated node. The defaults are 4 CPUs, 8 GiB of memory and 100 GiB of disk.
 #[derive(Clone, Debug)]
 pub struct NodeBuilder {
     cpus: u32,
@@ -40,63 +40,63 @@ impl NodeBuilder {
         }
     }
 
-    /// So many logical CPUs, named from 0.
+    /// Sets the number of logical CPUs, which are numbered from 0.
     #[must_use]
     pub fn cpus(mut self, count: u32) -> Self {
         self.cpus = count;
         self
     }
 
-    /// So much memory.
+    /// Sets the memory in bytes.
     #[must_use]
     pub fn memory(mut self, memory: Bytes) -> Self {
         self.memory = memory;
         self
     }
 
-    /// So many GiB of memory.
+    /// Sets the memory in GiB.
     #[must_use]
     pub fn memory_gib(mut self, gib: u64) -> Self {
         self.memory = Bytes(gib.saturating_mul(1 << 30));
         self
     }
 
-    /// So many GiB of disk.
+    /// Sets the disk size in GiB.
     #[must_use]
     pub fn disk_gib(mut self, gib: u64) -> Self {
         self.disk = Bytes(gib.saturating_mul(1 << 30));
         self
     }
 
-    /// So many GPUs of a model, class `gpu/MODEL`.
+    /// Adds `count` GPUs of class `gpu/MODEL`.
     #[must_use]
     pub fn gpus(self, count: u32, model: &str) -> Self {
         self.devices(count, &format!("gpu/{model}"))
     }
 
-    /// So many devices of a class.
+    /// Adds `count` devices of a class.
     #[must_use]
     pub fn devices(mut self, count: u32, class: &str) -> Self {
         self.devices.push((class.to_owned(), count));
         self
     }
 
-    /// A label of the node.
+    /// Adds a node label.
     #[must_use]
     pub fn label(mut self, name: &str, value: &str) -> Self {
         self.labels.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// From start to running.
+    /// Sets the delay from a task's start until it is running.
     #[must_use]
     pub fn start_delay(mut self, delay: Duration) -> Self {
         self.start_delay = delay;
         self
     }
 
-    /// How long a task runs whose spec does not say it for fakes, and its exit code. Two seconds
-    /// and 0 if not said; no time at all = until killed.
+    /// Sets the run time and exit code of tasks whose spec has no simulation settings. The defaults
+    /// are two seconds and 0. A zero run time means until killed.
     #[must_use]
     pub fn tasks_run(mut self, run: Duration, exit_code: u8) -> Self {
         let run = u64::try_from(run.as_millis()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! Stands between frameworks and the broker, passes everything on, and does what [`Faults`] says.
+//! A proxy between frameworks and the master that forwards all traffic and injects [`Faults`].
 
 use std::future::Future;
 use std::sync::Arc;

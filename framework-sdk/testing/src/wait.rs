@@ -1,4 +1,4 @@
-//! Waiting for a condition with a deadline; never for a time and hoping.
+//! Polls a condition until a deadline, so that tests need no fixed sleeps.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Waits until `condition` holds.
 ///
 /// # Panics
-/// After `longest`, with what was waited for: a test that waits in vain has failed.
+/// If `longest` elapses first. The message includes `what`.
 pub async fn until(what: &str, longest: Duration, condition: impl FnMut() -> bool) {
     if let Err(late) = try_until(what, longest, condition).await {
         panic!("{late}");
     }
 }
 
-/// As [`until`], but says that it was in vain.
+/// Like [`until`], but returns an error on timeout.
 ///
 /// # Errors
-/// What was waited for, and how long.
+/// A message with `what` and the timeout.
 pub async fn try_until(
     what: &str,
     longest: Duration,

@@ -1,4 +1,4 @@
-//! The fault scripts: what goes wrong, and when.
+//! The fault scripts of the conformance suite.
 
 use std::time::Duration;
 
@@ -29,15 +29,15 @@ const LOGGED: [Method; 7] = [
 
 macro_rules! scripts {
     ($($(#[$doc:meta])* $name:ident $text:literal;)*) => {
-        /// One thing that goes wrong.
+        /// A fault scenario.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Script {$($(#[$doc])* $name,)*}
 
-        /// All of them.
+        /// All fault scripts.
         pub const SCRIPTS: &[Script] = &[$(Script::$name,)*];
 
         impl Script {
-            /// What goes wrong, in words.
+            /// A description of the scenario.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {$(Self::$name => $text,)*}
@@ -47,95 +47,95 @@ macro_rules! scripts {
 }
 
 scripts! {
-    /// The plain case, so that a failure elsewhere means something.
+    /// The baseline, with no faults.
     Nothing "nothing goes wrong";
     /// Power cut before any offer.
     LeaderDiesEarly "the leader dies before the first offer";
     /// Power cut while tasks run.
     LeaderDiesRunning "the leader dies while tasks run";
-    /// Power cuts one after the other.
+    /// Three power cuts in a row.
     LeaderDiesThrice "the leader dies three times";
-    /// Power cut with statuses that nobody acknowledged.
+    /// Power cut while status updates are unacknowledged.
     LeaderDiesUnacknowledged "the leader dies before ends are acknowledged";
-    /// No master for longer than an agent may be silent.
+    /// No master for longer than the agents' heartbeat timeout.
     NoLeaderForLong "there is no leader for a minute";
     /// The stream ends before any offer.
     StreamDropsEarly "the stream drops before the first offer";
     /// The stream ends while tasks run.
     StreamDropsRunning "the stream drops while tasks run";
-    /// The stream ends again and again.
+    /// The stream ends repeatedly.
     StreamDropsOften "the stream drops ten times";
-    /// Case 55.
+    /// A 30 s network partition while tasks run.
     Silence "the network is silent for half a minute";
-    /// Case 45.
+    /// Two demand updates are lost before they reach the master.
     DemandRequestLost "the request of a demand is lost";
-    /// Case 45.
+    /// The replies to two demand updates are lost.
     DemandReplyLost "the reply to a demand is lost";
-    /// Case 37.
+    /// Two accepts or grants are lost before they reach the master.
     AcceptRequestLost "the request of a launch is lost";
-    /// Case 37.
+    /// The replies to two accepts or grants are lost.
     AcceptReplyLost "the reply to a launch is lost";
-    /// Case 37.
+    /// Every accept and grant reaches the master twice.
     AcceptTwice "every launch arrives twice";
     /// The reply to an accept is lost together with the leader.
     AcceptReplyLostWithLeader "the leader dies after a launch whose reply is lost";
-    /// The broker knows, the framework does not.
+    /// The master applies acknowledgements, but its replies are lost.
     AcknowledgeReplyLost "the reply to an acknowledgement is lost";
-    /// The broker does not know.
+    /// Acknowledgements are lost before they reach the master.
     AcknowledgeRequestLost "the request of an acknowledgement is lost";
-    /// Statuses are sent again meanwhile.
+    /// Acknowledgements are delayed, so status updates are resent meanwhile.
     AcknowledgeSlow "acknowledgements take five seconds";
-    /// At least once means also twice.
+    /// Every status update is delivered twice.
     UpdatesTwice "every status comes twice";
-    /// Of runs that are over and forgotten, too.
+    /// Old status updates are replayed, including those of ended and forgotten runs.
     UpdatesReplayed "every status that ever came comes again, late and out of place";
-    /// Offers, rescinds and a leader's death may overtake what a task says.
+    /// Status updates are delayed, so offers, rescinds and a leader crash may overtake them.
     UpdatesLate "statuses come ten seconds late";
-    /// Twice, and in the snapshot as well.
+    /// Status updates arrive twice and again in the snapshot.
     UpdatesTwiceAndDrops "every status comes twice and the stream drops";
-    /// What was handled is kept, whatever the broker says meanwhile.
+    /// Acknowledgements are refused with various codes and must be retried.
     AcknowledgeRefused "acknowledgements are refused, with and without hope";
-    /// `BUSY` means nothing was done: come again.
+    /// Calls are refused with `BUSY`, have no effect and must be retried.
     Busy "the broker is too busy for one call of each kind after the other";
-    /// Every call of a kind for a while: later ones must not pass.
+    /// All calls of a method are refused for a while. Later calls must not overtake them.
     BusyForLong "the broker is too busy for accepts and demands for long";
-    /// Nothing can be logged.
+    /// The master cannot write its log from the start.
     DiskFullEarly "the disk of the master is full at the start";
-    /// Nothing can be logged, ends included.
+    /// The master cannot write its log while tasks run, not even their terminal updates.
     DiskFullRunning "the disk of the master is full while tasks run";
-    /// The leader tells what changed.
+    /// Reconnections receive only the changes.
     Resumed "the stream drops ten times and is resumed with changes only";
-    /// Sometimes this, sometimes that.
+    /// Reconnections alternate between changes and full snapshots.
     ResumedAndNot "the stream drops and is resumed with changes and with everything in turn";
-    /// Case 33.
+    /// All offers are rescinded repeatedly.
     OffersRescinded "all offers are rescinded again and again";
-    /// A process that has declared and not launched.
+    /// The framework crashes after declaring its claims, before it launches.
     ProcessDiesEarly "the framework's process dies after it declared";
-    /// A process that has launched.
+    /// The framework crashes after launching.
     ProcessDiesRunning "the framework's process dies while its tasks run";
-    /// Both at once.
+    /// The framework and the leader crash together.
     ProcessAndLeaderDie "process and leader die together";
-    /// Two processes of one framework: only the newer one counts.
+    /// A second process of the framework supersedes the first.
     NewerProcess "a newer process takes over while the older one lives";
-    /// The one that is behind the times must do no harm.
+    /// The superseded process is partitioned during the takeover and must do no harm.
     NewerProcessUnheard "a newer process takes over and the older one does not hear of it";
-    /// All of it.
+    /// Many faults combined, with restarts of the framework.
     Everything "the process restarts in the middle of everything";
-    /// `Err` means delivery again.
+    /// `update` returns errors, so the updates are redelivered.
     UpdateFails "the update handler fails three times";
-    /// A panic keeps tasks.
+    /// `update` panics. Tasks must keep running.
     UpdatePanics "the update handler panics";
-    /// Offers of a failed handler come again.
+    /// `offers` returns an error. The resources must be offered again.
     OffersFail "the offers handler fails";
-    /// What it chose must not be launched.
+    /// `offers` panics. The launches that it recorded must not be sent.
     OffersPanic "the offers handler panics after it chose";
-    /// Nothing else may be told before.
+    /// `connected` returns errors. No other event may be delivered until it succeeds.
     ConnectedFails "the connected handler fails three times";
-    /// Tasks end `Lost`, and are told so.
+    /// The nodes restart empty, and their tasks are reported as `Lost`.
     NodeLost "a node loses everything and comes back empty";
-    /// Notices, evictions, and room that comes back.
+    /// An owner preempts all tasks and then releases the resources.
     Reclaimed "an owner takes back everything that the tasks run on, and leaves again";
-    /// The end itself is repeated.
+    /// The reply to a teardown is lost, so the call is retried.
     TeardownReplyLost "the reply to a teardown is lost";
 }
 

@@ -1,4 +1,4 @@
-//! Stands around a framework, fails where a script says so, and checks what it is told.
+//! Wraps a framework to inject handler failures and to check the updates that it receives.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,18 +9,18 @@ use mete_sdk::{
     Rescinded, Result, Session, TaskUpdate,
 };
 
-/// Handlers that shall fail, and how often.
+/// How many times each handler is made to fail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
-    /// `update` gives an error.
+    /// `update` returns an error.
     pub update_errors: u32,
     /// `update` panics.
     pub update_panics: u32,
-    /// `offers` gives an error before the framework sees them.
+    /// `offers` returns an error before the framework sees the offers.
     pub offers_errors: u32,
-    /// `offers` panics after the framework has chosen.
+    /// `offers` panics after the framework has recorded its launches.
     pub offers_panics: u32,
-    /// `connected` gives an error.
+    /// `connected` returns an error.
     pub connected_errors: u32,
 }
 
@@ -39,7 +39,7 @@ struct Told {
     failures: Failures,
 }
 
-/// What a framework was told, over all its processes. Clones are the same log.
+/// A record of what a framework received, across all its processes. Clones share the same log.
 #[derive(Clone, Debug)]
 pub struct Log {
     told: Arc<Mutex<Told>>,
@@ -60,31 +60,31 @@ impl Log {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Times that the framework was told where things stand.
+    /// The number of `connected` calls that reached the framework.
     #[must_use]
     pub fn connected(&self) -> u32 {
         self.told().connected
     }
 
-    /// Times that it was given offers.
+    /// The number of `offers` calls.
     #[must_use]
     pub fn offers(&self) -> u32 {
         self.told().offers
     }
 
-    /// Statuses that it handled.
+    /// The number of status updates delivered to the framework.
     #[must_use]
     pub fn updates(&self) -> u32 {
         self.told().updates
     }
 
-    /// Runs whose end it handled.
+    /// The number of runs whose terminal update was delivered.
     #[must_use]
     pub fn ended(&self) -> usize {
         self.told().ended.len()
     }
 
-    /// What it was told against the promises.
+    /// The observed violations of the SDK's delivery guarantees.
     #[must_use]
     pub fn wrong(&self) -> Vec<String> {
         self.told().wrong.clone()
@@ -131,7 +131,7 @@ impl Log {
     }
 }
 
-/// A framework that is watched.
+/// A wrapper that records and checks the events delivered to a framework.
 #[derive(Debug)]
 pub struct Witness<F> {
     inner: F,
