@@ -1,7 +1,7 @@
 //! Devices between the core's word and the runtime's: what a run gets with its devices is there
 //! before it is launched, and they are cleaned up before its end is told.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
@@ -56,6 +56,8 @@ pub(super) struct Equipment {
     under_way: BTreeMap<RunKey, AbortHandle>,
     /// Devices that are being cleaned up: nobody begins with a share of them before that is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
+    /// Events that [`Equipment::next`] returns before anything else.
+    pending: VecDeque<Event>,
     to_loop: mpsc::Sender<Word>,
     words: mpsc::Receiver<Word>,
 }
@@ -72,6 +74,7 @@ impl Equipment {
             failed: BTreeMap::new(),
             under_way: BTreeMap::new(),
             cleaned: watch::Sender::default(),
+            pending: VecDeque::new(),
             to_loop,
             words,
         };
@@ -135,6 +138,9 @@ impl Equipment {
             return Some(start);
         }
         self.holds(&start);
+        // A device can fail while the launch is on its way here.
+        let failures = self.failed();
+        self.pending.extend(failures);
         let (devices, memory) = (self.devices.clone(), self.memory.clone());
         let (key, to_loop) = (start.key.clone(), self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
@@ -160,6 +166,9 @@ impl Equipment {
 
     /// The next word; may be dropped and called again without loss.
     pub(super) async fn next(&mut self) -> Word {
+        if let Some(event) = self.pending.pop_front() {
+            return Word::Happened(event);
+        }
         loop {
             let Some(word) = self.words.recv().await else {
                 // One sender is this value's own.
@@ -434,6 +443,26 @@ mod tests {
             panic!("it is late: {word:?}");
         };
         assert_eq!(stage, "awaiting devices: a.com/gpu/0 waits for its plugin");
+    }
+
+    #[tokio::test]
+    async fn a_task_ends_with_a_device_that_failed_before_its_launch_arrived() {
+        let home = tempfile::tempdir().expect("a directory");
+        let mut late = start(Span::minutes(1));
+        Arc::make_mut(&mut late.spec).end_with_device = true;
+        let missing = home.path().join("missing").display().to_string();
+        let parts = vec![missing.parse().expect("a path")];
+        let settings = Settings {
+            parts: [(late.resources.devices[0].id.clone(), parts)].into(),
+            ..Settings::default()
+        };
+        let mut equipment = equipment(&home, settings);
+        equipment.equip(late);
+        let word = tokio::time::timeout(PATIENCE, equipment.next()).await;
+        let Ok(Word::Happened(Event::Kill(kill))) = word else {
+            panic!("it is not killed: {word:?}");
+        };
+        assert_eq!(kill.reason, Code::DeviceGone);
     }
 
     #[tokio::test]

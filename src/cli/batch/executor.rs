@@ -217,7 +217,9 @@ impl Keeper {
                 desk.loading(true);
                 if !end.lives {
                     let grace = Duration::from_millis(self.flags.grace.0);
-                    process::stop_all(grace).await.map_err(|it| not_ended(&it))?;
+                    process::stop_all(grace)
+                        .await
+                        .map_err(|it| not_ended(&it))?;
                 } else if let Some(program) = program {
                     program.leave().await;
                 }

@@ -120,7 +120,8 @@ impl Queue {
         let running = states.iter().filter(|it| it.1 == State::Running);
         let mut running = running.filter_map(|(at, _, _)| run_of(job, *at));
         if job.is_in_session() && running.any(|run| self.works_on(&run).is_none()) {
-            let detail = format!("nothing was requeued: an executor of '{selector}' is not connected");
+            let detail =
+                format!("nothing was requeued: an executor of '{selector}' is not connected");
             return Err(Refused::new(Code::NotReady, detail));
         }
         let mut ending = Vec::new();
