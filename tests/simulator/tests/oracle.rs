@@ -73,6 +73,7 @@ fn known_trees_keep_the_rules() {
         221_281_780_436_886,
         221_281_780_440_685,
         221_281_780_443_876,
+        229_973_754_317_632,
     ];
     match env_number("METE_TREE") {
         Some(seed) => check([seed].into_iter(), true),

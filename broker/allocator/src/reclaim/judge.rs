@@ -190,12 +190,30 @@ impl<'a> Judge<'a> {
     fn add_up_reserves(&mut self) {
         let roles = &self.planner.cluster().roles;
         self.reserved = Grid::new(roles.len(), &self.kinds, |_, _| 0);
+        // What is still idle once the tickets of other roles are launched.
+        let mut later = Grid::new(roles.len(), &self.kinds, |_, _| 0);
         for (place, role) in roles.iter().enumerate().rev() {
             let Some(parent) = role.parent else { continue };
             for kind in 0..self.kinds.len() {
                 let below = self.reserved.at(place, kind);
                 let idle = below.saturating_add(self.unused_reserve(place, kind));
                 self.reserved.add(parent, kind, idle);
+                let promised = if self.is_on_path(place) {
+                    0
+                } else {
+                    role.promised.get(&self.kinds[kind])
+                };
+                let below = later.at(place, kind);
+                let own = self.reserve_left(place, kind, (promised, 0), below);
+                later.add(parent, kind, below.saturating_add(own));
+            }
+        }
+        // An ancestor is charged for such a ticket and for the reserve that it will fill, but only
+        // one of them uses up the guarantee.
+        for &role in &self.path {
+            for kind in 0..self.kinds.len() {
+                let twice = (self.reserved.at(role, kind)).saturating_sub(later.at(role, kind));
+                self.guarantee.add(role, kind, twice);
             }
         }
     }
