@@ -6,8 +6,10 @@
     reason = "a missing field must fail the story"
 )]
 
+use std::time::Duration;
+
 use crate::support::ask::Answer;
-use crate::support::{Site, holds, until};
+use crate::support::{Site, holds, until, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use mete_test_support::has_kernel;
 use serde_json::Value;
@@ -93,6 +95,45 @@ fn a_job_runs_in_an_image_on_the_node_that_can() {
     let fetching = task(&site, |task| task["name"] == first.as_str());
     is_fetched(&site.mete(&["task", "logs", "-f", &fetching]));
     a_group(&site);
+}
+
+#[test]
+fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
+    const DEADLINE: Duration = Duration::from_secs(180);
+    let mut site = Site::new();
+    let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
+        return;
+    };
+    site.start_master();
+    let socket = containerd.socket().display().to_string();
+    site.start_agent("n1", &["--share", "1,1GiB", "--containers", &socket]);
+    site.start_batch();
+    let image = containerd.serve_image("busy");
+    containerd.throttle("busy", true);
+    containerd.break_network(true);
+    let job = format!("[run]\nimage = {image:?}\nnetwork = 'own'\ncommand = ['echo', 'it ran']\n");
+    std::fs::write(site.path("job.toml"), job).expect("a file");
+    site.spawn("run", &["run", "--cpus=0.1", "-f", &site.arg("job.toml")]);
+
+    // Seven pulls take over half a minute.
+    let mut await_retries = |stage: &str, count: usize, error: &str| {
+        within(DEADLINE, stage, || {
+            let shown = site.daemon("run").alive().expect("the job waits");
+            let log = site.daemon("n1").said();
+            let retries = log.matches(&format!("{stage} (retrying")).count();
+            holds(retries >= count && shown.contains(error), || shown + &log)
+        });
+    };
+    await_retries(&format!("pull the image {image}"), 7, "429 Too Many");
+    containerd.throttle("busy", false);
+    await_retries("make the sandbox", 5, "failed to setup network");
+    containerd.break_network(false);
+    let ended = within(DEADLINE, "the job to end", || {
+        let run = site.daemon("run");
+        run.status().ok_or_else(|| run.said())
+    });
+    let said = site.daemon("run").said();
+    assert!(ended.success() && said.contains("it ran"), "{said}");
 }
 
 /// A step before, a container beside, and whoever is attached to the first one's input.

@@ -18,7 +18,9 @@ use super::client::Failed;
 use super::clock;
 use super::line::CREATE_TIMEOUT;
 use super::plan::{cores_of, held, labels_of_run, plan};
+use super::progress::Progress;
 use super::record::Record;
+use super::retry::is_temporary;
 use super::run::{AGAIN, Halt, PATIENCE, Run};
 use super::runtime::Shared;
 use crate::isolate::{LeafName, Seat, limit_disk};
@@ -30,6 +32,10 @@ use crate::runtime::{Ending, Launch, logs};
 const NEST: &str = "containers";
 /// What a runtime says of a container that it could not start.
 pub(super) const NOT_STARTED: &str = "StartError";
+/// The stage in which the sandbox is created.
+const MAKE_SANDBOX: &str = "make the sandbox";
+/// Why the first container waits while its sandbox cannot be made; the kubelet's event reason.
+const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 /// Tries of a call that meets an earlier one of the same name.
 const MOST_TRIES: u32 = 100;
 /// Times that a runtime may refuse what is nobody's fault, before it is believed: one that was
@@ -196,12 +202,16 @@ impl Run {
         sandbox.metadata.as_ref().map(|of| of.attempt) == Some(self.progress.sandbox)
     }
 
-    /// The ready sandbox of this run; made if there is none and nothing has begun.
+    /// The ready sandbox of this run; made if there is none and nothing has begun. A pod retries
+    /// every refusal until its launch timeout, and a job every temporary one.
     pub(super) async fn make_sandbox(&mut self) -> Result<String, Halt> {
-        "make the sandbox".clone_into(&mut self.stage);
+        MAKE_SANDBOX.clone_into(&mut self.stage);
         let labels = labels_of_run(&self.shared.agent, self.name.as_str());
-        let mut refusals = 0;
-        for _ in 0..MOST_TRIES {
+        let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
+        let first = self.first_container();
+        let (mut tries, mut refusals) = (0, 0_u32);
+        while tries < MOST_TRIES.saturating_add(refusals) {
+            tries = tries.saturating_add(1);
             let found = self.ask(|client| {
                 let labels = labels.clone();
                 async move { client.sandboxes(labels).await }
@@ -212,6 +222,7 @@ impl Run {
             };
             if let Some(ready) = found.iter().find(is_it) {
                 self.check_place()?;
+                self.stop_waiting_for(&first, NO_SANDBOX).await;
                 return Ok(ready.id.clone());
             }
             if !self.progress.begun.is_empty() {
@@ -248,9 +259,20 @@ impl Run {
             };
             match self.carry_out(made).await? {
                 Ok(_id) => {}
-                Err(failed) if failed.is_away() => self.attend(sleep(AGAIN)).await?,
-                Err(_) if self.may_try_again(&mut refusals).await? => {}
-                Err(failed) => return Err(self.failed(&failed)),
+                // For a pod, a network plugin that hangs is a failure like any other.
+                Err(failed) if failed.is_away() && !self.is_patient() => {
+                    self.attend(sleep(AGAIN)).await?;
+                }
+                Err(failed) => {
+                    refusals = refusals.saturating_add(1);
+                    if !self.is_patient() && !is_temporary(&failed) && refusals >= MOST_REFUSALS {
+                        MAKE_SANDBOX.clone_into(&mut self.stage);
+                        return Err(self.failed(&failed));
+                    }
+                    self.tell_waiting(&first, NO_SANDBOX, &failed.to_string())
+                        .await;
+                    self.back_off(&mut progress, &failed, refusals).await?;
+                }
             }
         }
         Err(self.failed(&Failed::Refused(

@@ -19,9 +19,7 @@ impl Run {
             return Ok(());
         }
         let claims = self.supplies().await?.unwrap_or_default().claims;
-        let mut all = self.asked.init.iter().chain(&self.asked.containers);
-        let first = all.next().map(|step| step.name.clone()).unwrap_or_default();
-        self.await_drivers(&first, &claims).await
+        self.await_drivers(&self.first_container(), &claims).await
     }
 
     async fn await_drivers(&mut self, name: &str, claims: &[DriverClaim]) -> Result<(), Halt> {
@@ -32,9 +30,7 @@ impl Run {
             self.tell_waiting(name, NOT_PREPARED, &why).await;
             known = why;
         }
-        if self.state(name).reason == NOT_PREPARED {
-            self.tell_waiting(name, "ContainerCreating", "").await;
-        }
+        self.stop_waiting_for(name, NOT_PREPARED).await;
         Ok(())
     }
 

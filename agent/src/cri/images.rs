@@ -10,7 +10,9 @@ use tokio::time::sleep;
 
 use super::api::AuthConfig;
 use super::client::Failed;
+use super::clock;
 use super::progress::Progress;
+use super::retry::is_temporary;
 use super::run::{AGAIN, Halt, Run};
 use crate::runtime::Ending;
 
@@ -162,12 +164,14 @@ impl Run {
         }
     }
 
+    /// Pulls an image. Temporary errors are retried until the launch timeout.
     async fn pull(&mut self, name: &str) -> Result<String, Halt> {
         self.stage = format!("pull the image {name}");
         let (client, sandbox) = (self.client.clone(), self.sandbox.clone());
         let mut progress = Progress::new(&self.stage, self.asked.log_directory.as_ref());
         let supplies = self.supplies().await?.unwrap_or_default();
         let login = login_for(name, &supplies.logins);
+        let mut failures = 0_u32;
         loop {
             let task_left = self.task_left();
             // Given up half way, it leaves parts that the next one goes on with.
@@ -180,16 +184,24 @@ impl Run {
             }));
             match pulled.await? {
                 Some(Ok(id)) => return Ok(id),
-                Some(Err(failed)) if !failed.is_away() => return Err(self.failed(&failed)),
-                Some(Err(_)) => {}
+                Some(Err(failed)) => {
+                    let has_time = clock::now(&self.asked) < self.asked.ready_by_ms;
+                    let may_pass = failed.is_away() || (has_time && is_temporary(&failed));
+                    // A pod's container backs off by itself, so that the others are looked after.
+                    if self.is_patient() || !may_pass {
+                        return Err(self.failed(&failed));
+                    }
+                    failures = failures.saturating_add(1);
+                    self.back_off(&mut progress, &failed, failures).await?;
+                }
                 // It is for a container beside the task, whose end does not wait for an image.
                 None => {
                     if self.has_task_ended().await? {
                         return Err(None);
                     }
+                    self.attend(sleep(AGAIN)).await?;
                 }
             }
-            self.attend(sleep(AGAIN)).await?;
         }
     }
 

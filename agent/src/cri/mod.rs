@@ -17,7 +17,7 @@
 //! listing   what the runtime has, asked again and again for all runs together
 //! runtime   the verbs
 //! sessions  commands beside a container, its input and output, its ports; stream: their frames
-//! progress  how far the fetch of an image has come
+//! progress  how far the fetch of an image has come; retry: backoff for pulls and sandboxes
 //! clock     how long a run may take, also while no agent is there
 //! line      the connection for starts, which outlives the agent; heirs: who does
 //! guests    who joins a run that goes on, and how long it may take
@@ -52,6 +52,7 @@ mod progress;
 mod ready;
 mod record;
 mod resize;
+mod retry;
 mod run;
 mod runtime;
 mod sessions;

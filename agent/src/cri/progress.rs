@@ -21,6 +21,7 @@ const BETWEEN: Duration = Duration::from_secs(1);
 /// One fetch that is under way.
 #[derive(Debug)]
 pub(super) struct Progress {
+    stage: String,
     told: LogPreparing,
     file: PathBuf,
     /// By their names in containerd: what is complete is listed no more.
@@ -30,6 +31,7 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn new(stage: &str, log_directory: &Path) -> Self {
         Self {
+            stage: stage.to_owned(),
             told: LogPreparing {
                 stage: stage.to_owned(),
                 since_ms: now_ms(),
@@ -48,9 +50,20 @@ impl Progress {
         }
     }
 
-    /// What cannot be told is left out.
+    /// Reports that the stage is retried after an error, and returns that text.
+    pub(super) fn retry(&mut self, error: &str) -> String {
+        self.told.stage = format!("{} (retrying after: {error})", self.stage);
+        self.write();
+        self.told.stage.clone()
+    }
+
     async fn look(&mut self, client: &Client) {
         self.add(client.fetches(self.told.since_ms).await.unwrap_or_default());
+        self.write();
+    }
+
+    /// What cannot be told is left out.
+    fn write(&self) {
         let new = self.file.with_extension("new");
         let written = std::fs::write(&new, self.told.encode_to_vec());
         let _untold = written.and_then(|()| std::fs::rename(&new, &self.file));

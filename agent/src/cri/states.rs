@@ -74,6 +74,19 @@ impl Run {
         self.save().await;
     }
 
+    /// Clears the reason why a container waits, if it is this one.
+    pub(super) async fn stop_waiting_for(&mut self, name: &str, reason: &str) {
+        if self.states.get(name).is_some_and(|it| it.reason == reason) {
+            self.tell_waiting(name, "ContainerCreating", "").await;
+        }
+    }
+
+    /// The container that starts first. Its state shows what the whole group waits for.
+    pub(super) fn first_container(&self) -> String {
+        let mut all = self.asked.init.iter().chain(&self.asked.containers);
+        all.next().map(|step| step.name.clone()).unwrap_or_default()
+    }
+
     pub(super) async fn tell_running(
         &mut self,
         container: &Container,

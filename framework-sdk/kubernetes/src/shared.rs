@@ -26,6 +26,9 @@ use crate::{demand, dra};
 /// A picture that is older says nothing of whether agents are alive.
 const FRESH: Duration = Duration::from_secs(30);
 
+/// The API server rejects an event with a longer note.
+const MAX_NOTE_LEN: usize = 1024;
+
 /// Doors in front of pods that are bound: one at a time through each.
 const DOORS: usize = 256;
 
@@ -347,7 +350,9 @@ impl Shared {
                 false => EventType::Normal,
             },
             reason: reason.to_owned(),
-            note: Some(text.to_owned()),
+            note: text
+                .get(..text.floor_char_boundary(MAX_NOTE_LEN))
+                .map(str::to_owned),
             action: reason.to_owned(),
             secondary: None,
         };

@@ -374,6 +374,31 @@ impl Containerd {
         pack(&self.directory, layer);
         registry::serve(self.directory.join(layer).join("archive")) + "/busybox:1"
     }
+
+    /// Has the registry of [`Containerd::serve_image`] answer 429, or serve again.
+    ///
+    /// # Panics
+    /// Its directory cannot be written.
+    pub fn throttle(&self, layer: &str, is_throttled: bool) {
+        let archive = self.directory.join(layer).join("archive");
+        set_file(&archive.join(registry::THROTTLED), is_throttled);
+    }
+
+    /// Has the CNI plugin fail, or work again. For a runtime that has no sandbox with a network.
+    ///
+    /// # Panics
+    /// Its directory cannot be written.
+    pub fn break_network(&self, is_broken: bool) {
+        // A file where the plugin wants a directory.
+        set_file(&self.directory.join("addresses"), is_broken);
+    }
+}
+
+fn set_file(path: &Path, is_there: bool) {
+    match is_there {
+        true => std::fs::write(path, "").expect("writable"),
+        false => std::fs::remove_file(path).expect("it is there"),
+    }
 }
 
 impl Drop for Containerd {

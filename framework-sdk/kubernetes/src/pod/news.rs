@@ -1,12 +1,15 @@
 //! What is new of a pod's containers, as events for people: in the words that they know from
 //! elsewhere.
 
-use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStateWaiting, ContainerStatus, PodStatus};
+
+/// Why a pod's first container waits while the agent retries its sandbox, and the event's reason.
+const NO_SANDBOX: &str = "FailedCreatePodSandBox";
 
 /// One event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
-    /// `Started`, `BackOff` or `Failed`.
+    /// `Started`, `BackOff`, `Failed` or `FailedCreatePodSandBox`.
     pub reason: &'static str,
     /// A sentence.
     pub text: String,
@@ -39,7 +42,12 @@ fn news_of_one(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Optio
     if let Some(waiting) = &state.waiting {
         let reason = waiting.reason.as_deref().unwrap_or_default();
         let last = before.and_then(|before| before.state.as_ref()?.waiting.as_ref());
-        if last.is_some_and(|last| last.reason.as_deref() == Some(reason)) {
+        // Each failed attempt at a sandbox has another message.
+        let is_same = |last: &ContainerStateWaiting| match reason {
+            NO_SANDBOX => last == waiting,
+            reason => last.reason.as_deref() == Some(reason),
+        };
+        if last.is_some_and(is_same) {
             return None;
         }
         let text = waiting.message.as_deref().unwrap_or_default();
@@ -49,6 +57,7 @@ fn news_of_one(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Optio
                 "BackOff",
                 format!("Back-off restarting failed container {name}"),
             ),
+            NO_SANDBOX => (NO_SANDBOX, format!("Failed to create pod sandbox: {text}")),
             "ImagePullBackOff" => ("BackOff", format!("Back-off pulling image: {text}")),
             reason => ("Failed", format!("Container {name}: {reason}: {text}")),
         };

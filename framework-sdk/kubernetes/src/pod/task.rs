@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
+use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::own_cores;
@@ -13,6 +14,8 @@ use super::{NodeFacts, Obstacle, life, network, security, volumes};
 
 /// The time that Kubernetes gives a pod to stop, where it does not say.
 const GRACE: u64 = 30;
+/// A year, since a launch timeout cannot be turned off.
+const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
 /// Where a container says why it has ended.
 const LAST_WORD: &str = "/dev/termination-log";
 
@@ -47,6 +50,9 @@ pub fn task_of(pod: &Pod, node: &NodeFacts) -> Result<TaskSpec, Vec<Obstacle>> {
     let grace = spec.termination_grace_period_seconds;
     task.run.kill_grace = Some(grace.map_or(Span::seconds(GRACE), seconds));
     task.run.time_limit = spec.active_deadline_seconds.map(seconds);
+    // A pod waits for its sandbox for as long as it may live.
+    let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
+    task.run.launch_timeout = Some(limit.max(LAUNCH_TIMEOUT));
     task.run.labels = BTreeMap::from([
         ("pod".to_owned(), name),
         ("namespace".to_owned(), namespace),

@@ -9,6 +9,9 @@ use std::time::Duration;
 const PIECE: usize = 192 << 10;
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// While the archive has this file, every request is answered with 429.
+pub(super) const THROTTLED: &str = "throttled";
+
 /// Serves an unpacked archive until this process ends; gives its `host:port`.
 pub(super) fn serve(archive: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -36,6 +39,11 @@ fn answer(mut client: TcpStream, archive: &Path) -> Result<()> {
     if archive.ends_with("private/archive") && !is_known {
         let head = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"test\"\r\n\
                     Content-Length: 0\r\nConnection: close\r\n\r\n";
+        return client.write_all(head.as_bytes());
+    }
+    if archive.join(THROTTLED).exists() {
+        let head =
+            "HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
         return client.write_all(head.as_bytes());
     }
     let (method, path) = request.split_once(' ').unwrap_or_default();

@@ -1,0 +1,85 @@
+//! Retries image pulls and sandbox creation with exponential backoff.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::client::Failed;
+use super::progress::Progress;
+use super::run::{AGAIN, Halt, Run};
+
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Whether an error may pass by itself. CRI has no codes for this, so the text decides.
+pub(super) fn is_temporary(failed: &Failed) -> bool {
+    const SIGNS: [&str; 19] = [
+        // The registry's HTTP status.
+        "408 request timeout",
+        "429 too many requests",
+        "toomanyrequests",
+        "500 internal server error",
+        "502 bad gateway",
+        "503 service unavailable",
+        "504 gateway time",
+        // The connection to it.
+        "connection refused",
+        "connection reset",
+        "connection timed out",
+        "i/o timeout",
+        "handshake timeout",
+        "timeout awaiting",
+        "no route to host",
+        "network is unreachable",
+        "unexpected eof",
+        // DNS. "no such host" is more likely a misspelled name.
+        "server misbehaving",
+        "temporary failure in name resolution",
+        // A CNI plugin.
+        "failed to setup network",
+    ];
+    let text = failed.to_string().to_lowercase();
+    // On a node without CNI a job does better to fail and move on.
+    SIGNS.iter().any(|sign| text.contains(sign)) && !text.contains("cni plugin not initialized")
+}
+
+impl Run {
+    /// Waits after the `failures`th error in a row. The error shows in the task's progress, and in
+    /// its end if the launch times out.
+    pub(super) async fn back_off(
+        &mut self,
+        progress: &mut Progress,
+        failed: &Failed,
+        failures: u32,
+    ) -> Result<(), Halt> {
+        let pause = AGAIN.saturating_mul(2_u32.saturating_pow(failures));
+        let pause = pause.min(MAX_BACKOFF);
+        self.stage = progress.retry(&failed.to_string());
+        tracing::warn!(run = %self.name, stage = self.stage, ?pause, "backing off");
+        self.attend(sleep(pause)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outages_are_temporary_and_mistakes_are_not() {
+        for (text, expected) in [
+            (
+                "pulling from host r: [manifests 1]: 429 Too Many Requests",
+                true,
+            ),
+            ("unexpected status from HEAD: 503 Service Unavailable", true),
+            ("dial tcp 10.0.0.1:443: connect: connection refused", true),
+            ("failed to setup network for sandbox: try again later", true),
+            ("failed to setup network: cni plugin not initialized", false),
+            ("r.test/timeout@sha256:429503: not found", false),
+            ("pull access denied: 401 Unauthorized", false),
+            ("dial tcp: lookup dockr.io: no such host", false),
+        ] {
+            let failed = Failed::Refused(text.to_owned());
+            assert_eq!(is_temporary(&failed), expected, "{text}");
+        }
+    }
+}
