@@ -219,6 +219,7 @@ impl Run {
             containers: all.map(|step| state(&step.name)).collect(),
             ready_ms: self.progress.sandbox_ms,
             awaits_supplies: self.awaits_supplies,
+            takes_partial_supplies: !self.awaits_supplies,
             over: self.progress.end.is_some(),
             size: Some(write_group_size(&GroupSize::of(&self.group))),
             resize_fault: self

@@ -63,17 +63,42 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
 }
 
 /// Puts everything in place: files first, so that whoever finds the variables finds them all.
-pub(super) fn keep(record: &Record, files: &Files, supplies: SupplyRequest) -> io::Result<()> {
-    for volume in &supplies.volumes {
+pub(super) fn keep(record: &Record, files: &Files, mut supplies: SupplyRequest) -> io::Result<()> {
+    for mut volume in std::mem::take(&mut supplies.volumes) {
         let place = files.supplied(&volume.volume);
+        if volume.partial {
+            add_unlisted(&place.join(DATA), Path::new(""), &mut volume.files)?;
+        }
         if !is_same(&place, &volume.files, files.group) {
             replace(&place, &volume.files, files.group)?;
         }
     }
-    record.write_supplies(&SupplyRequest {
-        volumes: Vec::new(),
-        ..supplies
-    })
+    if supplies.containers.values().any(|it| it.unchanged) {
+        let mut before = record.supplies()?.unwrap_or_default().containers;
+        for (name, container) in supplies.containers.iter_mut().filter(|it| it.1.unchanged) {
+            *container = before.remove(name).unwrap_or_default();
+        }
+    }
+    record.write_supplies(&supplies)
+}
+
+/// Adds the files below `directory` of the version `data` that are not in `files` yet.
+fn add_unlisted(data: &Path, directory: &Path, files: &mut Vec<SuppliedFile>) -> io::Result<()> {
+    for entry in std::fs::read_dir(data.join(directory))? {
+        let entry = entry?;
+        let (path, found) = (directory.join(entry.file_name()), entry.metadata()?);
+        if found.is_dir() {
+            add_unlisted(data, &path, files)?;
+        } else if found.is_file() && files.iter().all(|file| Path::new(&file.path) != path) {
+            files.push(SuppliedFile {
+                path: path.to_string_lossy().into_owned(),
+                content: std::fs::read(entry.path())?.into(),
+                mode: found.mode() & 0o777,
+                user: Some(found.uid()),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Says whether a volume holds these files already.
@@ -221,6 +246,7 @@ mod tests {
             let volume = mete_proto::node::v1::VolumeFiles {
                 volume: "keys".to_owned(),
                 files: vec![file(path, "")],
+                partial: false,
             };
             let supplies = SupplyRequest {
                 volumes: vec![volume],

@@ -104,7 +104,15 @@ async fn keep_up(
     let (run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
     if pod.metadata.deletion_timestamp.is_some() {
         return match standing {
-            Some(info) => end(shared, pod, &info).await,
+            Some(info) => {
+                end(shared, pod, &info).await?;
+                // Its tokens must last through a long grace period.
+                let group = shared.group(&info.run);
+                match group.is_some_and(|group| !group.awaits_supplies && !group.over) {
+                    true => supply(shared, pod, &info).await,
+                    false => Ok(()),
+                }
+            }
             // How it ended is about to be heard, and is written before the pod goes.
             None if update.is_none() && shared.is_ending(uid) && !is_over(pod) => Ok(()),
             None => remove(shared, pod).await,

@@ -2,7 +2,8 @@
 //! images. Nothing of a pod begins before that, and nothing is sent before the pod is bound.
 //!
 //! What was sent is made anew when a token comes to its end, and every minute for pods that name
-//! ConfigMaps or Secrets: files in them follow their objects.
+//! ConfigMaps or Secrets: files in them follow their objects. Once a pod has started, each source
+//! is refreshed by itself, and the agent keeps the last content of one that is missing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 
 use crate::book::node_of;
-use crate::pod::{AUTHORITY, NodeFacts, Objects, TokenWanted, renew_after, supplies_of, wants_of};
+use crate::pod::{AUTHORITY, Missing, Token, TokenWanted, supplies_of, wants_of};
 use crate::shared::{Shared, locked};
 use crate::{certificates, dra};
 
@@ -28,9 +29,7 @@ pub(crate) struct Sent {
     addresses: Vec<String>,
     /// When it is looked at again.
     again: Instant,
-    tokens: BTreeMap<TokenWanted, String>,
-    /// When there are to be new tokens.
-    renew: Option<Instant>,
+    tokens: BTreeMap<TokenWanted, Token>,
     asked: Asked,
 }
 
@@ -80,18 +79,17 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
     let node = node_of(pod).unwrap_or_default();
     let facts = shared.facts(node).ok_or("its node is not there")?;
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-    let addresses = if on_host {
-        facts.addresses.clone()
-    } else {
-        let group = shared.group(&info.run);
-        group.map(|group| group.addresses).unwrap_or_default()
+    let group = shared.group(&info.run).unwrap_or_default();
+    let addresses = match on_host {
+        true => facts.addresses.clone(),
+        false => group.addresses,
     };
     if wants.address && addresses.is_empty() {
         // Its agent tells them soon.
         return Ok(());
     }
     let now = Instant::now();
-    let (mut tokens, mut renew) = (BTreeMap::new(), None);
+    let (mut tokens, mut claims) = (BTreeMap::new(), None);
     if let Some(sent) = locked(&shared.sent).get(uid)
         && sent.run == info.run
     {
@@ -99,11 +97,25 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
         if is_same && now < sent.again && (!wants.address || sent.addresses == addresses) {
             return Ok(());
         }
-        if sent.renew.is_some_and(|renew| now < renew) {
-            (tokens, renew) = (sent.tokens.clone(), sent.renew);
+        (tokens, claims) = (sent.tokens.clone(), Some(sent.supplies.claims.clone()));
+    }
+    let mut objects = Box::pin(shared.gatherer.gather(pod, &tokens)).await;
+    objects.certificates = Box::pin(certificates::issued(shared, pod)).await;
+    let (mut supplies, missing) = supplies_of(pod, &facts, &objects, &addresses);
+    let missing = missing.into_iter().next();
+    if let Some(missing) = &missing {
+        warn(shared, pod, missing);
+        if !group.takes_partial_supplies {
+            locked(&shared.lacking).insert(uid.to_owned(), missing.clone());
+            return Err(missing.why.clone());
         }
     }
-    let (supplies, objects) = Box::pin(make(shared, pod, (&facts, &addresses), &tokens)).await?;
+    locked(&shared.lacking).remove(uid);
+    supplies.claims = match claims {
+        // They are the same for a whole run.
+        Some(claims) => claims,
+        None => Box::pin(dra::for_drivers(shared, pod)).await?,
+    };
     let is_known = locked(&shared.sent)
         .get(uid)
         .is_some_and(|sent| sent.run == info.run && sent.supplies == supplies);
@@ -113,51 +125,37 @@ pub(crate) async fn supply(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result
         let sent = agent.supply(&framework, &info.run, supplies.clone()).await;
         sent.map_err(|error| error.to_string())?;
     }
-    let renew = renew.or_else(|| renew_after(pod).map(|after| now + after));
     let follows = wants.trust
+        || missing.is_some()
         || !objects.certificates.is_empty()
         || !wants.secrets.is_empty()
         || wants.config_maps.iter().any(|it| it != AUTHORITY);
-    let again = [renew, follows.then(|| now + OLDEST)];
-    let again = again.into_iter().flatten().min();
+    let failure = objects.failed.into_values().next();
+    let renewals = objects.tokens.values().map(|token| token.renew_at);
+    let again = renewals
+        .chain(follows.then(|| now + OLDEST))
+        .chain(failure.is_some().then_some(now))
+        .min();
     let sent = Sent {
         run: info.run.clone(),
         supplies,
         addresses,
         again: again.unwrap_or_else(|| now + Duration::from_secs(24 * 3600)),
         tokens: objects.tokens,
-        renew,
         asked: asked(pod),
     };
     locked(&shared.sent).insert(uid.to_owned(), sent);
-    Ok(())
+    // The caller retries with backoff.
+    failure.map_or(Ok(()), Err)
 }
 
-/// What a pod is to be sent now, and what that is made of. `tokens` are good still.
-async fn make(
-    shared: &Shared,
-    pod: &Pod,
-    (facts, addresses): (&NodeFacts, &[String]),
-    tokens: &BTreeMap<TokenWanted, String>,
-) -> Result<(Supplies, Objects), String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let gatherer = &shared.gatherer;
-    let objects = gatherer.gather(pod, tokens).await;
-    let mut objects = objects.map_err(|error| error.to_string())?;
-    objects.certificates = certificates::issued(shared, pod).await;
-    let mut supplies = supplies_of(pod, facts, &objects, addresses).map_err(|missing| {
-        let reason = match missing.container {
-            Some(_) => "Failed",
-            None => "FailedMount",
-        };
-        shared.say(pod, (reason, &missing.why), true);
-        let why = missing.why.clone();
-        locked(&shared.lacking).insert(uid.to_owned(), missing);
-        why
-    })?;
-    locked(&shared.lacking).remove(uid);
-    supplies.claims = dra::for_drivers(shared, pod).await?;
-    Ok((supplies, objects))
+/// Publishes the kubelet's event for something that a pod lacks.
+fn warn(shared: &Shared, pod: &Pod, missing: &Missing) {
+    let reason = match missing.container {
+        Some(_) => "Failed",
+        None => "FailedMount",
+    };
+    shared.say(pod, (reason, &missing.why), true);
 }
 
 /// Pods whose supplies are to be looked at again.

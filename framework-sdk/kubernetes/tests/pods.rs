@@ -2,11 +2,12 @@
 //! comes of it.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerState, Pod, PodStatus, Secret, Service};
 use mete_kubernetes::pod::{
-    NodeFacts, Objects, Qos, Told, news_of, qos_of, shape_of, status_of, supplies_of, task_of,
-    wants_of,
+    NodeFacts, Objects, Qos, Source as Fetched, Token, Told, news_of, qos_of, shape_of, status_of,
+    supplies_of, task_of, wants_of,
 };
 use mete_sdk::model::container::{GroupNetwork, Restart, Source};
 use mete_sdk::model::{Bytes, ContainerGroup, MilliCpu, Span};
@@ -188,14 +189,19 @@ spec: {clusterIP: 10.96.1.1, ports: [{port: 5432}]}",
     )
     .expect("a service");
     let tokens = wants_of(pod).tokens.into_iter();
+    let token = Token {
+        text: "a.b.c".to_owned(),
+        renew_at: Instant::now(),
+    };
     Objects {
+        failed: BTreeMap::new(),
         certificates: Vec::new(),
         config_maps: BTreeMap::from([
             ("settings".to_owned(), map("data: {color: red}")),
             ("kube-root-ca.crt".to_owned(), map("data: {ca.crt: PEM}")),
         ]),
         secrets: [("keys".to_owned(), secret)].into(),
-        tokens: tokens.map(|wanted| (wanted, "a.b.c".to_owned())).collect(),
+        tokens: tokens.map(|wanted| (wanted, token.clone())).collect(),
         services: vec![db],
         trust: Vec::new(),
     }
@@ -239,7 +245,8 @@ fn a_usual_pod_becomes_a_group_that_holds_no_secret() {
 fn what_is_sent_has_all_variables_and_files() {
     let pod = pod(USUAL);
     let objects = objects(&pod);
-    let supplies = supplies_of(&pod, &node(), &objects, &[]).expect("all is there");
+    let (supplies, missing) = supplies_of(&pod, &node(), &objects, &[]);
+    assert_eq!(missing, []);
     let web = &supplies.containers["web"];
     for (name, value) in [
         ("POD", "web-5d8c-x2x"),
@@ -280,9 +287,28 @@ fn what_is_sent_has_all_variables_and_files() {
 
     let mut without = objects;
     without.secrets.clear();
-    let missing = supplies_of(&pod, &node(), &without, &[]).expect_err("it waits for it");
-    assert_eq!(missing.why, "secret \"keys\" not found");
-    assert_eq!(missing.container.as_deref(), Some("web"));
+    let (supplies, missing) = supplies_of(&pod, &node(), &without, &[]);
+    assert_eq!(missing[0].why, "secret \"keys\" not found");
+    assert_eq!(missing[0].container.as_deref(), Some("web"));
+    assert!(supplies.containers["web"].unchanged && !supplies.containers["migrate"].unchanged);
+}
+
+#[test]
+fn an_optional_source_is_emptied_when_deleted_but_not_when_its_fetch_fails() {
+    let pod = with_spec(
+        "containers: [{name: a}]
+volumes: [{name: v, projected: {sources: [
+  {configMap: {name: extra, optional: true}}, {serviceAccountToken: {path: token}}]}}]",
+    );
+    let mut objects = objects(&pod);
+    for partial in [false, true] {
+        let (supplies, missing) = supplies_of(&pod, &node(), &objects, &[]);
+        let volume = &supplies.volumes[0];
+        assert_eq!((volume.partial, missing.len()), (partial, partial.into()));
+        assert_eq!(volume.files[0].path, "token");
+        let extra = Fetched::ConfigMap("extra".to_owned());
+        objects.failed.insert(extra, "timeout".to_owned());
+    }
 }
 
 #[test]
@@ -316,7 +342,8 @@ ephemeralContainers:
    env: [{name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]}
 - {name: waits, image: tools, envFrom: [{secretRef: {name: gone}}]}",
     );
-    let supplies = supplies_of(&pod, &node(), &Objects::default(), &[]).expect("all is there");
+    let (supplies, missing) = supplies_of(&pod, &node(), &Objects::default(), &[]);
+    assert_eq!(missing, []);
     assert_eq!(supplies.time_limit, Some(Span::seconds(60)));
     let guests: Vec<_> = supplies.guests.iter().collect();
     let [guest] = guests[..] else {

@@ -9,6 +9,7 @@ mod claims;
 
 mod machines;
 mod outages;
+mod retries;
 mod rights;
 mod sharing;
 mod sizes;

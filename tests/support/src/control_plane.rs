@@ -310,6 +310,7 @@ impl ControlPlane {
             ("service-account-issuer", "https://kubernetes.default.svc"),
             ("service-account-signing-key-file", "accounts.key"),
             ("service-account-key-file", "accounts.pub"),
+            ("service-account-max-token-expiration", "2h"),
             ("service-cluster-ip-range", "10.96.0.0/16"),
             ("authorization-mode", "Node,RBAC"),
             ("enable-admission-plugins", "NodeRestriction"),

@@ -68,6 +68,7 @@ fn keys(secret: &str) -> SupplyRequest {
         volumes: vec![VolumeFiles {
             volume: "keys".to_owned(),
             files: vec![file],
+            partial: false,
         }],
         containers: [("main".to_owned(), main)].into(),
         ..SupplyRequest::default()

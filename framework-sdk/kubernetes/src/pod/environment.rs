@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     Container, EnvVar, EnvVarSource, Pod, ResourceFieldSelector, Service,
 };
 
-use super::objects::Objects;
+use super::objects::{Objects, Source};
 use super::quantity::{milli, whole};
 use super::resources::{Of, of_container};
 use super::{Missing, NodeFacts};
@@ -220,7 +220,7 @@ fn from_source(
         Missing::new(format!("variable {name} of container {container}: {what}"))
     };
     if let Some(key) = &from.config_map_key_ref {
-        let map = objects.config_maps.get(&key.name);
+        let map = objects.config_map(&key.name)?;
         let value = map.and_then(|map| map.data.as_ref()?.get(&key.key));
         match value {
             Some(value) => Ok(Some(value.clone())),
@@ -233,7 +233,7 @@ fn from_source(
             ),
         }
     } else if let Some(key) = &from.secret_key_ref {
-        let secret = objects.secrets.get(&key.name);
+        let secret = objects.secret(&key.name)?;
         let value = secret.and_then(|secret| secret.data.as_ref()?.get(&key.key));
         match value {
             Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
@@ -264,12 +264,13 @@ fn from_source(
 
 /// All variables of a container.
 pub(super) fn variables(ground: &Ground<'_>, container: &Container) -> Result<Variables, Missing> {
+    ground.objects.check(&Source::Services)?;
     let of_services = services(ground);
     let mut own = Variables::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         if let Some(wanted) = &from.config_map_ref {
-            match ground.objects.config_maps.get(&wanted.name) {
+            match ground.objects.config_map(&wanted.name)? {
                 Some(map) => own.extend(
                     map.data
                         .iter()
@@ -286,7 +287,7 @@ pub(super) fn variables(ground: &Ground<'_>, container: &Container) -> Result<Va
             }
         }
         if let Some(wanted) = &from.secret_ref {
-            match ground.objects.secrets.get(&wanted.name) {
+            match ground.objects.secret(&wanted.name)? {
                 Some(secret) => own.extend(secret.data.iter().flatten().map(|(key, value)| {
                     let value = String::from_utf8_lossy(&value.0).into_owned();
                     (format!("{prefix}{key}"), value)

@@ -1,7 +1,7 @@
 //! Fetches what a pod needs beside itself. Tokens are asked for as the pod's own: they end with it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -10,24 +10,13 @@ use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
 use super::answers::{Answers, LATELY};
-use super::objects::{Objects, TokenWanted, wants_of};
+use super::objects::{Objects, Source, Token, TokenWanted, wants_of};
 
 /// Whom pods believe that the API server is who it says.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
 
-/// The longest that a token is used, and the part of its life after which there is a new one.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
-
-/// Why something could not be fetched; what is only absent is no error.
-#[derive(Debug, thiserror::Error)]
-#[error("fetch {what}: {source}")]
-pub struct GatherError {
-    /// What.
-    pub what: String,
-    /// What the API server said.
-    #[source]
-    pub source: Box<kube::Error>,
-}
+/// The longest that a token is used.
+const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Fetches the objects of pods.
 pub struct Gatherer {
@@ -39,14 +28,6 @@ pub struct Gatherer {
 impl std::fmt::Debug for Gatherer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Gatherer").finish_non_exhaustive()
-    }
-}
-
-fn failed(what: impl Into<String>) -> impl FnOnce(kube::Error) -> GatherError {
-    let what = what.into();
-    move |source| GatherError {
-        what,
-        source: Box::new(source),
     }
 }
 
@@ -68,19 +49,23 @@ impl Gatherer {
         self.authorities.get(namespace, LATELY, fetch).await.ok()
     }
 
-    /// Everything that a pod wants, as it is now. Tokens that are good still are not asked for
-    /// again.
-    ///
-    /// # Errors
-    /// The API server refuses, or does not answer.
-    pub async fn gather(
-        &self,
-        pod: &Pod,
-        good: &BTreeMap<TokenWanted, String>,
-    ) -> Result<Objects, GatherError> {
+    /// Everything that a pod wants, as it is now. A fetch that fails is noted in the result and
+    /// does not stop the others. Tokens in `issued` are reused until they are due.
+    pub async fn gather(&self, pod: &Pod, issued: &BTreeMap<TokenWanted, Token>) -> Objects {
         let wants = wants_of(pod);
         let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
         let mut objects = Objects::default();
+        for wanted in wants.tokens {
+            let token = match issued
+                .get(&wanted)
+                .filter(|it| Instant::now() < it.renew_at)
+            {
+                Some(token) => Ok(token.clone()),
+                None => self.token(pod, namespace, &wanted).await,
+            };
+            let token = objects.fetched(Source::Token(wanted.clone()), token);
+            objects.tokens.extend(token.map(|token| (wanted, token)));
+        }
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
         for name in wants.config_maps {
             let known = match name.as_str() {
@@ -91,53 +76,47 @@ impl Gatherer {
                 Some(map) => Ok(Some(map)),
                 None => maps.get_opt(&name).await,
             };
-            let map = map.map_err(failed(format!("ConfigMap {namespace}/{name}")))?;
-            objects.config_maps.extend(map.map(|map| (name, map)));
+            let map = objects.fetched(Source::ConfigMap(name.clone()), map);
+            objects
+                .config_maps
+                .extend(map.flatten().map(|it| (name, it)));
         }
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         for name in wants.secrets {
             let secret = secrets.get_opt(&name).await;
-            let secret = secret.map_err(failed(format!("Secret {namespace}/{name}")))?;
-            objects.secrets.extend(secret.map(|secret| (name, secret)));
-        }
-        for wanted in wants.tokens {
-            let token = match good.get(&wanted) {
-                Some(token) => token.clone(),
-                None => self.token(pod, namespace, &wanted).await?,
-            };
-            objects.tokens.insert(wanted, token);
+            let secret = objects.fetched(Source::Secret(name.clone()), secret);
+            objects
+                .secrets
+                .extend(secret.flatten().map(|it| (name, it)));
         }
         if wants.trust {
             let bundles: Api<ClusterTrustBundle> = Api::all(self.client.clone());
             let listed = bundles.list(&ListParams::default()).await;
-            objects.trust = listed.map_err(failed("ClusterTrustBundles"))?.items;
+            let listed = objects.fetched(Source::TrustBundles, listed);
+            objects.trust = listed.map(|list| list.items).unwrap_or_default();
         }
         if wants.services {
             // No older ones: a service that was made just before a pod is among its variables.
             let fetch = Box::pin(self.services(namespace));
-            objects.services = self.services.get(namespace, Duration::ZERO, fetch).await?;
+            let listed = self.services.get(namespace, Duration::ZERO, fetch).await;
+            objects.services = objects
+                .fetched(Source::Services, listed)
+                .unwrap_or_default();
         }
-        Ok(objects)
+        objects
     }
 
-    async fn services(&self, namespace: &str) -> Result<Vec<Service>, GatherError> {
+    async fn services(&self, namespace: &str) -> kube::Result<Vec<Service>> {
         let own: Api<Service> = Api::namespaced(self.client.clone(), namespace);
-        let own = own.list(&ListParams::default()).await;
-        let mut services = own.map_err(failed("services"))?.items;
+        let mut services = own.list(&ListParams::default()).await?.items;
         if namespace != "default" {
             let others: Api<Service> = Api::namespaced(self.client.clone(), "default");
-            let api = others.get_opt("kubernetes").await;
-            services.extend(api.map_err(failed("the API server's service"))?);
+            services.extend(others.get_opt("kubernetes").await?);
         }
         Ok(services)
     }
 
-    async fn token(
-        &self,
-        pod: &Pod,
-        namespace: &str,
-        wanted: &TokenWanted,
-    ) -> Result<String, GatherError> {
+    async fn token(&self, pod: &Pod, namespace: &str, wanted: &TokenWanted) -> kube::Result<Token> {
         let spec = pod.spec.as_ref();
         let account = spec.and_then(|spec| spec.service_account_name.clone());
         let account = account.filter(|name| !name.is_empty());
@@ -162,23 +141,17 @@ impl Gatherer {
         };
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), namespace);
         let parameters = PostParams::default();
+        let requested = Instant::now();
         let made = accounts
             .create_token_request(&account, &parameters, &request)
-            .await;
-        let made = made.map_err(failed(format!("a token of {namespace}/{account}")))?;
-        Ok(made
-            .status
-            .and_then(|status| status.token)
-            .unwrap_or_default())
+            .await?;
+        // The API server may shorten the lifetime, and then says so in the spec of its answer.
+        // Unlike the expiry time, that does not depend on the two clocks.
+        let granted = made.spec.and_then(|spec| spec.expiration_seconds);
+        let granted = u64::try_from(granted.unwrap_or(wanted.good_for)).unwrap_or(0);
+        Ok(Token {
+            text: made.status.and_then(|it| it.token).unwrap_or_default(),
+            renew_at: requested + (Duration::from_secs(granted) / 5 * 4).min(MAX_TOKEN_AGE),
+        })
     }
-}
-
-/// When the supplies of a pod are to be made anew although nothing has changed: its tokens have
-/// used up four fifths of their time. `None`: it has none.
-#[must_use]
-pub fn renew_after(pod: &Pod) -> Option<Duration> {
-    let wants = wants_of(pod);
-    let shortest = wants.tokens.iter().map(|token| token.good_for).min()?;
-    let shortest = Duration::from_secs(u64::try_from(shortest).unwrap_or(0));
-    Some(shortest.saturating_mul(4).min(LONGEST.saturating_mul(5)) / 5)
 }

@@ -1,14 +1,15 @@
 //! The objects of a cluster that a pod needs beside itself, by name.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, Pod, PodCertificateProjection, PodSpec, Secret, Service, VolumeProjection,
 };
 
-use super::Credential;
 use super::guests::guests;
+use super::{Credential, Missing};
 
 /// How long a token is good for, where the pod does not say, in seconds.
 const TOKEN: i64 = 3600;
@@ -20,6 +21,30 @@ pub struct TokenWanted {
     pub audience: String,
     /// In seconds.
     pub good_for: i64,
+}
+
+/// A token that the API server has issued.
+#[derive(Clone, Debug)]
+pub struct Token {
+    /// The token itself.
+    pub text: String,
+    /// When to request the next one.
+    pub renew_at: Instant,
+}
+
+/// Something that is fetched with a call of its own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// By name.
+    ConfigMap(String),
+    /// By name.
+    Secret(String),
+    /// A token of the pod's service account.
+    Token(TokenWanted),
+    /// The list of ClusterTrustBundles.
+    TrustBundles,
+    /// The list of services.
+    Services,
 }
 
 /// What has to be fetched for a pod.
@@ -48,13 +73,49 @@ pub struct Objects {
     /// By name.
     pub secrets: BTreeMap<String, Secret>,
     /// The tokens themselves.
-    pub tokens: BTreeMap<TokenWanted, String>,
+    pub tokens: BTreeMap<TokenWanted, Token>,
     /// Of the pod's namespace, and `kubernetes` of `default`.
     pub services: Vec<Service>,
     /// All of the cluster.
     pub trust: Vec<ClusterTrustBundle>,
     /// The pod's own, each with what it was issued for.
     pub certificates: Vec<(PodCertificateProjection, Credential)>,
+    /// What could not be fetched, and why. It may well exist, so it does not count as absent.
+    pub failed: BTreeMap<Source, String>,
+}
+
+impl Objects {
+    /// Fails if the source could not be fetched.
+    pub(super) fn check(&self, source: &Source) -> Result<(), Missing> {
+        let why = self.failed.get(source);
+        why.map_or(Ok(()), |why| Err(Missing::new(why.clone())))
+    }
+
+    pub(super) fn config_map(&self, name: &str) -> Result<Option<&ConfigMap>, Missing> {
+        self.check(&Source::ConfigMap(name.to_owned()))?;
+        Ok(self.config_maps.get(name))
+    }
+
+    pub(super) fn secret(&self, name: &str) -> Result<Option<&Secret>, Missing> {
+        self.check(&Source::Secret(name.to_owned()))?;
+        Ok(self.secrets.get(name))
+    }
+
+    /// The result of a fetch, or `None` after noting its error.
+    pub(super) fn fetched<T>(&mut self, source: Source, result: kube::Result<T>) -> Option<T> {
+        let what = match &source {
+            Source::ConfigMap(name) => format!("configmap \"{name}\""),
+            Source::Secret(name) => format!("secret \"{name}\""),
+            Source::Token(_) => "a service account token".to_owned(),
+            Source::TrustBundles => "ClusterTrustBundles".to_owned(),
+            Source::Services => "services".to_owned(),
+        };
+        let note = |error| {
+            self.failed
+                .insert(source, format!("cannot fetch {what}: {error}"))
+        };
+        result.map_err(note).ok()
+    }
 }
 
 pub(super) fn token_wanted(

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use super::NodeFacts;
 use super::environment::{Ground, Variables, amount, expand, field, variables};
 use super::guests::{Guest, guests};
-use super::objects::{Objects, all, token_wanted};
+use super::objects::{Objects, Source, all, token_wanted};
 use super::resources::{own_user, qos_of};
 use super::trust::anchors;
 use super::{credential, task};
@@ -47,23 +47,24 @@ impl Missing {
 /// Everything that a node is sent for a pod. `addresses` are the pod's own, as far as the node has
 /// told them ([`Wants::address`](super::Wants) says whether they are needed).
 ///
-/// # Errors
-/// The first object, or part of one, that has to be there and is not: the pod waits for it.
+/// Also returns what is missing. The volumes and containers that lack something are marked so that
+/// the agent keeps what it has of them. A pod that has not started must wait instead.
+#[must_use]
 pub fn supplies_of(
     pod: &Pod,
     node: &NodeFacts,
     objects: &Objects,
     addresses: &[String],
-) -> Result<Supplies, Missing> {
+) -> (Supplies, Vec<Missing>) {
     let ground = Ground {
         pod,
         node,
         objects,
         addresses,
     };
-    let mut supplies = Supplies::default();
+    let (mut supplies, mut missing) = (Supplies::default(), Vec::new());
     let Some(spec) = &pod.spec else {
-        return Ok(supplies);
+        return (supplies, missing);
     };
     let limit = spec.active_deadline_seconds.unwrap_or(0);
     supplies.time_limit = Some(Span::seconds(u64::try_from(limit).unwrap_or(0)));
@@ -74,10 +75,14 @@ pub fn supplies_of(
                 .clone()
                 .map(|image| (container.name.clone(), image)),
         );
-        let own = container_supplies(&ground, container).map_err(|missing| Missing {
-            container: Some(container.name.clone()),
-            ..missing
-        })?;
+        let own = container_supplies(&ground, container).unwrap_or_else(|lacks| {
+            let container = Some(container.name.clone());
+            missing.push(Missing { container, ..lacks });
+            ContainerSupplies {
+                unchanged: true,
+                ..ContainerSupplies::default()
+            }
+        });
         supplies.containers.insert(container.name.clone(), own);
     }
     for guest in guests(spec) {
@@ -90,19 +95,34 @@ pub fn supplies_of(
         }
     }
     for volume in spec.volumes.iter().flatten() {
-        if let Some(files) = files(&ground, volume)? {
-            supplies.volumes.push(VolumeFiles {
-                volume: volume.name.clone(),
-                files,
-            });
+        let Some(sources) = sources(&ground, volume) else {
+            continue;
+        };
+        let (mut files, mut partial) = (BTreeMap::new(), false);
+        for source in sources {
+            match source {
+                // Of two files of one name the later counts.
+                Ok(more) => files.extend(more.into_iter().map(|it| (it.path.clone(), it))),
+                Err(lacks) => {
+                    missing.push(lacks);
+                    partial = true;
+                }
+            }
         }
+        supplies.volumes.push(VolumeFiles {
+            volume: volume.name.clone(),
+            files: files.into_values().collect(),
+            partial,
+        });
     }
     for wanted in spec.image_pull_secrets.iter().flatten() {
         // One that is not there may not be needed.
-        let secret = objects.secrets.get(&wanted.name);
-        supplies.logins.extend(secret.into_iter().flat_map(logins));
+        match objects.secret(&wanted.name) {
+            Ok(secret) => supplies.logins.extend(secret.into_iter().flat_map(logins)),
+            Err(lacks) => missing.push(lacks),
+        }
     }
-    Ok(supplies)
+    (supplies, missing)
 }
 
 /// Someone who joins the pod, and what he is given.
@@ -142,6 +162,7 @@ fn container_supplies(
         arguments: words(&container.args),
         paths: paths(container, &environment)?,
         environment,
+        unchanged: false,
     })
 }
 
@@ -276,72 +297,67 @@ fn of_pod(
     items.into_iter().flatten().map(one).collect()
 }
 
-/// The files of a volume; `None` for one that the node makes by itself.
-fn files(ground: &Ground<'_>, volume: &Volume) -> Result<Option<Vec<SuppliedFile>>, Missing> {
-    let objects = ground.objects;
-    if let Some(from) = &volume.config_map {
-        let (mode, user) = (from.default_mode, from.default_user);
-        let data = objects.config_maps.get(&from.name).map(data_of_map);
-        let what = format!("configmap \"{}\"", from.name);
-        let items = from.items.as_ref();
-        of_object(&what, data, items, from.optional, Usual { mode, user }).map(Some)
-    } else if let Some(from) = &volume.secret {
-        let (mode, user) = (from.default_mode, from.default_user);
-        let name = from.secret_name.clone().unwrap_or_default();
-        let data = objects.secrets.get(&name).map(data_of_secret);
-        let what = format!("secret \"{name}\"");
-        let items = from.items.as_ref();
-        of_object(&what, data, items, from.optional, Usual { mode, user }).map(Some)
-    } else if let Some(from) = &volume.downward_api {
-        let (mode, user) = (from.default_mode, from.default_user);
-        of_pod(ground, from.items.as_ref(), Usual { mode, user }).map(Some)
-    } else if let Some(from) = &volume.projected {
-        let (mode, user) = (from.default_mode, from.default_user);
-        let mut all: BTreeMap<String, SuppliedFile> = BTreeMap::new();
-        for source in from.sources.iter().flatten() {
-            let files = projected(ground, source, Usual { mode, user })?;
-            // Of two files of one name the later counts.
-            all.extend(files.into_iter().map(|file| (file.path.clone(), file)));
-        }
-        Ok(Some(all.into_values().collect()))
-    } else {
-        Ok(None)
-    }
+type Files = Result<Vec<SuppliedFile>, Missing>;
+
+/// Which files of an object are wanted: its name, the keys, and whether it is optional.
+type Selection<'a> = (&'a str, Option<&'a Vec<KeyToPath>>, Option<bool>);
+
+fn of_config_map(objects: &Objects, (name, items, optional): Selection<'_>, usual: Usual) -> Files {
+    let data = objects.config_map(name)?.map(data_of_map);
+    of_object(
+        &format!("configmap \"{name}\""),
+        data,
+        items,
+        optional,
+        usual,
+    )
 }
 
-fn projected(
-    ground: &Ground<'_>,
-    source: &VolumeProjection,
-    usual: Usual,
-) -> Result<Vec<SuppliedFile>, Missing> {
+fn of_secret(objects: &Objects, (name, items, optional): Selection<'_>, usual: Usual) -> Files {
+    let data = objects.secret(name)?.map(data_of_secret);
+    of_object(&format!("secret \"{name}\""), data, items, optional, usual)
+}
+
+/// The files of each source of a volume; `None` for a volume that the node makes by itself.
+fn sources(ground: &Ground<'_>, volume: &Volume) -> Option<Vec<Files>> {
+    let only = if let Some(from) = &volume.config_map {
+        let (mode, user) = (from.default_mode, from.default_user);
+        let selection = (&*from.name, from.items.as_ref(), from.optional);
+        of_config_map(ground.objects, selection, Usual { mode, user })
+    } else if let Some(from) = &volume.secret {
+        let (mode, user) = (from.default_mode, from.default_user);
+        let name = from.secret_name.as_deref().unwrap_or_default();
+        let selection = (name, from.items.as_ref(), from.optional);
+        of_secret(ground.objects, selection, Usual { mode, user })
+    } else if let Some(from) = &volume.downward_api {
+        let (mode, user) = (from.default_mode, from.default_user);
+        of_pod(ground, from.items.as_ref(), Usual { mode, user })
+    } else {
+        let from = volume.projected.as_ref()?;
+        let (mode, user) = (from.default_mode, from.default_user);
+        let all = from.sources.iter().flatten();
+        let all = all.map(|source| projected(ground, source, Usual { mode, user }));
+        return Some(all.collect());
+    };
+    Some(vec![only])
+}
+
+fn projected(ground: &Ground<'_>, source: &VolumeProjection, usual: Usual) -> Files {
     let objects = ground.objects;
     let mut files = Vec::new();
     if let Some(from) = &source.config_map {
-        let data = objects.config_maps.get(&from.name).map(data_of_map);
-        let what = format!("configmap \"{}\"", from.name);
-        files.extend(of_object(
-            &what,
-            data,
-            from.items.as_ref(),
-            from.optional,
-            usual,
-        )?);
+        let selection = (&*from.name, from.items.as_ref(), from.optional);
+        files.extend(of_config_map(objects, selection, usual)?);
     }
     if let Some(from) = &source.secret {
-        let data = objects.secrets.get(&from.name).map(data_of_secret);
-        let what = format!("secret \"{}\"", from.name);
-        files.extend(of_object(
-            &what,
-            data,
-            from.items.as_ref(),
-            from.optional,
-            usual,
-        )?);
+        let selection = (&*from.name, from.items.as_ref(), from.optional);
+        files.extend(of_secret(objects, selection, usual)?);
     }
     if let Some(from) = &source.downward_api {
         files.extend(of_pod(ground, from.items.as_ref(), usual)?);
     }
     if let Some(from) = &source.cluster_trust_bundle {
+        objects.check(&Source::TrustBundles)?;
         let text = anchors(from, &objects.trust)?.into_bytes();
         files.push(usual.file(&from.path, text, None, from.user));
     }
@@ -353,9 +369,10 @@ fn projected(
         }
     }
     if let Some(from) = &source.service_account_token {
+        objects.check(&Source::Token(token_wanted(from)))?;
         let token = objects.tokens.get(&token_wanted(from));
         let absent = || Missing::new("the pod's service account has no token yet".to_owned());
-        let token = token.ok_or_else(absent)?.clone().into_bytes();
+        let token = token.ok_or_else(absent)?.text.clone().into_bytes();
         let user = from.user.or(usual.user).or_else(|| own_user(ground.pod));
         // Whoever the pod runs as can read it; where that is not one user, everybody in it.
         let mode = if user.is_some() { OF_TOKEN } else { USUAL };

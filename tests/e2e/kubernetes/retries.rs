@@ -1,0 +1,137 @@
+//! Pods outlast a failing network plugin and the loss of one of their sources.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use mete_kubernetes::Config;
+use mete_kubernetes::pod::Gatherer;
+use serde_json::{Value, json};
+
+use crate::kubernetes::stage::{PATIENCE, Stage, container, first, pod};
+use crate::kubernetes::{SETTINGS, done, get, is_running};
+use crate::support::{holds, within};
+
+#[test]
+fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    let break_network = |stage: &Stage, is_broken| {
+        let containerd = stage.containerd.as_ref().expect("it runs");
+        containerd.break_network(is_broken);
+    };
+    break_network(&stage, true);
+    let mut once = pod("once", &[container("main", "exit", json!({}))]);
+    once["spec"]["restartPolicy"] = "Never".into();
+    stage.plane.apply(&once.to_string());
+    within(PATIENCE, "five attempts and a warning", || {
+        let pod = get(&stage.plane, &["pod/once"])?;
+        assert_eq!(pod["status"]["phase"], "Pending", "{pod}");
+        let events = done(
+            &stage.plane,
+            &["events", "--for=pod/once", "--types=Warning"],
+        );
+        let is_shown = events.contains("FailedCreatePodSandBox") && events.contains("network");
+        let attempts = stage
+            .site
+            .daemon("n1")
+            .said()
+            .matches("backing off")
+            .count();
+        holds(is_shown && attempts >= 5, || events)
+    });
+    break_network(&stage, false);
+    stage.until("pod/once", "to succeed", |pod| {
+        pod["status"]["phase"] == "Succeeded"
+    });
+}
+
+/// A pod that ignores SIGTERM, with a variable from the Secret `keys`, the ConfigMap `settings` in
+/// `/settings`, and its token, its label `step` and the ConfigMap `gone` together in `/mixed`.
+fn pod_with_sources() -> Value {
+    let script = "trap '' TERM; until [ -e /tmp/exit ]; do sleep 0.2; done; exit 1";
+    let mut main = container("main", script, json!({}));
+    main["envFrom"] = json!([{ "secretRef": { "name": "keys" } }]);
+    main["volumeMounts"] = json!([
+        { "name": "mixed", "mountPath": "/mixed" },
+        { "name": "settings", "mountPath": "/settings" },
+    ]);
+    let label = json!({ "path": "step", "fieldRef": { "fieldPath": "metadata.labels['step']" } });
+    let sources = json!([
+        { "configMap": { "name": "gone", "items": [{ "key": "old", "path": "deep/old" }] } },
+        { "serviceAccountToken": { "path": "token", "expirationSeconds": 86_400 } },
+        { "downwardAPI": { "items": [label] } },
+    ]);
+    let mut user = pod("user", &[main]);
+    user["spec"]["terminationGracePeriodSeconds"] = 600.into();
+    user["spec"]["volumes"] = json!([
+        { "name": "mixed", "projected": { "sources": sources } },
+        { "name": "settings", "configMap": { "name": "settings" } },
+    ]);
+    user
+}
+
+#[test]
+fn each_source_of_a_running_pod_is_refreshed_by_itself() {
+    let Some(mut stage) = Stage::new() else {
+        return;
+    };
+    let kubectl = |stage: &Stage, line: &str| done(&stage.plane, &Vec::from_iter(line.split(' ')));
+    let read = |stage: &Stage, script: &str, is_it: &dyn Fn(&str) -> bool| {
+        within(PATIENCE, script, || {
+            let said = stage
+                .plane
+                .kubectl(&["exec", "user", "--", "sh", "-c", script]);
+            let text = String::from_utf8_lossy(&said.stdout).trim().to_owned();
+            holds(said.status.success() && is_it(&text), || {
+                format!("{said:?}")
+            })
+            .map(|()| text)
+        })
+    };
+    let all = "cat /mixed/step /mixed/deep/old /settings/color; echo $door";
+    stage.plane.apply(SETTINGS);
+    kubectl(&stage, "create configmap gone --from-literal=old=-kept-");
+    stage.run(&pod_with_sources());
+    let token = read(&stage, "cat /mixed/token", &|it| !it.is_empty());
+
+    kubectl(&stage, "delete configmap/gone secret/keys");
+    stage
+        .plane
+        .apply(&SETTINGS.replace("blue", "red-").replace("keys", "other"));
+    // A change of the pod spares the wait for the periodic refresh.
+    kubectl(&stage, "label pod/user step=1");
+    read(&stage, all, &|it| it == "1-kept-red-s3cret");
+
+    // A new process has nothing cached, and renews all tokens.
+    stage.site.restart("kube");
+    read(&stage, "cat /mixed/token", &|it| it != token);
+    // The container may end before the command does.
+    let _ended = (stage.plane).kubectl(&["exec", "user", "--", "touch", "/tmp/exit"]);
+    stage.until("pod/user", "to restart", |pod| {
+        is_running(pod) && first(pod)["restartCount"] == 1
+    });
+    read(&stage, all, &|it| it == "1-kept-red-s3cret");
+
+    kubectl(&stage, "delete pod/user --wait=false");
+    kubectl(&stage, "label pod/user step=2 --overwrite");
+    read(&stage, all, &|it| it == "2-kept-red-s3cret");
+    a_shortened_token_is_renewed_by_its_granted_lifetime(&stage);
+    kubectl(&stage, "delete pod/user --grace-period=1");
+}
+
+/// The pod asks for a day, and the API server grants two hours.
+fn a_shortened_token_is_renewed_by_its_granted_lifetime(stage: &Stage) {
+    let pod = get(&stage.plane, &["pod/user"]).expect("the pod");
+    let pod = serde_json::from_value(pod).expect("a pod");
+    let mut config = Config::new(Vec::new(), "kubernetes");
+    config.kubeconfig = Some(stage.plane.kubeconfig());
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let objects = runtime.block_on(Box::pin(async {
+        let gatherer = Gatherer::new(config.client().await.expect("a client"));
+        gatherer.gather(&pod, &BTreeMap::new()).await
+    }));
+    let long = objects.tokens.iter().find(|it| it.0.good_for == 86_400);
+    let left = long.expect("a token").1.renew_at - Instant::now();
+    assert!((90..=96).contains(&(left.as_secs() / 60)), "{left:?}");
+}
