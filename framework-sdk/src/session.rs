@@ -230,6 +230,12 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
+    /// A run that is not over, or whose end the broker does not yet know to be acknowledged.
+    #[must_use]
+    pub fn unacknowledged_run(&self, run: &RunId) -> Option<RunInfo> {
+        self.core.view().unacknowledged_run(run).cloned()
+    }
+
     /// A claim as the broker has it.
     #[must_use]
     pub fn claim(&self, id: &str) -> Option<ClaimInfo> {

@@ -130,6 +130,10 @@ impl View {
             .map(|run| &run.info)
     }
 
+    pub(crate) fn unacknowledged_run(&self, run: &RunId) -> Option<&RunInfo> {
+        self.runs.get(run).map(|run| &run.info)
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let mut runs: Vec<&RunInfo> = self.live_runs().collect();
         runs.sort_unstable_by(|a, b| a.run.cmp(&b.run));

@@ -51,7 +51,7 @@ impl Run {
             Some(end) => {
                 let ended = end_from_wire(&end);
                 self.progress.end = Some(end);
-                self.publish();
+                self.publish_last().await;
                 ended
             }
             None => self.end(halt).await,

@@ -28,9 +28,13 @@ const ORPHANS: Duration = Duration::from_secs(15);
 /// A pod that was put on a node has failed once there has been no room for so long.
 const SURELY: Duration = Duration::from_secs(5);
 
+/// While the end of a run is on its way from the broker, or its acknowledgement to the broker.
+const RECHECK: Duration = Duration::from_secs(1);
+
 /// Looks after all of them.
 pub(crate) async fn run(shared: &Arc<Shared>) {
-    shared.until_known().await;
+    // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
+    shared.until_begun().await;
     tokio::join!(looks::run(shared), orphans(shared), old_supplies(shared));
 }
 
@@ -63,7 +67,7 @@ pub(crate) async fn look_at(shared: &Arc<Shared>, uid: &str) -> Result<(), Strin
         return without_pod(shared, uid).await;
     };
     let update = shared.reported(uid);
-    let Some(node) = node_of(&pod).filter(|node| shared.is_ours(node)) else {
+    let Some(node) = shared.own_node_of(&pod) else {
         return match update {
             Some(update) => unbound(shared, &pod, &update).await,
             None => Ok(()),
@@ -102,6 +106,15 @@ async fn keep_up(
 ) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let (run, standing) = shared.run_of(uid).map_err(|error| error.to_string())?;
+    // The run may have ended since `update` was read.
+    let is_unrecorded = || {
+        let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_over(pod);
+        let is_unrecorded = !has_end && shared.is_ending(uid);
+        if is_unrecorded {
+            shared.again_in(uid, RECHECK);
+        }
+        is_unrecorded
+    };
     if pod.metadata.deletion_timestamp.is_some() {
         return match standing {
             Some(info) => {
@@ -114,7 +127,7 @@ async fn keep_up(
                 }
             }
             // How it ended is about to be heard, and is written before the pod goes.
-            None if update.is_none() && shared.is_ending(uid) && !is_over(pod) => Ok(()),
+            None if is_unrecorded() => Ok(()),
             None => remove(shared, pod).await,
         };
     }
@@ -128,7 +141,7 @@ async fn keep_up(
             Ok(())
         };
     }
-    let is_done = update.is_some() || is_over(pod) || shared.is_ending(uid);
+    let is_done = update.is_some() || is_over(pod) || is_unrecorded();
     if is_done {
         return Ok(());
     }
@@ -170,7 +183,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
     // Whoever binds it now is done before it is said that it waits on.
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let _one_at_a_time = shared.door(uid).await;
-    let is_here = |pod: &Pod| node_of(pod).is_some_and(|node| shared.is_ours(node));
+    let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
     if shared.pod(uid).is_some_and(|pod| is_here(&pod)) {
         shared.book().again(uid.to_owned());
         return Ok(());
@@ -192,7 +205,7 @@ async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), 
 /// The pod is gone from the API server: so goes what ran for it.
 async fn without_pod(shared: &Shared, uid: &str) -> Result<(), String> {
     if let Some(update) = shared.reported(uid) {
-        if let Some(info) = shared.session.run(&update.run())
+        if let Some(info) = shared.session.unacknowledged_run(&update.run())
             && is_there(shared, &info).await?
         {
             return Err("the watch does not know it yet".to_owned());

@@ -49,8 +49,8 @@ pub(crate) struct Shared {
     seen: Mutex<Option<Instant>>,
     /// The newest attempt of each pod that has ever had a run here.
     attempts: Mutex<BTreeMap<String, u32>>,
-    /// The newest status of each pod's run that Kubernetes does not know yet.
-    reports: Mutex<BTreeMap<String, TaskUpdate>>,
+    /// The newest status of each pod's run that Kubernetes does not know yet, and when it came.
+    reports: Mutex<BTreeMap<String, (TaskUpdate, Instant)>>,
     /// Nodes that are ours, those whose agents are away included.
     ours: Mutex<BTreeSet<String>>,
     /// What pods are told of their nodes.
@@ -211,11 +211,6 @@ impl Shared {
         self.known.send_replace(true);
     }
 
-    /// Waits until it is known which runs there are: before that a pod's run seems to be missing.
-    pub(crate) async fn until_known(&self) {
-        until(&self.known).await;
-    }
-
     /// The newest run of a pod on a node of ours, also when it is over.
     pub(crate) fn newest_run(&self, uid: &str) -> Option<RunId> {
         let known = locked(&self.attempts).get(uid).copied();
@@ -229,10 +224,22 @@ impl Shared {
         Some(RunId::new(TaskId::new(uid).ok()?, attempt?))
     }
 
+    /// A pod's newest run, until its end is acknowledged.
+    fn unacknowledged_run(&self, uid: &str) -> Option<RunInfo> {
+        self.session.unacknowledged_run(&self.newest_run(uid)?)
+    }
+
     /// Says whether a pod's run is over and that has not been acknowledged yet.
     pub(crate) fn is_ending(&self, uid: &str) -> bool {
-        let info = self.newest_run(uid).and_then(|run| self.session.run(&run));
+        let info = self.unacknowledged_run(uid);
         info.is_some_and(|info| info.phase.is_terminal())
+    }
+
+    /// The node that a pod is bound to, if it is ours. The pod's run proves that even while the
+    /// Node object is missing.
+    pub(crate) fn own_node_of<'a>(&self, pod: &'a Pod) -> Option<&'a str> {
+        let of_run = || Self::node_of(&self.unacknowledged_run(pod.metadata.uid.as_deref()?)?);
+        node_of(pod).filter(|node| self.is_ours(node) || of_run().as_deref() == Some(node))
     }
 
     /// Notes that a run is to end within these seconds; `false` = it was told so before.
@@ -430,8 +437,8 @@ impl Shared {
             self.pods_changed.notify_one();
             return;
         }
-        let newest = locked(&self.reports).insert(uid.clone(), update.clone());
-        if let Some(before) = newest
+        let newest = locked(&self.reports).insert(uid.clone(), (update.clone(), Instant::now()));
+        if let Some((before, _)) = newest
             && before.run() != update.run()
         {
             // Of an earlier attempt nobody wants to know any more.
@@ -443,14 +450,20 @@ impl Shared {
 
     /// What Kubernetes has to be told of a pod.
     pub(crate) fn reported(&self, uid: &str) -> Option<TaskUpdate> {
-        locked(&self.reports).get(uid).cloned()
+        locked(&self.reports).get(uid).map(|it| it.0.clone())
+    }
+
+    /// How long that has been waiting.
+    pub(crate) fn reported_for(&self, uid: &str) -> Duration {
+        let since = locked(&self.reports).get(uid).map(|it| it.1);
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// It was told, or need not be. A newer status stays.
     pub(crate) fn told(&self, update: &TaskUpdate) {
         let uid = update.task.as_str();
         let mut reports = locked(&self.reports);
-        let is_newest = reports.get(uid).is_some_and(|newest| {
+        let is_newest = reports.get(uid).is_some_and(|(newest, _)| {
             newest.run() == update.run() && newest.sequence == update.sequence
         });
         if is_newest {

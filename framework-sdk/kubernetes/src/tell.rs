@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Patch, PatchParams};
 use mete_sdk::node::groups::GroupState;
-use mete_sdk::{AgentCondition, RunId, TaskUpdate};
+use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::book::{is_over, node_of, place_of};
@@ -16,7 +16,10 @@ use crate::pod::{NodeFacts, Sizing, Told, news_of, status_of};
 use crate::shared::{Shared, locked};
 
 /// For an agent to say how the containers of a group have ended.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// For an agent that is restarting. After that, the broker's status alone decides the pod's.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What nobody acts upon is written after this time, together with what has come meanwhile: each
 /// write is told to everybody who watches pods.
@@ -29,7 +32,7 @@ const KEPT: [&str; 2] = ["podIPs", "hostIPs"];
 /// that runs are told a moment later.
 ///
 /// # Errors
-/// The API server did not take it.
+/// The API server did not take it, or the agent does not yet say how the containers ended.
 pub(crate) async fn tell(
     shared: &Arc<Shared>,
     pod: &Pod,
@@ -44,7 +47,11 @@ pub(crate) async fn tell(
     let is_end = update.is_some_and(TaskUpdate::is_terminal);
     let mut group = shared.group(&run);
     if is_end && !is_over(pod) && group.as_ref().is_none_or(|group| !group.over) {
-        group = last_state(shared, &run).await.or(group);
+        match last_state(shared, &run).await {
+            Ok(last) => group = last.or(group),
+            Err(why) if shared.reported_for(uid) < AGENT_TIMEOUT => return Err(why),
+            Err(why) => tracing::warn!(%run, why, "recording a pod's end without its agent"),
+        }
     }
     // Why it is over comes through the masters, a moment later.
     let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
@@ -91,28 +98,33 @@ pub(crate) async fn tell(
     Ok(())
 }
 
-/// How the containers of a run that is over have ended, by its agent.
-async fn last_state(shared: &Shared, run: &RunId) -> Option<GroupState> {
-    let info = shared.session.run(run)?;
+/// Asks the agent how the containers of an ended run have ended. `None`: it will never say.
+///
+/// # Errors
+/// The agent does not answer now.
+async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, String> {
+    let Some(info) = shared.session.unacknowledged_run(run) else {
+        return Ok(None);
+    };
     let address = shared.agent_of(&info);
-    if info.agent_condition != AgentCondition::Ready || address.is_empty() {
-        return None;
+    if info.agent_condition == AgentCondition::Gone || address.is_empty() {
+        return Ok(None);
     }
-    let framework = shared.session.framework_id()?;
+    let framework = shared.session.framework_id().ok_or("no session")?;
     let mut groups = shared.session.node(&address).group(&framework, run);
     let last = async {
         loop {
             match groups.next().await {
                 Ok(Some(state)) if !state.over => {}
-                Ok(state) => return state,
-                Err(error) => {
-                    tracing::debug!(%error, %run, "its agent does not say how it ended");
-                    return None;
-                }
+                Ok(state) => return Ok(state),
+                Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
+                Err(error) => return Err(error.to_string()),
             }
         }
     };
-    tokio::time::timeout(PATIENCE, last).await.ok().flatten()
+    let answer = tokio::time::timeout(CALL_TIMEOUT, last).await;
+    let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
+    answer.map_err(|why| format!("agent {address} does not say how the pod ended: {why}"))
 }
 
 /// Says whether others wait for what has changed: the pod's phase, whether it can be reached, and

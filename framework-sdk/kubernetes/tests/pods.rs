@@ -10,8 +10,9 @@ use mete_kubernetes::pod::{
     supplies_of, task_of, wants_of,
 };
 use mete_sdk::model::container::{GroupNetwork, Restart, Source};
-use mete_sdk::model::{Bytes, ContainerGroup, MilliCpu, Span};
+use mete_sdk::model::{Bytes, ContainerGroup, MilliCpu, Span, StatusSource, Timestamp};
 use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState};
+use mete_sdk::{Exit, TaskId, TaskPhase, TaskUpdate};
 
 fn pod(text: &str) -> Pod {
     serde_saphyr::from_str(text).expect("a pod")
@@ -524,4 +525,68 @@ fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
     pod.status = Some(failed);
     let later = status(&pod, running(), false, 9_000_000);
     assert_eq!(later.phase.as_deref(), Some("Failed"), "an end stays");
+}
+
+#[test]
+fn a_failed_sidecar_does_not_fail_its_pod() {
+    let pod = with_spec(
+        "restartPolicy: Never
+initContainers: [{name: side, restartPolicy: Always}]
+containers: [{name: a}]",
+    );
+    for (over, phase) in [(false, "Running"), (true, "Succeeded")] {
+        let heard = vec![short("side", "e143"), short("a", "e0")];
+        let found = status(&pod, heard, over, 2_000_000).phase;
+        assert_eq!(found.as_deref(), Some(phase));
+    }
+}
+
+#[test]
+fn without_the_agent_only_exit_codes_that_follow_from_the_end_are_reported() {
+    use TaskPhase::{Failed, Finished, Lost};
+    // The containers as last reported, the end of the run, and the pod's phase and exit codes.
+    for (known, (phase, exit), expected) in [
+        (&["r"][..], (Finished, Some(0)), "Succeeded 0"),
+        (&["w", "e1"], (Finished, Some(0)), "Succeeded 0 0"),
+        (&["r"], (Failed, Some(42)), "Failed 42"),
+        (&["r", "e0"], (Failed, Some(42)), "Failed unknown 0"),
+        (&["r"], (Lost, None), "Failed unknown"),
+    ] {
+        let names = &["a", "b"][..known.len()];
+        let containers = names.join("}, {name: ");
+        let mut pod = with_spec(&format!("containers: [{{name: {containers}}}]"));
+        let heard = names.iter().zip(known).map(|(name, it)| short(name, it));
+        pod.status = Some(status(&pod, heard.collect(), false, 2_000_000));
+        let update = TaskUpdate {
+            task: TaskId::new("u-1").expect("a name"),
+            attempt: 1,
+            sequence: 3,
+            phase,
+            reason: None,
+            message: String::new(),
+            source: StatusSource::Agent,
+            at: Timestamp(3_000_000),
+            exit: exit.map(Exit::Code),
+            usage: None,
+            coalesced: false,
+            agent: None,
+            claim: None,
+        };
+        let told = Told {
+            group: None,
+            update: Some(&update),
+            lacks: None,
+            node: &node(),
+            now_ms: 4_000_000,
+        };
+        let status = status_of(&pod, &told);
+        let ends = status.container_statuses.into_iter().flatten();
+        let codes = ends.map(|it| it.state.and_then(|it| it.terminated).expect("an end"));
+        let codes = codes.map(|end| match end.reason.as_deref() {
+            Some("ContainerStatusUnknown") => "unknown".to_owned(),
+            Some(_) | None => end.exit_code.to_string(),
+        });
+        let found: Vec<String> = status.phase.into_iter().chain(codes).collect();
+        assert_eq!(found.join(" "), expected);
+    }
 }

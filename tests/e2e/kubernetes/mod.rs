@@ -9,6 +9,7 @@ mod claims;
 
 mod machines;
 mod outages;
+mod outcomes;
 mod retries;
 mod rights;
 mod sharing;

@@ -20,6 +20,7 @@ mod life;
 mod network;
 mod news;
 mod objects;
+mod outcome;
 mod pinning;
 mod quantity;
 mod resources;

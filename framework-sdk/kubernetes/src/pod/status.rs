@@ -16,6 +16,7 @@ use mete_sdk::model::{Code, TaskPhase};
 use mete_sdk::node::groups::{ContainerPhase, ContainerState as Heard, GroupState};
 
 use super::guests::guests;
+use super::outcome::Outcome;
 use super::resources::stays;
 use super::{Missing, NodeFacts, note};
 
@@ -29,7 +30,7 @@ const DEVICES: &str = "mete/DevicesHealthy";
 const DISRUPTED: &str = "DisruptionTarget";
 
 /// How container runtimes write that a signal was the end.
-const BY_SIGNAL: i32 = 128;
+pub(super) const BY_SIGNAL: i32 = 128;
 
 /// Why a container waits of which nothing else is known.
 const CREATING: &str = "ContainerCreating";
@@ -62,12 +63,16 @@ pub fn status_of(pod: &Pod, told: &Told<'_>) -> PodStatus {
     let Some(spec) = &pod.spec else {
         return before;
     };
-    let (mut steps, mut containers, guests) = statuses(spec, told, &before);
+    let (mut steps, mut containers, mut guests) = statuses(spec, told, &before);
     if told.group.is_some() {
         count_earlier_runs(pod, steps.iter_mut().chain(&mut containers));
     }
     let ending = told.update.filter(|update| update.is_terminal());
-    let is_over = ending.is_some() || told.group.is_some_and(|group| group.over);
+    let is_final = told.group.is_some_and(|group| group.over);
+    if let Some(update) = ending {
+        Outcome { update, is_final }.complete(spec, [&mut steps, &mut containers, &mut guests]);
+    }
+    let is_over = ending.is_some() || is_final;
     let was_over = matches!(before.phase.as_deref(), Some("Succeeded" | "Failed"));
     let phase = match &before.phase {
         Some(phase) if was_over => phase.clone(),
@@ -318,7 +323,9 @@ fn phase(
         };
     }
     let never = spec.restart_policy.as_deref() == Some("Never");
-    if never && steps.iter().any(has_failed) {
+    // A sidecar is restarted, or stopped at the end; its exit code decides nothing.
+    let mut init = spec.init_containers.iter().flatten().zip(steps);
+    if never && init.any(|(step, status)| !stays(step) && has_failed(status)) {
         return "Failed";
     }
     let was_there = |status: &&ContainerStatus| {
@@ -404,7 +411,8 @@ fn conditions(pod: &Pod, spec: &PodSpec, told: &Told<'_>, all: Statuses<'_>) -> 
     let mut conditions = before.unwrap_or_default();
     let has_sandbox = told
         .group
-        .is_some_and(|group| group.ready_ms > 0 && !group.over);
+        .is_some_and(|group| group.ready_ms > 0 && !group.over)
+        && !told.update.is_some_and(TaskUpdate::is_terminal);
     let is_initialized = phase == "Succeeded" || is_initialized(spec, steps);
     let is_open = |status: &&ContainerStatus| ended(status).is_none_or(|end| end.exit_code != 0);
     let incomplete = names(steps.iter().filter(is_open));
