@@ -418,6 +418,7 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
         });
     }
     let agent = AgentView {
+        overhead: Default::default(),
         free: total.clone(),
         total,
         schedulable: true,
@@ -495,6 +496,7 @@ fn machine(numbers: &mut Numbers) -> AgentView {
     free.cpu.0 = share(total.cpu.0).saturating_add(numbers.below(8).saturating_mul(125));
     free.memory.0 = share(total.memory.0).saturating_add(numbers.below(64) << 24);
     AgentView {
+        overhead: Default::default(),
         total,
         free,
         schedulable: true,

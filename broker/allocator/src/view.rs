@@ -43,8 +43,10 @@ use mete_model::{
 /// One agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentView {
-    /// What it has in all.
+    /// The most that a claim can get there: all that it has except its overhead.
     pub total: Resources,
+    /// What runs that are never preempted hold. Roles are charged for it, so it is capacity.
+    pub overhead: mete_model::quota::Charge,
     /// total − granted − offered; never below zero.
     pub free: Resources,
     /// Ready, and back since this leader took over.

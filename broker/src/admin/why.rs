@@ -7,6 +7,7 @@
 mod claim;
 pub(super) mod constraints;
 mod others;
+mod overhead;
 pub(super) mod preemption;
 mod quota;
 mod task;
@@ -185,6 +186,7 @@ pub(super) fn of_waiting(
     if let Some(explanation) = explanation {
         detail = constraints::named(detail, claim, explanation);
     }
+    let detail = overhead::named(detail, code, claim, state);
     let mut first = reason(code.as_str(), layer(code), detail);
     let bound = waiting.bound.as_ref();
     first.amounts = quota::arithmetic(short, bound);

@@ -400,8 +400,17 @@ fn agent_view(facts: Facts<'_>, id: AgentId) -> Option<AgentView> {
     if let Some(offered) = facts.book.offered_of_agent(id) {
         free.saturating_subtract(offered);
     }
+    let mut total = agent.inventory.total.clone();
+    let mut overhead = Charge::default();
+    for run in facts.state.overhead_on(id) {
+        // Only what the agent still has: it may have shrunk below its grants.
+        overhead.add(&Charge::of(&total));
+        total.saturating_subtract(&run.resources);
+        overhead.subtract(&Charge::of(&total));
+    }
     Some(AgentView {
-        total: agent.inventory.total.clone(),
+        total,
+        overhead,
         free,
         schedulable: is_active && (facts.agent_is_here)(id),
         active: is_active,

@@ -24,6 +24,7 @@ mod many_runs;
 mod names;
 mod odd_input;
 mod offers;
+mod overhead;
 mod pair;
 mod plans;
 mod queues;

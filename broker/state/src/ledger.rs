@@ -26,6 +26,8 @@ pub(crate) struct Holdings {
     pub(crate) free: Resources,
     /// Runs whose phase is not terminal.
     pub(crate) runs: BTreeSet<(FrameworkId, RunId)>,
+    /// Those of them that are node overhead.
+    pub(crate) overhead: BTreeSet<(FrameworkId, RunId)>,
 }
 
 impl Holdings {
@@ -233,6 +235,9 @@ impl Ledger {
             let holdings = Arc::make_mut(holdings);
             holdings.granted.add(&run.resources);
             holdings.runs.insert((run.framework, run.id.clone()));
+            if run.is_overhead() {
+                holdings.overhead.insert((run.framework, run.id.clone()));
+            }
             if holdings.free.subtract(&run.resources).is_err() {
                 // Booked beyond what is there: only when a snapshot of a shrunk agent is read.
                 holdings.refresh();
@@ -283,7 +288,9 @@ impl Ledger {
         if let Some(holdings) = self.agents.get_mut(&run.agent) {
             let holdings = Arc::make_mut(holdings);
             holdings.granted.saturating_subtract(&run.resources);
-            holdings.runs.remove(&(run.framework, run.id.clone()));
+            let key = (run.framework, run.id.clone());
+            holdings.runs.remove(&key);
+            holdings.overhead.remove(&key);
             holdings.refresh();
         }
         if let Some(count) = self.bands.get_mut(&run.terms.band) {

@@ -7,9 +7,10 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use mete_model::quota::{RoleExtras, RoleQuota, RootQuota, TicketId};
+use mete_model::task::{KILL_GRACE, NODE_OVERHEAD};
 use mete_model::{
     AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, NodeKey, Resources, RolePath,
-    RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp, task::KILL_GRACE,
+    RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp,
 };
 
 use crate::command::{AgentCondition, FrameworkSettings};
@@ -270,6 +271,12 @@ pub struct Run {
 }
 
 impl Run {
+    /// Whether its framework launched it as [overhead of its node](NODE_OVERHEAD).
+    #[must_use]
+    pub fn is_overhead(&self) -> bool {
+        self.labels.get(NODE_OVERHEAD).is_some()
+    }
+
     /// Statuses that the framework has not acknowledged, in order.
     pub fn unacknowledged(&self) -> impl Iterator<Item = &Status> {
         self.statuses

@@ -555,6 +555,13 @@ impl State {
         names.into_iter().flatten()
     }
 
+    /// The live runs on an agent that are node overhead.
+    pub fn overhead_on(&self, agent: AgentId) -> impl Iterator<Item = &Run> {
+        let names = self.ledger.holdings(agent).into_iter();
+        let names = names.flat_map(|holdings| &holdings.overhead);
+        names.filter_map(|(framework, run)| self.run(*framework, run))
+    }
+
     // Frameworks and roles.
 
     /// All frameworks that are not torn down, by id.

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use kube::api::PostParams;
+use mete_sdk::model::task::NODE_OVERHEAD;
 use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, TaskPhase};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -32,6 +33,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Grants that follow one another within this time leave together: one write of the masters, one
 /// round of their allocator. The scheduler does not wait for a bind before its next pod.
 const TOGETHER: Duration = Duration::from_millis(100);
+
+/// The PriorityClass of pods that their node cannot do without.
+const NODE_CRITICAL: &str = "system-node-critical";
 
 /// Labels of a pod's run: where the pod is found.
 pub(crate) const NAMESPACE: &str = "namespace";
@@ -252,7 +256,12 @@ async fn begin(
         .places()
         .take(run, node, &chosen.shape, &chosen.devices);
     let spot = spot.map_err(|obstacle: Obstacle| obstacle.to_string())?;
-    let launch = Launch::new(run.clone(), Arc::new(task.run));
+    let mut launch = Launch::new(run.clone(), Arc::new(task.run));
+    let class = pod.spec.as_ref().map(|spec| &spec.priority_class_name);
+    if class.and_then(Option::as_deref) == Some(NODE_CRITICAL) {
+        let (name, value) = (NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
+        launch.labels.insert(name, value);
+    }
     let grant = Grant::new(shared.role_of(namespace)).map_err(|error| error.to_string())?;
     let grant = grant.launch(spot, claim, launch);
     let (tell, told) = watch::channel(None);

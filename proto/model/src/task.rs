@@ -211,6 +211,11 @@ pub const KILL_GRACE: Span = Span::seconds(10);
 /// All stages before Running together, when the spec does not say otherwise.
 pub const LAUNCH_TIMEOUT: Span = Span::minutes(10);
 
+/// A launch label that marks a run as overhead of its node, such as a network daemon. The run is
+/// never preempted, and no claim can count on what it holds. Its role is still charged. The label
+/// has no effect in a [`TaskSpec`], which users may write.
+pub const NODE_OVERHEAD: &str = "mete/node-overhead";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -88,7 +88,9 @@ impl View {
 
     /// Counts an agent in or out of sums and orders.
     fn count_agent(&mut self, (id, slot): (AgentId, usize), agent: &AgentView, comes: bool) {
-        let total = self.kinds.pairs(&Charge::of(&agent.total));
+        let mut total = Charge::of(&agent.total);
+        total.add(&agent.overhead);
+        let total = self.kinds.pairs(&total);
         let classes = classes_of(&agent.total);
         let group = self.groups.entry(classes.clone()).or_default();
         let entry = |free: Free| Entry {

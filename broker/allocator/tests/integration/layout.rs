@@ -67,6 +67,7 @@ fn world_on(topology: Topology, cores: &str, shape: Shape) -> View {
     let mut view = View::new();
     let (agent, role) = (reference::agent_id(0), RolePath::new("a").expect("a role"));
     let seen = AgentView {
+        overhead: Default::default(),
         total: free("0-7"),
         free: free(cores),
         schedulable: true,
@@ -188,6 +189,7 @@ fn a_reason_for_missing_pages_names_the_agent_with_the_most() {
         let mut view = world("0-7", shape);
         for (number, (total, free)) in (0..).zip([(0, 0), (200, free_pages), (100, 100)]) {
             let agent = AgentView {
+                overhead: Default::default(),
                 total: with(total),
                 free: with(free),
                 schedulable: true,

@@ -37,6 +37,7 @@ fn view(agents: &Agents) -> View {
             ..Resources::default()
         };
         let agent = AgentView {
+            overhead: Default::default(),
             free: total.clone(),
             total,
             schedulable: true,

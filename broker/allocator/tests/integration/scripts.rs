@@ -158,6 +158,7 @@ impl Script {
         args.reject_next().map_err(|error| error.to_string())?;
         self.view.patch(Change::Site(id, Some(site)));
         let agent = AgentView {
+            overhead: Default::default(),
             free: total.clone(),
             total,
             schedulable,

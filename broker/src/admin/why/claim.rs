@@ -8,7 +8,8 @@ use mete_state::{ClaimRecord, Run, State};
 
 use super::preemption::{self, Finding};
 use super::{
-    constraints, detail_of, help, helps, layer, present, quota, reason, response, sentence,
+    constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
+    sentence,
 };
 use crate::admin::Problem;
 use crate::admin::rows::framework_name;
@@ -186,6 +187,7 @@ fn told(
     {
         first.detail = constraints::named(first.detail, &record.claim, explanation);
     }
+    first.detail = overhead::named(first.detail, code, &record.claim, state);
     let bound = known.record.as_ref().and_then(|it| it.bound.as_ref());
     first.amounts = quota::arithmetic(short.as_ref(), bound);
     first.since_ms = known.record.as_ref().map_or(0, |record| record.since.0);

@@ -129,7 +129,8 @@ impl<'a> Survey<'a> {
             };
             let place = self.agents.len();
             let mut ending = Vec::new();
-            for run in state.runs_on(agent.id) {
+            // The planner cannot choose what it is not told of.
+            for run in state.runs_on(agent.id).filter(|run| !run.is_overhead()) {
                 let Some(role) = self.roles.place(run.role.as_str()) else {
                     continue;
                 };

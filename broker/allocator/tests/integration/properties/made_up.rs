@@ -82,6 +82,7 @@ pub(crate) fn agent(bytes: &[u8; 8]) -> AgentView {
         ..Resources::default()
     });
     AgentView {
+        overhead: Default::default(),
         total,
         free,
         schedulable: !bytes[7].is_multiple_of(8),

@@ -241,6 +241,7 @@ fn contest(claims: &[(u8, u8, u8, u8)], weights: [u8; 3], frameworks: u8) -> Vie
         ..Resources::default()
     };
     let agent = AgentView {
+        overhead: Default::default(),
         free: total.clone(),
         total,
         schedulable: true,

@@ -111,6 +111,7 @@ fn alone(view: &View, framework: FrameworkId, id: &ClaimId) -> View {
 /// One more agent with nothing on it.
 fn with_node(view: &mut View, amount: u64) {
     let agent = AgentView {
+        overhead: Default::default(),
         total: cpu(amount),
         free: cpu(amount),
         schedulable: true,

@@ -107,6 +107,7 @@ impl World {
     pub(crate) fn adds(&mut self, amount: u64) {
         let number = u32::try_from(self.view.agents().count()).unwrap();
         let agent = AgentView {
+            overhead: Default::default(),
             total: cpu(amount),
             free: cpu(amount),
             schedulable: true,

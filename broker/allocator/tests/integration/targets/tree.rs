@@ -127,6 +127,7 @@ pub(crate) fn cluster(amount: u64, classes: &[(&str, u32)], roles: &[Role]) -> V
         });
     }
     let agent = AgentView {
+        overhead: Default::default(),
         free: total.clone(),
         total,
         schedulable: true,
