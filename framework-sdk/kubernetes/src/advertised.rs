@@ -8,9 +8,10 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt as _};
 use mete_sdk::model::DeviceWant;
 
+use crate::demand;
 use crate::dra::own_shape;
 use crate::nodes::MANAGER;
-use crate::pod::resource_of;
+use crate::pod::class_of;
 use crate::shared::{Shared, locked};
 
 /// Says whether this is known to be one.
@@ -28,20 +29,23 @@ pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
         return;
     }
     let nodes: Api<Node> = Api::all(shared.client.clone());
-    let Ok(node) = nodes.get(node).await else {
-        return;
-    };
-    let others = node
-        .managed_fields()
-        .iter()
-        .filter(|it| it.manager.as_deref() != Some(MANAGER));
+    if let Ok(node) = nodes.get(node).await {
+        note(shared, &node);
+    }
+}
+
+/// Notes the ones that a node of ours has.
+pub(crate) fn note(shared: &Shared, node: &Node) {
+    let others = node.managed_fields().iter();
+    let others = others.filter(|it| it.manager.as_deref() != Some(MANAGER));
     let written = others.filter_map(|it| it.fields_v1.as_ref()?.0.pointer("/f:status/f:capacity"));
-    for want in wants {
-        let field = format!("f:{}", resource_of(&want.class));
-        if written.clone().any(|fields| fields.get(&field).is_some()) {
-            locked(&shared.advertised).insert(want.class);
-            locked(&shared.claims).clear();
-            shared.demand_changed.notify_one();
+    let fields = written
+        .filter_map(|it| it.as_object())
+        .flat_map(|it| it.keys());
+    for class in fields.filter_map(|field| class_of(field.strip_prefix("f:")?).ok()) {
+        let is_new = locked(&shared.advertised).insert(class);
+        if is_new {
+            demand::invalidate(shared);
         }
     }
 }

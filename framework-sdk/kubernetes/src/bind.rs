@@ -177,6 +177,7 @@ fn names_of(granted: &Resources) -> Option<String> {
 /// As [`bind`].
 pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let _binding = demand::Binding::new(shared, uid, node);
     advertised::learn(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
     let mut last = format!("{}: others were quicker on this node", Code::NamesTaken);
@@ -251,7 +252,7 @@ async fn begin(
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }
-    let claim = demand::claim_of(shared, pod, &chosen.demand).await;
+    let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
     let spot = shared
         .places()
         .take(run, node, &chosen.shape, &chosen.devices);

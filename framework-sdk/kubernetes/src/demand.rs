@@ -2,22 +2,25 @@
 //!
 //! So quota, reclaim and `mete why` work for them as for all others. A claim is named after what it
 //! asks for: the next process of this framework finds it again, with the time that it has waited.
+//! It covers the nodes where the scheduler would put its pods if there were room, and it changes in
+//! place as those do. Pods without such a node have no claim, so nothing is preempted for them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
+use kube::Client;
 use mete_sdk::model::ClaimId;
 use mete_sdk::model::container::RUNTIME;
-use mete_sdk::model::text::is_word;
 use mete_sdk::{Claim, Result, Shape};
 
-use crate::book::is_waiting;
+use crate::advertised;
+use crate::book::{is_over, is_waiting};
 use crate::dra::{demand_of, has_claims};
 use crate::lives::is_to_admit;
-use crate::node::PREFIX;
-use crate::pod::unsupported;
+use crate::placement::{self, Cluster, Pace, Rules, anti_affinity_terms, constraints};
+use crate::pod::{resource_of, shape_of, unsupported};
 use crate::shared::{Shared, locked, rest};
 
 /// The scheduler that asks us, if a pod names none.
@@ -29,32 +32,75 @@ const TOGETHER: Duration = Duration::from_millis(50);
 /// After a failure.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// In front of `zone` and `region`.
-const TOPOLOGY: &str = "topology.kubernetes.io/";
-
 /// All names of ours begin so.
 const NAME: &str = "pods-";
 
-/// The claim of each pod that waits and its name, with the pod as it was when that was worked out.
-pub(crate) type Known = HashMap<String, (Arc<Pod>, Option<(String, Claim)>)>;
+/// What a pod asks for. Pods with the same `id` share a claim.
+#[derive(Debug)]
+struct Request {
+    id: String,
+    /// Without its nodes.
+    claim: Claim,
+    rules: Rules,
+}
 
-/// Declares the claims whenever pods have changed.
-pub(crate) async fn run(shared: &Shared) {
-    let mut took = Duration::ZERO;
+/// What is remembered between passes over the pods.
+#[derive(Debug, Default)]
+pub(crate) struct Known {
+    /// By UID, with the pod as it was when its request was computed.
+    requests: HashMap<String, (Arc<Pod>, Option<Arc<Request>>)>,
+    /// The distinct anti-affinity terms of all pods, which the requests depend on.
+    terms: Vec<PodAffinityTerm>,
+}
+
+/// Marks a pod as being bound to a node until it is dropped.
+pub(crate) struct Binding<'a>(&'a Shared, &'a str);
+
+impl<'a> Binding<'a> {
+    pub(crate) fn new(shared: &'a Shared, uid: &'a str, node: &str) -> Self {
+        locked(&shared.binding).insert(uid.to_owned(), node.to_owned());
+        Self(shared, uid)
+    }
+}
+
+impl Drop for Binding<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.binding).remove(self.1);
+        self.0.demand_changed.notify_one();
+    }
+}
+
+/// Has every pod's request computed again.
+pub(crate) fn invalidate(shared: &Shared) {
+    locked(&shared.claims).requests.clear();
+    shared.demand_changed.notify_one();
+}
+
+/// Declares the claims whenever pods, nodes or namespaces have changed; watches with `client`.
+pub(crate) async fn run(shared: &Shared, client: Client) {
+    let (watched, watches) = placement::watch(shared, &client);
+    let keep = async {
+        watched.until_listed().await;
+        shared.watched.get_or_init(|| watched);
+        shared.until_begun().await;
+        keep(shared).await;
+    };
+    tokio::join!(watches, keep);
+}
+
+async fn keep(shared: &Shared) {
     loop {
-        shared.demand_changed.notified().await;
-        rest(took, TOGETHER).await;
-        if !shared.book().is_complete() {
-            continue;
-        }
         let begun = Instant::now();
-        let wanted = wanted(shared);
-        took = begun.elapsed();
-        if let Err(error) = declare(shared, &wanted).await {
-            tracing::warn!(%error, "pods that wait are not declared");
-            tokio::time::sleep(AGAIN).await;
-            shared.demand_changed.notify_one();
+        let wanted = wanted(shared, None);
+        let took = begun.elapsed();
+        match declare(shared, &wanted).await {
+            Ok(()) => shared.demand_changed.notified().await,
+            Err(error) => {
+                tracing::warn!(%error, "pods that wait are not declared");
+                tokio::time::sleep(AGAIN).await;
+            }
         }
+        rest(took, TOGETHER).await;
     }
 }
 
@@ -82,54 +128,91 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
     shared.session.withdraw(over).await
 }
 
-/// The claims of all pods that have no run yet: they wait for the scheduler, or somebody else has
-/// put them on a node.
-fn wanted(shared: &Shared) -> BTreeMap<String, (Claim, u32)> {
-    let pods: Vec<_> = {
+/// The claims of all pods that have no run yet, with their counts, or `only` that one.
+fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
+    let pods: Vec<Arc<Pod>> = {
         let book = shared.book();
-        let is_wanted = |pod: &Pod| is_ours(pod) || is_to_admit(shared, pod);
-        let waiting = book.pods().iter().filter(|(_, pod)| is_wanted(pod));
-        waiting
-            .map(|(uid, pod)| (uid.clone(), pod.clone()))
-            .collect()
+        let live = book.pods().values().filter(|pod| !is_over(pod));
+        live.cloned().collect()
     };
-    let mut wanted: BTreeMap<String, (Claim, u32)> = BTreeMap::new();
-    let mut known = locked(&shared.claims);
-    let mut before = std::mem::take(&mut *known);
-    for (uid, pod) in pods {
-        if shared.run_of(&uid).is_ok_and(|(_, run)| run.is_some()) {
-            continue;
+    let mut groups = groups(shared, &pods);
+    groups.retain(|id, _| only.is_none_or(|only| only == id));
+    let Some(watched) = shared.watched.get().filter(|_| !groups.is_empty()) else {
+        return BTreeMap::new();
+    };
+    let nodes = watched.nodes();
+    let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
+    let binding = locked(&shared.binding).clone();
+    let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
+        let (mut nodes, pace) = cluster.eligible(&request.rules);
+        // The scheduler has decided for these, perhaps on newer facts.
+        let chosen: Vec<&String> = uids.iter().filter_map(|uid| binding.get(*uid)).collect();
+        let others = uids.len().saturating_sub(chosen.len());
+        let others = match pace {
+            _ if nodes.is_empty() => 0,
+            Pace::OneAtATime => others.min(1),
+            Pace::Unlimited | Pace::OnePerNode => others,
+        };
+        nodes.extend(chosen.iter().map(|node| node.as_str()));
+        let count = u32::try_from(chosen.len() + others).unwrap_or(u32::MAX);
+        let claim = claim_on(shared, &request, &nodes)?;
+        match pace {
+            Pace::OnePerNode => Some((id, (claim.spread("node:1"), count))),
+            Pace::Unlimited | Pace::OneAtATime => Some((id, (claim, count))),
         }
-        let kept = before
-            .remove(&uid)
-            .filter(|(old, _)| Arc::ptr_eq(old, &pod));
-        // ResourceClaims and the zones of agents change while pods do not.
-        let is_zoned = || {
-            pod.spec
-                .iter()
-                .flat_map(required)
-                .any(|it| it.0.starts_with(TOPOLOGY))
-        };
-        let lasts = kept.is_some() || !(has_claims(shared, &pod) || is_zoned());
-        let claim = match kept {
-            Some((_, claim)) => claim,
+    });
+    claims.collect()
+}
+
+/// The pods that wait for the scheduler, or that somebody else has put on a node, by claim.
+fn groups<'a>(
+    shared: &Shared,
+    pods: &'a [Arc<Pod>],
+) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
+    let waiting = pods.iter().filter_map(|pod| {
+        let uid = pod.metadata.uid.as_deref()?;
+        let is_wanted = is_ours(pod) || is_to_admit(shared, pod);
+        (is_wanted && shared.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
+    });
+    let waiting: Vec<_> = waiting.collect();
+    let terms = (!waiting.is_empty()).then(|| anti_affinity_terms(pods));
+    let mut known = locked(&shared.claims);
+    let mut before = std::mem::take(&mut known.requests);
+    if let Some(terms) = terms.filter(|terms| *terms != known.terms) {
+        known.terms = terms;
+        before.clear();
+    }
+    let mut groups = BTreeMap::new();
+    for (uid, pod) in waiting {
+        let kept = before.remove(uid).filter(|(old, _)| Arc::ptr_eq(old, pod));
+        // ResourceClaims change while pods do not.
+        let lasts = kept.is_some() || !has_claims(shared, pod);
+        let request = match kept {
+            Some((_, request)) => request,
             // What can never run has its obstacle told by the extender.
-            None => demand_of(shared, &pod)
+            None => demand_of(shared, pod)
                 .ok()
-                .filter(|_| unsupported(&pod).is_none())
-                .map(|shape| claim(shared, &pod, &shape)),
+                .filter(|_| unsupported(pod).is_none())
+                .map(|shape| Arc::new(request(shared, pod, &shape, &known.terms))),
         };
-        if let Some((id, claim)) = &claim {
-            let (_, count) = wanted
-                .entry(id.clone())
-                .or_insert_with(|| (claim.clone(), 0));
-            *count = count.saturating_add(1);
+        if let Some(request) = &request {
+            let group = groups.entry(request.id.clone());
+            let (_, uids) = group.or_insert_with(|| (Arc::clone(request), Vec::new()));
+            uids.push(uid);
         }
         if lasts {
-            known.insert(uid, (pod, claim));
+            let entry = (Arc::clone(pod), request);
+            known.requests.insert(uid.to_owned(), entry);
         }
     }
-    wanted
+    groups
+}
+
+/// The claim for a request on those of these nodes that take work; `None` if none does.
+fn claim_on(shared: &Shared, request: &Request, nodes: &BTreeSet<&str>) -> Option<Claim> {
+    let constraints = constraints(shared.places().nodes(), nodes)?;
+    let claim = request.claim.clone();
+    Some(constraints.iter().fold(claim, |it, one| it.only_where(one)))
 }
 
 /// Says whether a pod waits for the scheduler that asks us.
@@ -143,12 +226,30 @@ pub(crate) fn is_ours(pod: &Pod) -> bool {
 
 /// The claim that a pod's launch counts for; declared now if it was not yet. `None` = it could not
 /// be: then the pod gets only what is due to nobody else.
-pub(crate) async fn claim_of(shared: &Shared, pod: &Pod, shape: &Shape) -> Option<ClaimId> {
-    let (id, claim) = claim(shared, pod, shape);
+pub(crate) async fn claim_of(
+    shared: &Shared,
+    pod: &Pod,
+    shape: &Shape,
+    node: &str,
+) -> Option<ClaimId> {
+    let request = request(shared, pod, shape, &locked(&shared.claims).terms);
     let remaining = |id: &str| shared.session.claim(id).map_or(0, |info| info.remaining());
-    if remaining(&id) == 0 {
+    let mut id = request.id.clone();
+    // A claim that counts one waiting pod at a time must also count all that are being bound.
+    let needed = match request.rules.may_be_serial() {
+        true => locked(&shared.binding).len(),
+        false => 1,
+    };
+    if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
         // For all of its kind: many may be put on nodes at once.
-        let count = wanted(shared).get(&id).map_or(1, |(_, count)| *count);
+        let mut all = wanted(shared, Some(&id));
+        if all.is_empty() {
+            // That pass may have found new anti-affinity terms.
+            id = claim_name(shared, pod, shape);
+            all = wanted(shared, Some(&id));
+        }
+        let alone = || Some((claim_on(shared, &request, &[node].into())?, 1));
+        let (claim, count) = all.remove(&id).or_else(alone)?;
         if let Err(error) = shared.session.want_remaining(&id, claim, count).await {
             tracing::warn!(%error, id, "a pod cannot be declared");
         }
@@ -156,89 +257,38 @@ pub(crate) async fn claim_of(shared: &Shared, pod: &Pod, shape: &Shape) -> Optio
     ClaimId::new(&id).ok().filter(|_| remaining(&id) > 0)
 }
 
-/// The claim of a pod that waits, and its name.
-pub(crate) fn claim(shared: &Shared, pod: &Pod, shape: &Shape) -> (String, Claim) {
+/// The name of a waiting pod's claim.
+pub(crate) fn claim_name(shared: &Shared, pod: &Pod, shape: &Shape) -> String {
+    request(shared, pod, shape, &locked(&shared.claims).terms).id
+}
+
+/// `terms` are the anti-affinity terms of all pods.
+fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm]) -> Request {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let role = shared.role_of(namespace);
-    let priority = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.priority)
-        .unwrap_or(0);
-    let wishes = wishes(pod, |label| shared.places().has_label(label));
+    let spec = pod.spec.as_ref();
+    let priority = spec.and_then(|spec| spec.priority).unwrap_or(0);
+    let class = spec.and_then(|spec| spec.priority_class_name.as_ref());
+    let band = class.and_then(|class| shared.config.bands.get(class));
+    let wants = shape_of(pod).unwrap_or_default().devices.into_iter();
+    let extended = wants.filter(|want| advertised::is_one(shared, want));
+    let extended = extended.map(|want| (resource_of(&want.class), u64::from(want.count)));
+    let namespace_labels = shared.watched.get().and_then(|it| it.labels_of(namespace));
+    let rules = Rules::of(pod, extended.collect(), terms, namespace_labels);
     let mut claim = Claim::from_shape(shape.clone())
         .role(role)
         .priority(priority)
-        .label("namespace", namespace);
-    for (is_taint, wish) in &wishes {
-        claim = if *is_taint {
-            claim.tolerate(wish)
-        } else {
-            claim.only_where(wish)
-        };
+        .label("namespace", namespace)
+        .only_where(RUNTIME);
+    for taint in rules.tolerated_agent_taints() {
+        claim = claim.tolerate(taint);
     }
-    let key = serde_json::to_string(&(role, namespace, priority, shape, &wishes));
-    let mut key = key.unwrap_or_default();
-    let class = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.priority_class_name.as_ref());
-    if let Some(band) = class.and_then(|class| shared.config.bands.get(class)) {
+    if let Some(band) = band {
         claim = claim.band(*band);
-        key.push_str(band.as_str());
     }
-    let id = format!("{NAME}{namespace}-{:016x}", hash(&key));
-    (id, claim)
-}
-
-/// What a pod says of its node, as far as it concerns labels and taints of mete; the scheduler
-/// knows the rest. `true` = a taint that it tolerates.
-fn wishes(pod: &Pod, agents_have: impl Fn(&str) -> bool) -> Vec<(bool, String)> {
-    let mut wishes = vec![(false, RUNTIME.to_owned())];
-    let Some(spec) = &pod.spec else { return wishes };
-    for (label, values) in required(spec) {
-        let label = match label {
-            "kubernetes.io/hostname" | "metadata.name" => Some("node"),
-            // Others may have put such a one on the nodes.
-            label if label.starts_with(TOPOLOGY) => {
-                label.strip_prefix(TOPOLOGY).filter(|it| agents_have(it))
-            }
-            label => label.strip_prefix(PREFIX),
-        };
-        let are_words = values.iter().all(|value| is_word(value, 63));
-        let label = label.filter(|label| is_word(label, 63) && are_words);
-        wishes.extend(label.map(|label| (false, format!("{label}={}", values.join("|")))));
-    }
-    for toleration in spec.tolerations.iter().flatten() {
-        match toleration.key.as_deref() {
-            None | Some("") => wishes.push((true, "*".to_owned())),
-            Some(key) => {
-                let taint = key.strip_prefix(PREFIX).filter(|taint| is_word(taint, 63));
-                wishes.extend(taint.map(|taint| (true, taint.to_owned())));
-            }
-        }
-    }
-    wishes.sort();
-    wishes.dedup();
-    wishes
-}
-
-/// Labels of which its node must have one of these values: by its selector, and by an affinity
-/// without alternatives, as the pods of a DaemonSet have it.
-fn required(spec: &PodSpec) -> impl Iterator<Item = (&str, &[String])> {
-    let selected = spec.node_selector.iter().flatten();
-    let selected = selected.map(|(label, value)| (label.as_str(), std::slice::from_ref(value)));
-    let affinity = spec.affinity.iter().flat_map(|it| &it.node_affinity);
-    let affinity = affinity.flat_map(|it| &it.required_during_scheduling_ignored_during_execution);
-    let terms = affinity
-        .map(|it| &it.node_selector_terms)
-        .filter(|terms| terms.len() == 1)
-        .flatten();
-    let tests = terms
-        .flat_map(|it| it.match_fields.iter().chain(&it.match_expressions))
-        .flatten();
-    let tests = tests.filter(|test| test.operator == "In");
-    selected.chain(tests.filter_map(|test| Some((test.key.as_str(), test.values.as_deref()?))))
+    let key = serde_json::to_string(&(role, namespace, priority, band, shape, &rules));
+    let id = format!("{NAME}{namespace}-{:016x}", hash(&key.unwrap_or_default()));
+    Request { id, claim, rules }
 }
 
 /// FNV-1a: the same in every release.
@@ -246,40 +296,4 @@ pub(crate) fn hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn what_a_pod_says_of_nodes_of_ours_goes_with_its_claim() {
-        let pod = json!({ "metadata": {}, "spec": {
-            "containers": [],
-            "nodeSelector": {
-                "mete/rack": "r7", "disk": "ssd",
-                "topology.kubernetes.io/zone": "a", "topology.kubernetes.io/region": "north",
-            },
-            "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": {
-                "nodeSelectorTerms": [{ "matchFields": [
-                    { "key": "metadata.name", "operator": "In", "values": ["n1"] },
-                ]}],
-            }}},
-            "tolerations": [
-                { "key": "mete/old" }, { "key": "node.kubernetes.io/not-ready" },
-                { "operator": "Exists" },
-            ],
-        }});
-        let pod: Pod = serde_json::from_value(pod).expect("a pod");
-        let (taints, places): (Vec<_>, Vec<_>) = wishes(&pod, |it| it == "zone")
-            .into_iter()
-            .partition(|(is, _)| *is);
-        let texts = |list: Vec<(bool, String)>| list.into_iter().map(|it| it.1).collect::<Vec<_>>();
-        assert_eq!(texts(taints), ["*", "old"]);
-        assert_eq!(
-            texts(places),
-            ["container-runtime", "node=n1", "rack=r7", "zone=a"]
-        );
-    }
 }

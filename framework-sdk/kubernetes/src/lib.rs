@@ -9,6 +9,7 @@
 //! | `book` | the pods that concern us |
 //! | `node`, `nodes`, `leases` | Node objects and their leases |
 //! | `demand` | pods that wait, as claims |
+//! | `placement`, `reflect` | the nodes where the scheduler would put a pod; watched objects |
 //! | `extender`, `bind` | what the kube-scheduler asks, and the commit before each binding |
 //! | `lives`, `looks`, `tell` | from a run to its pod's status, from a pod's end to its run's |
 //! | `resize`, `reboot` | pods that get another size, or another run on the same node |
@@ -45,10 +46,12 @@ mod looks;
 pub mod manifests;
 mod node;
 mod nodes;
+mod placement;
 mod places;
 pub mod pod;
 mod quota;
 mod reboot;
+mod reflect;
 mod resize;
 mod run;
 pub mod server;

@@ -15,6 +15,8 @@ pub(crate) const RIGHTS: &[(&str, &str, &[&str])] = &[
         &["get", "list", "watch", "create", "patch", "delete"],
     ),
     ("", "nodes/status", &["patch"]),
+    // Pod affinity can select namespaces by label.
+    ("", "namespaces", &["list", "watch"]),
     ("", "pods", &["get", "list", "watch", "delete"]),
     ("", "pods/status", &["patch"]),
     ("", "pods/binding", &["create"]),

@@ -97,8 +97,8 @@ impl Places {
         self.looks = self.looks.saturating_add(1);
     }
 
-    /// The look is over, and this is what it saw.
-    pub(crate) fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) {
+    /// The look is over, and this is what it saw. Returns whether a node came or went.
+    pub(crate) fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
         let looks = self.looks;
         self.taken
             .retain(|_, taken| taken.granted.is_none_or(|at| at >= looks));
@@ -134,6 +134,7 @@ impl Places {
                 self.fitting.forget(name);
             }
         }
+        before.len() != self.nodes.len() || before.keys().any(|it| !self.nodes.contains_key(it))
     }
 
     /// Offers came in. What they hold is in no view of what is free.
@@ -197,13 +198,6 @@ impl Places {
     pub(crate) fn has_class(&self, class: &ClassPath) -> bool {
         let mut all = self.nodes.values().flat_map(|it| &it.agent.devices);
         all.any(|device| device.class.is_within(class))
-    }
-
-    /// Says whether any agent has this label.
-    pub(crate) fn has_label(&self, label: &str) -> bool {
-        self.nodes
-            .values()
-            .any(|it| it.agent.labels.contains_key(label))
     }
 
     /// Says whether a pod of this shape can be there now.

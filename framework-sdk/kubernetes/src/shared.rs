@@ -21,7 +21,7 @@ use crate::places::{Places, node_name};
 use crate::pod::{Gatherer, Missing, NodeFacts};
 use crate::run::Config;
 use crate::supply::Sent;
-use crate::{demand, dra};
+use crate::{demand, dra, placement};
 
 /// A picture that is older says nothing of whether agents are alive.
 const FRESH: Duration = Duration::from_secs(30);
@@ -79,6 +79,10 @@ pub(crate) struct Shared {
     paused: Mutex<BTreeSet<String>>,
     /// The claims of pods that wait.
     pub(crate) claims: Mutex<demand::Known>,
+    /// Nodes and namespaces, once they are watched.
+    pub(crate) watched: OnceLock<placement::Watched>,
+    /// Pods whose grant is being committed, with their nodes.
+    pub(crate) binding: Mutex<BTreeMap<String, String>>,
     /// Extended resources that others have given to nodes.
     pub(crate) advertised: Mutex<BTreeSet<ClassPath>>,
     /// Grants on their way.
@@ -144,6 +148,8 @@ impl Shared {
             sizes: Mutex::default(),
             paused: Mutex::default(),
             claims: Mutex::default(),
+            watched: OnceLock::new(),
+            binding: Mutex::default(),
             doors: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             known: watch::Sender::new(false),
             ready: watch::Sender::new(false),
@@ -190,7 +196,9 @@ impl Shared {
 
     /// Notes what is free now.
     pub(crate) fn seen(&self, view: &FreeView) {
-        self.places().seen(view.agents());
+        if self.places().seen(view.agents()) {
+            self.demand_changed.notify_one();
+        }
         *locked(&self.seen) = Some(Instant::now());
         self.nodes_changed.notify_one();
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::book::{is_over, is_waiting, node_of, place_of};
-use crate::demand::{claim, is_ours};
+use crate::demand::{claim_name, is_ours};
 use crate::dra::demand_of;
 use crate::pod::{NodeFacts, shape_of, task_of};
 use crate::shared::Shared;
@@ -84,7 +84,7 @@ pub(crate) async fn pod(
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
     let claim = match demand_of(&shared, &pod) {
-        Ok(shape) if is_ours(&pod) => Some(claim(&shared, &pod, &shape).0),
+        Ok(shape) if is_ours(&pod) => Some(claim_name(&shared, &pod, &shape)),
         Ok(_) | Err(_) => None,
     };
     let status = pod.status.as_ref();

@@ -10,6 +10,7 @@ mod claims;
 mod machines;
 mod outages;
 mod outcomes;
+mod preemption;
 mod retries;
 mod rights;
 mod sharing;

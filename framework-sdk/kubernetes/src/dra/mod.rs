@@ -13,22 +13,20 @@ mod claims;
 mod health;
 mod slices;
 
-use std::fmt::Debug;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice,
 };
 use kube::api::{Patch, PatchParams};
-use kube::runtime::reflector::{Store, store};
-use kube::runtime::{WatchStreamExt as _, watcher};
-use kube::{Api, Client, Resource, ResourceExt as _};
-use serde::de::DeserializeOwned;
+use kube::runtime::reflector::Store;
+use kube::runtime::watcher;
+use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
 pub(crate) use self::claims::{Chosen, chosen, demand_of, for_drivers, has_claims, own_shape};
 pub(crate) use self::health::show;
+use crate::reflect::follow;
 use crate::shared::Shared;
 
 /// The driver of the devices of agents.
@@ -52,47 +50,29 @@ pub(crate) struct Known {
 /// Watches with `client`, and keeps what is ours to write.
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let all = watcher::Config::default;
-    let (claims, of_claims) = follow(&client, all(), |claim| {
-        look_at_pods(shared, claim);
-        shared.demand_changed.notify_one();
-    });
-    let (classes, of_classes) = follow(&client, all(), |_| shared.demand_changed.notify_one());
+    let (claims, of_claims) = follow(
+        &client,
+        all(),
+        |_| (),
+        |claim| {
+            look_at_pods(shared, claim);
+            shared.demand_changed.notify_one();
+        },
+    );
+    let (classes, of_classes) = follow(
+        &client,
+        all(),
+        |_| (),
+        |_| shared.demand_changed.notify_one(),
+    );
     let ours = all().fields(&format!("spec.driver={DRIVER}"));
-    let (slices, of_slices) = follow(&client, ours, |_| ());
+    let (slices, of_slices) = follow(&client, ours, |_| (), |_| ());
     let known = shared.dra.get_or_init(|| Known {
         claims,
         classes,
         slices,
     });
     tokio::join!(of_claims, of_classes, of_slices, keep(shared, known));
-}
-
-/// All objects of a kind, and the work that keeps them; `changed` hears of each once it is there.
-fn follow<K>(
-    client: &Client,
-    config: watcher::Config,
-    changed: impl Fn(&K),
-) -> (Store<K>, impl Future<Output = ()>)
-where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
-{
-    let (all, writer) = store();
-    let events = watcher(Api::<K>::all(client.clone()), config).default_backoff();
-    let events = events.modify(|object| object.managed_fields_mut().clear());
-    let (mut events, listed) = (events.reflect(writer).boxed(), all.clone());
-    let work = async move {
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Apply(one) | watcher::Event::Delete(one)) => changed(&one),
-                Ok(watcher::Event::InitDone) => listed.state().iter().for_each(|it| changed(it)),
-                Ok(watcher::Event::Init | watcher::Event::InitApply(_)) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "{} are not heard of for the moment", K::plural(&()));
-                }
-            }
-        }
-    };
-    (all, work)
 }
 
 async fn keep(shared: &Shared, known: &Known) {

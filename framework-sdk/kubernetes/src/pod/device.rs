@@ -17,7 +17,7 @@ pub(crate) fn resource_of(class: &ClassPath) -> String {
 }
 
 /// The class of a resource; else why no node has such a one.
-pub(super) fn class_of(resource: &str) -> Result<ClassPath, String> {
+pub(crate) fn class_of(resource: &str) -> Result<ClassPath, String> {
     let class = match resource.split_once('/') {
         Some((OWN, class)) => class.replace('.', "/"),
         Some((vendor, name)) => format!("{name}/{vendor}"),

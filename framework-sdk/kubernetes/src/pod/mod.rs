@@ -34,13 +34,15 @@ mod volumes;
 
 pub use self::credential::Credential;
 pub(crate) use self::credential::{algorithm_of, certificates_of};
-pub(crate) use self::device::resource_of;
+pub(crate) use self::device::{class_of, resource_of};
 pub(crate) use self::gather::AUTHORITY;
 pub use self::gather::Gatherer;
 pub(crate) use self::network::{collide, host_ports};
 pub use self::news::{News, news_of};
 pub use self::objects::{Objects, Source, Token, TokenWanted, Wants, wants_of};
 pub(crate) use self::pinning::note;
+pub(crate) use self::quantity::whole;
+pub(crate) use self::resources::requests_of;
 pub use self::resources::{Qos, qos_of, shape_of};
 pub(crate) use self::size::{Sizing, Wanted, wanted};
 pub(crate) use self::status::RESTARTS;

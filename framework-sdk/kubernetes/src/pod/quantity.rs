@@ -11,7 +11,7 @@ pub(super) fn milli(quantity: &Quantity) -> Option<u64> {
 }
 
 /// In whole ones, rounded up.
-pub(super) fn whole(quantity: &Quantity) -> Option<u64> {
+pub(crate) fn whole(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1)
 }
 

@@ -128,6 +128,11 @@ pub(super) fn of_pod(spec: &PodSpec, of: Of) -> Amounts {
     all
 }
 
+/// A pod's requests by resource name.
+pub(crate) fn requests_of(spec: &PodSpec) -> BTreeMap<String, u64> {
+    of_pod(spec, Of::Requests)
+}
+
 /// What a pod is promised. The API server says it of a pod that it has; this is for one that it
 /// does not say it of.
 #[must_use]

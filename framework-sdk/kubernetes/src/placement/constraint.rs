@@ -1,0 +1,67 @@
+//! Expresses a set of nodes as the constraints of a claim.
+
+use std::collections::{BTreeSet, HashMap};
+
+use mete_sdk::model::constraints::NODE;
+use mete_sdk::model::text::is_word;
+
+use crate::places::Place;
+
+/// The masters accept 16 KiB of constraints in a claim; the rest is left for labels and taints.
+const MAX_NAMES_LEN: usize = 12 << 10;
+
+/// Labels that may narrow down a long list of names.
+const MAX_LABELS: usize = 16;
+
+/// Constraints that admit the `eligible` nodes among `places`; `None` if there are none. If no
+/// exact form is short enough, they admit only some of them.
+pub(crate) fn constraints(
+    places: &HashMap<String, Place>,
+    eligible: &BTreeSet<&str>,
+) -> Option<Vec<String>> {
+    let wanted = eligible.iter().filter_map(|name| places.get(*name));
+    let wanted: Vec<&Place> = wanted.collect();
+    let first = wanted.first()?;
+    if wanted.len() == places.len() {
+        return Some(Vec::new());
+    }
+    let listed = fitting(wanted.iter().copied());
+    let is_complete = listed.len() == wanted.len();
+    let only_listed = vec![format!("{NODE}={}", listed.join("|"))];
+    if is_complete && wanted.len() <= places.len() / 2 {
+        return Some(only_listed);
+    }
+    // Name the others instead, after ruling out as many as possible by the agents' labels.
+    let has = |place: &Place, (key, value): (&String, &String)| {
+        place.agent.labels.get(key) == Some(value)
+    };
+    let common = first.agent.labels.iter().filter(|label| {
+        is_word(label.0, 63)
+            && is_word(label.1, 63)
+            && wanted.iter().all(|place| has(place, *label))
+            && !places.values().all(|place| has(place, *label))
+    });
+    let common: Vec<_> = common.take(MAX_LABELS).collect();
+    let others = places.iter().filter(|(name, place)| {
+        !eligible.contains(name.as_str()) && common.iter().all(|label| has(place, *label))
+    });
+    let others: Vec<&Place> = others.map(|(_, place)| place).collect();
+    let excluded = fitting(others.iter().copied());
+    if excluded.len() < others.len() {
+        return Some(only_listed);
+    }
+    let labels = common.iter().map(|(key, value)| format!("{key}={value}"));
+    let names = (!excluded.is_empty()).then(|| format!("{NODE}!={}", excluded.join("|")));
+    Some(labels.chain(names).collect())
+}
+
+/// The agents' names in order, as far as they fit into a claim.
+fn fitting<'a>(places: impl Iterator<Item = &'a Place>) -> Vec<&'a str> {
+    let names: BTreeSet<&str> = places.map(|place| place.agent.node.as_str()).collect();
+    let mut length = 0;
+    let fits = |name: &&str| {
+        length += name.len() + 1;
+        length <= MAX_NAMES_LEN
+    };
+    names.into_iter().take_while(fits).collect()
+}

@@ -1,0 +1,82 @@
+//! Computes the nodes where the default kube-scheduler would put a pod if there were room.
+//!
+//! The extender cannot learn this from the scheduler, which does not ask about nodes that it takes
+//! for full. So this module repeats the scheduler's filters, except those for what preemption can
+//! free. The result only steers preemption and offers; the scheduler still places every pod.
+
+mod cluster;
+mod constraint;
+mod node_filter;
+mod pod_filter;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Namespace, Node, NodeStatus};
+use kube::runtime::reflector::{ObjectRef, Store};
+use kube::runtime::watcher;
+use kube::{Client, ResourceExt as _};
+
+pub(crate) use self::cluster::{Cluster, Pace};
+pub(crate) use self::constraint::constraints;
+pub(crate) use self::pod_filter::anti_affinity_terms;
+pub(crate) use self::rules::Rules;
+use crate::node::AGENT;
+use crate::reflect::follow;
+use crate::shared::Shared;
+use crate::{advertised, demand};
+
+type Labels = BTreeMap<String, String>;
+
+/// All nodes of the cluster, kubelets' included, and all namespaces.
+#[derive(Debug)]
+pub(crate) struct Watched {
+    nodes: Store<Node>,
+    namespaces: Store<Namespace>,
+}
+
+impl Watched {
+    /// Waits for the first list of nodes. Namespaces matter to few pods and are not waited for.
+    pub(crate) async fn until_listed(&self) {
+        let _writer_outlives_this = self.nodes.wait_until_ready().await;
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
+        self.nodes.state()
+    }
+
+    /// The labels of each namespace.
+    pub(crate) fn namespaces(&self) -> BTreeMap<String, Labels> {
+        let all = self.namespaces.state().into_iter();
+        all.map(|it| (it.name_any(), it.labels().clone())).collect()
+    }
+
+    pub(crate) fn labels_of(&self, namespace: &str) -> Option<Labels> {
+        let found = self.namespaces.get(&ObjectRef::new(namespace))?;
+        Some(found.labels().clone())
+    }
+}
+
+/// Returns the stores and the future that fills them.
+pub(crate) fn watch(shared: &Shared, client: &Client) -> (Watched, impl Future<Output = ()>) {
+    let trim = move |node: &mut Node| {
+        if node.labels().contains_key(AGENT) {
+            advertised::note(shared, node);
+        }
+        node.metadata.annotations = None;
+        node.status = node.status.take().map(|status| NodeStatus {
+            allocatable: status.allocatable,
+            ..NodeStatus::default()
+        });
+    };
+    let all = watcher::Config::default;
+    let (nodes, of_nodes) = follow(client, all(), trim, |_| shared.demand_changed.notify_one());
+    let (namespaces, of_namespaces) = follow(client, all(), |_| (), |_| demand::invalidate(shared));
+    let work = async {
+        tokio::join!(of_nodes, of_namespaces);
+    };
+    (Watched { nodes, namespaces }, work)
+}
