@@ -27,8 +27,6 @@ const EXEMPT: &[&str] = &[
     "framework-sdk/batch/examples/words/count.py",
     "framework-sdk/batch/examples/words/run.sh",
     "framework-sdk/examples/python/hello.py",
-    "tests/guest/init",
-    "tests/guest/run",
 ];
 
 #[derive(Debug, Default, PartialEq, Eq)]

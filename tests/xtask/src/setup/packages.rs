@@ -37,6 +37,7 @@ const LONG: &[Package] = &[
     ("slurmctld", "slurmctld"),
     ("slurmd", "slurmd"),
     ("strace", "strace"),
+    ("/lib/systemd/systemd", "systemd"),
 ];
 
 pub(super) fn install(long: bool) -> Tally {
