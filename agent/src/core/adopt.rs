@@ -74,6 +74,7 @@ impl AgentCore {
         }
         // Only now is known who holds what: a start that waited for names goes on waiting.
         self.retry_waiting(now, &mut actions);
+        self.check_cores(now, &mut actions);
         actions
     }
 

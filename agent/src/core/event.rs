@@ -62,6 +62,9 @@ pub enum Event {
         /// All that have failed; none: they work again.
         devices: Vec<DeviceId>,
     },
+    /// All runs that may allocate beyond the NUMA nodes of their grants, with the nodes they may
+    /// use.
+    BindingsWidened(BTreeMap<RunKey, String>),
     /// Force did not help.
     Stuck {
         /// Which run.

@@ -12,6 +12,7 @@ mod action;
 mod adopt;
 mod ending;
 mod event;
+mod health;
 mod ledger;
 mod resize;
 mod task;
@@ -124,7 +125,11 @@ impl AgentCore {
             }
             Event::Ended { key, end } => self.ended(&key, &end, now, &mut actions),
             Event::DiskPressure(pressure) => self.disk_pressure = pressure,
-            Event::Inventory(inventory) => self.replace_inventory(*inventory, &mut actions),
+            Event::Inventory(inventory) => {
+                self.replace_inventory(*inventory, &mut actions);
+                self.check_cores(now, &mut actions);
+            }
+            Event::BindingsWidened(widened) => self.bindings_widened(widened, now, &mut actions),
             Event::Silent(silence) => self.end_silent(silence, now, &mut actions),
             Event::Tick => self.tick(now, &mut actions),
         }

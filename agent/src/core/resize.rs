@@ -51,6 +51,8 @@ impl AgentCore {
             return;
         };
         task.start = sized(&task.start, &resize.size);
+        let lost = &mut task.health.lost_cores;
+        *lost = lost.intersection(&task.start.resources.cores);
         record_anew(task, actions);
         let mut saying = task.how_it_runs("it has its new size", now);
         saying.resized = number;

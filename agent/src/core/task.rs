@@ -1,11 +1,12 @@
 //! One run from its start to its last confirmed status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{Code, DeviceId, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
+use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
 
 use super::action::{Action, Record};
 use super::ending::{RunEnd, judge};
 use super::event::{KillTask, StartTask};
+use super::health::Health;
 use super::updates::Updates;
 use super::{AgentCore, ResizeTask, RunKey};
 
@@ -44,8 +45,7 @@ pub(super) struct Task {
     /// When the start was asked for.
     pub(super) since: Timestamp,
     pub(super) quarantined: Option<String>,
-    /// Its devices that do not work.
-    failed_devices: Vec<DeviceId>,
+    pub(super) health: Health,
     /// A size that is not in force yet.
     pub(super) resize: Option<Box<ResizeTask>>,
 }
@@ -64,7 +64,7 @@ impl Task {
             opened: false,
             since,
             quarantined: None,
-            failed_devices: Vec::new(),
+            health: Health::default(),
             resize: None,
         }
     }
@@ -85,18 +85,13 @@ impl Task {
         is_staging && !self.discarded && now.since(self.since) >= limit
     }
 
-    /// A further status of a run that goes on: that devices have failed, for as long as they have,
-    /// else `news`.
+    /// A further status of a run that goes on: what it has lost of its grant, else `news`.
     pub(super) fn how_it_runs(&self, news: &str, now: Timestamp) -> Saying {
         let mut saying = Saying::plain(TaskPhase::Running, now);
-        let names: Vec<&str> = self.failed_devices.iter().map(DeviceId::as_str).collect();
-        if names.is_empty() {
-            news.clone_into(&mut saying.message);
-        } else {
-            saying.reason = Some(Code::DeviceGone);
-            let names = names.join(", ");
-            saying.message = format!("{names} failed; the task goes on with what it has");
-        }
+        (saying.reason, saying.message) = match self.health.fault() {
+            Some((reason, message)) => (Some(reason), message),
+            None => (None, news.to_owned()),
+        };
         saying
     }
 
@@ -337,41 +332,12 @@ impl AgentCore {
         };
         if task.phase.may_become(TaskPhase::Running) && !task.discarded {
             let at = if at.0 == 0 { now } else { at };
-            let is_well = task.failed_devices.is_empty();
+            let fault = task.health.fault().map(|_| task.how_it_runs("", now));
             self.tell(key, Saying::plain(TaskPhase::Running, at), actions);
-            if !is_well {
-                self.tell_of_devices(key, now, actions);
+            if let Some(fault) = fault {
+                self.say(key, fault, actions);
             }
         }
-    }
-
-    /// Notes which devices of a run do not work. It goes on, and its framework may choose.
-    pub(super) fn devices_failed(
-        &mut self,
-        key: &RunKey,
-        devices: Vec<DeviceId>,
-        now: Timestamp,
-        actions: &mut Vec<Action>,
-    ) {
-        if let Some(task) = self.tasks.get_mut(key)
-            && task.failed_devices != devices
-        {
-            task.failed_devices = devices;
-            self.tell_of_devices(key, now, actions);
-        }
-    }
-
-    /// A status that may have the phase of the one before: only its reason is news. Told of
-    /// what runs; of one that is being ended nothing is left to choose.
-    fn tell_of_devices(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
-        let Some(task) = self.tasks.get(key) else {
-            return;
-        };
-        if task.phase != TaskPhase::Running || task.discarded {
-            return;
-        }
-        let saying = task.how_it_runs("its devices work again", now);
-        self.say(key, saying, actions);
     }
 
     pub(super) fn tell_starting(
@@ -436,7 +402,12 @@ impl AgentCore {
             }
             return;
         }
-        let verdict = judge(end, task.kill.map(|kill| kill.reason), &task.start);
+        let mut verdict = judge(end, task.kill.map(|kill| kill.reason), &task.start);
+        let lost = &task.health.lost_cores;
+        let has_no_core = !lost.is_empty() && *lost == task.start.resources.cores;
+        if has_no_core && verdict.reason == Some(Code::DeviceGone) {
+            verdict.message = format!("exclusive CPU {lost} went offline, and no CPU is shared");
+        }
         let saying = Saying {
             phase: verdict.phase,
             reason: verdict.reason,

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::*;
 
 mod abandoned;
+mod health;
 mod resize;
 
 const NOW: Timestamp = Timestamp(1_000);

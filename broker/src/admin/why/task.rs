@@ -124,6 +124,13 @@ fn live(
         );
         return reason(kill.by.as_str(), "launch", text);
     }
+    // A running task can lose a device, a CPU or its NUMA binding.
+    let last = run.statuses.last();
+    if let Some(status) = last.filter(|status| status.phase == TaskPhase::Running)
+        && let Some(code) = status.reason
+    {
+        return reason(code.as_str(), "node", status.message.clone());
+    }
     let waited = since(now.since(run.launched));
     let text = match run.phase {
         TaskPhase::Staging => format!("committed {waited}, its agent has not said that it began"),
