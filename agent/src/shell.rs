@@ -1,7 +1,7 @@
 //! The real machine as the loop's host: checkpoint, runtime, disk.
 //!
-//! It carries out what the core decided and turns what the runtime tells into the core's words. It
-//! decides nothing about runs; the one thing it watches by itself is room on the disk.
+//! It carries out what the core decided and turns what the runtime tells into the core's words. By
+//! itself it watches only the free disk space and the faults that the isolation finds.
 
 pub(crate) mod binding;
 mod ending;
@@ -26,16 +26,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::RUNTIME;
-use mete_model::{Span, Timestamp};
+use mete_model::{Code, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::BootTime;
-use crate::core::{Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::core::{Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::cri::Answering;
 use crate::device::Edits;
+use crate::discover::cpu::format_list;
 use crate::driver::Host;
 use crate::isolate::Isolation;
 use crate::records::to_entry;
@@ -85,6 +86,8 @@ struct NodeHost {
     pressed: bool,
     hardware: Hardware,
     isolation: Arc<Isolation>,
+    /// The last [`Event::BindingsWidened`].
+    widened: BTreeMap<RunKey, String>,
     /// What of a launch is the node's.
     usual: launch::Usual,
     /// By which the shims know when a leader was heard.
@@ -114,6 +117,7 @@ impl NodeHost {
             pressed: false,
             hardware,
             isolation,
+            widened: BTreeMap::new(),
             usual,
             contact,
         }
@@ -241,6 +245,30 @@ impl NodeHost {
         }
     }
 
+    /// Ends the runs that have no CPU left, and reports changes of NUMA bindings.
+    fn check_isolation(&mut self) {
+        let faults = self.isolation.faults();
+        let key_of = |leaf: &str| {
+            let run = RunName::parse(leaf.split('/').next()?)?;
+            self.keys.get(&run).cloned()
+        };
+        for key in faults.without_cpu.iter().filter_map(|leaf| key_of(leaf)) {
+            // No grace period: it would spend it on the cores of other tasks.
+            self.own_events.push_back(Event::Kill(KillTask {
+                key,
+                grace: Some(Span(0)),
+                reason: Code::DeviceGone,
+            }));
+        }
+        let widened = faults.widened.iter();
+        let widened = widened.filter_map(|(leaf, nodes)| Some((key_of(leaf)?, format_list(nodes))));
+        let widened: BTreeMap<RunKey, String> = widened.collect();
+        if widened != self.widened {
+            self.widened.clone_from(&widened);
+            self.own_events.push_back(Event::BindingsWidened(widened));
+        }
+    }
+
     fn look_at_disk(&mut self) -> Option<Event> {
         let disk = match crate::discover::disk::read(&self.state_directory) {
             Ok(disk) => disk,
@@ -346,7 +374,10 @@ impl Host for NodeHost {
                 // Without the checkpoint the agent ends at its next record.
                 let granted = self.memory.with(|memory| memory.pages()).await;
                 if let Some(inventory) = self.hardware.tell(&granted.unwrap_or_default()) {
-                    self.isolation.share_only(self.hardware.shared_cpus());
+                    self.hardware.configure(&self.isolation);
+                    // Tasks may have lost or regained CPUs. The periodic pass logs what fails.
+                    let isolation = Arc::clone(&self.isolation);
+                    tokio::task::spawn_blocking(move || isolation.reconcile());
                     return Event::Inventory(Box::new(inventory));
                 }
             }
@@ -368,6 +399,7 @@ impl Host for NodeHost {
                 // Without a container runtime nobody ever answers.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 _ = self.disk_checks.tick() => {
+                    self.check_isolation();
                     if let Some(event) = self.look_at_disk() {
                         return event;
                     }

@@ -195,6 +195,7 @@ pub(super) fn held(launch: &Launch, group: &ContainerGroup) -> Limits {
     held.also_shares = also_shares(&held.cores, held.cpu_milli, group);
     if let Some(limit) = group.memory_limit {
         let granted = held.memory_bytes.unwrap_or(0);
+        held.memory_request = Some(granted);
         held.memory_bytes = (!limit.is_zero()).then(|| limit.0.max(granted));
     }
     held
@@ -411,7 +412,8 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
         memory_limit_in_bytes: number(container.memory.0),
         oom_score_adj: container.oom_score.into(),
         cpuset_cpus: format_list(cores),
-        cpuset_mems: format_list(&launch.limits.mems),
+        // Inherited from the run's cgroup, where they can change.
+        cpuset_mems: String::new(),
     }
 }
 

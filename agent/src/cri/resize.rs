@@ -218,6 +218,7 @@ fn both(mut old: Limits, new: &Limits) -> Limits {
         .memory_bytes
         .zip(new.memory_bytes)
         .map(|(old, new)| old.max(new));
+    old.memory_request = old.memory_request.max(new.memory_request);
     old.cores.extend(&new.cores);
     old.cores.sort_unstable();
     old.cores.dedup();

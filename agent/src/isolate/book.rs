@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::numa::Numa;
 use super::{IsolateError, Leaf, Limits, Seat};
 use crate::discover::cpu::format_list;
 
@@ -15,6 +16,23 @@ pub struct CommonCpus {
     pub shared: BTreeSet<u32>,
     /// Of the shims.
     pub shims: BTreeSet<u32>,
+    /// Where the kernel is to put a pinned task whose cores go offline: the reserved CPUs, which
+    /// do not change with grants, or else the shared ones.
+    pub fallback: BTreeSet<u32>,
+    /// All CPUs that tasks can use now.
+    pub online: BTreeSet<u32>,
+}
+
+impl CommonCpus {
+    /// The CPUs of a task with these exclusive cores: those that are online, else the shared ones.
+    pub(super) fn usable_by(&self, cores: &[u32]) -> BTreeSet<u32> {
+        let own = &BTreeSet::from_iter(cores.iter().copied()) & &self.online;
+        if own.is_empty() {
+            self.shared.clone()
+        } else {
+            own
+        }
+    }
 }
 
 /// One leaf.
@@ -35,6 +53,11 @@ pub(super) struct Book {
     pub(super) seats: BTreeMap<String, Vec<Seat>>,
     /// The CPUs that may be shared at all: neither kept back nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
+    /// The CPUs that are kept for the host and never granted.
+    pub(super) reserved: BTreeSet<u32>,
+    pub(super) numa: Numa,
+    /// Pinned leaves that had no CPU to run on at the last comparison with the kernel.
+    pub(super) without_cpu: Vec<String>,
     /// The sets of all others were written by this process.
     pub(super) is_settled: bool,
 }
@@ -49,15 +72,29 @@ impl Book {
             .collect()
     }
 
-    /// What is left of `all` for those who have none of their own.
+    fn free(&self, all: &BTreeSet<u32>) -> BTreeSet<u32> {
+        all - &self.own("")
+    }
+
+    fn shared(&self, free: &BTreeSet<u32>) -> BTreeSet<u32> {
+        free & self.may_share.as_ref().unwrap_or(free)
+    }
+
+    /// What is left of `all` for those who have none of their own. If CPUs go offline until none is
+    /// left to share, they get the reserved ones.
     pub(super) fn common(&self, all: &BTreeSet<u32>) -> CommonCpus {
-        let own = self.own("");
-        let free: BTreeSet<u32> = all.difference(&own).copied().collect();
-        let may_share = self.may_share.as_ref().unwrap_or(&free);
-        let shared = free.intersection(may_share).copied().collect();
-        // Somewhere they must run, and they take next to nothing.
-        let shims = if free.is_empty() { all.clone() } else { free };
-        CommonCpus { shared, shims }
+        let free = self.free(all);
+        let (shared, reserved) = (self.shared(&free), &free & &self.reserved);
+        let or = |first: &BTreeSet<u32>, second: &BTreeSet<u32>| {
+            if first.is_empty() { second } else { first }.clone()
+        };
+        CommonCpus {
+            shared: or(&shared, &reserved),
+            // Somewhere they must run, and they take next to nothing.
+            shims: or(&free, all),
+            fallback: or(&reserved, &shared),
+            online: all.clone(),
+        }
     }
 
     /// Enters a leaf that is about to be made or changed, if nobody is left without a CPU by it;
@@ -93,7 +130,7 @@ impl Book {
             .filter(|entry| entry.limits.cores.is_empty() || entry.limits.also_shares)
             .count();
         let is_shared = limits.cores.is_empty();
-        let starved = all.filter(|all| sharing > 0 && self.common(all).shared.is_empty());
+        let starved = all.filter(|all| sharing > 0 && self.shared(&self.free(all)).is_empty());
         let Some(all) = starved else {
             if let Some(entry) = self.leaves.get_mut(name) {
                 entry.leaf = before.and_then(|before| before.leaf);
@@ -176,14 +213,20 @@ impl Book {
         self.leaves.keys().cloned().collect()
     }
 
-    /// The names of the nests that have cores of their own.
-    pub(super) fn pinned_nests(&self) -> impl Iterator<Item = &String> {
-        let is_one = |entry: &Entry| {
-            !entry.limits.cores.is_empty() && entry.leaf.as_ref().is_some_and(|leaf| leaf.is_nest)
-        };
-        self.leaves
-            .iter()
-            .filter_map(move |(name, entry)| is_one(entry).then_some(name))
+    /// The names of the pinned leaves whose cpusets may depend on the shared CPUs.
+    pub(super) fn pinned_followers(&self, common: &CommonCpus) -> impl Iterator<Item = &String> {
+        let is_fallback_shared = !common.fallback.is_subset(&self.reserved);
+        self.leaves.iter().filter_map(move |(name, entry)| {
+            let cores = &entry.limits.cores;
+            let is_displaced = !cores.iter().any(|core| common.online.contains(core));
+            let follows = is_fallback_shared || is_displaced || entry.leaf.as_ref()?.is_nest;
+            (!cores.is_empty() && follows).then_some(name)
+        })
+    }
+
+    /// Whether any grant names NUMA nodes.
+    pub(super) fn has_bound_memory(&self) -> bool {
+        self.leaves.values().any(|it| !it.limits.mems.is_empty())
     }
 
     /// The leaves without cores of their own.

@@ -8,7 +8,7 @@ use super::book::Book;
 use super::nest::NestPlace;
 use super::{
     CgroupFiles, Cgroups, Controller, Difference, Facts, Hierarchies, Interrupts, IsolateError,
-    KernelFiles, Leaf, LeafName, LeafV1, Limits, OwnThreads, PartLimits, V1, V2, check_name,
+    KernelFiles, Leaf, LeafName, LeafV1, Limits, OwnThreads, PartLimits, V1, V2, check_name, numa,
 };
 
 /// Tries, of which the last one's error counts.
@@ -38,6 +38,8 @@ pub struct Isolation {
     /// Where nests are made, from every mount; none where they cannot be.
     pub(super) nests: Option<NestPlace>,
     book: Mutex<Book>,
+    /// Locked before the book.
+    pub(super) numa_cache: Mutex<numa::Cache>,
     interrupts: Mutex<Option<Interrupts>>,
     own_threads: OnceLock<OwnThreads>,
 }
@@ -131,6 +133,7 @@ impl Isolation {
             refused: vec![why],
             nests: None,
             book: Mutex::default(),
+            numa_cache: Mutex::default(),
             interrupts: Mutex::default(),
             own_threads: OnceLock::new(),
         }
@@ -148,6 +151,7 @@ impl Isolation {
             refused: Vec::new(),
             nests: None,
             book: Mutex::default(),
+            numa_cache: Mutex::default(),
             interrupts: Mutex::default(),
             own_threads: OnceLock::new(),
         }
@@ -213,6 +217,11 @@ impl Isolation {
         book.is_settled = false;
     }
 
+    /// Sets the CPUs that are kept for the host. Tasks use them only if their own go offline.
+    pub fn set_reserved_cpus(&self, cpus: BTreeSet<u32>) {
+        self.book().reserved = cpus;
+    }
+
     /// Has these interrupts follow the cores that tasks have for themselves. Moved with the next
     /// grant, or when the book is next compared with the kernel.
     pub fn place_interrupts(&self, interrupts: Interrupts) {
@@ -251,8 +260,8 @@ impl Isolation {
         for version in self.versions() {
             found.extend(version.share(&common, &sharing)?);
         }
-        for nest in book.pinned_nests() {
-            found.extend(self.confine(book, nest, &all)?);
+        for name in book.pinned_followers(&common) {
+            found.extend(self.pin(book, name, &common)?);
         }
         book.is_settled = true;
         if let Some(own_threads) = self.own_threads.get() {
@@ -280,18 +289,22 @@ impl Isolation {
         limits: &Limits,
         once: impl Fn(&Limits) -> Result<Leaf, IsolateError>,
     ) -> Result<Leaf, IsolateError> {
-        let limits = self.within_part(limits);
+        let limits = self.applicable(limits);
         self.check_pages(&limits)?;
         let label = format!("{}/{}", name.group, name.run);
         let all = self.cpus();
         self.book().enter(&label, &limits, all.as_ref())?;
-        let made = match once(&limits) {
+        let initial = Limits {
+            mems: self.initial_nodes(&limits),
+            ..limits.clone()
+        };
+        let made = match once(&initial) {
             Err(error) if error.is_missing() => self
                 .versions()
                 .try_for_each(|version| version.prepare_top(&self.part))
                 .and_then(|()| {
                     self.book().is_settled = false;
-                    once(&limits)
+                    once(&initial)
                 }),
             other => other,
         };
@@ -305,9 +318,12 @@ impl Isolation {
         // Nobody is in it yet: whoever has to make room for it does so before its first process.
         let mut book = self.book();
         let takes = !limits.cores.is_empty();
-        let follows = !limits.mems.is_empty() || leaf.is_nest;
-        book.note(label, Some(leaf.clone()), limits);
-        let shared = if takes || !book.is_settled {
+        let follows = !initial.mems.is_empty() || leaf.is_nest;
+        book.note(label.clone(), Some(leaf.clone()), limits.clone());
+        let shared = if let Some(all) = all.as_ref().filter(|_| takes) {
+            let pinned = self.pin(&book, &label, &book.common(all));
+            pinned.and_then(|_| self.share(&mut book)).map(drop)
+        } else if takes || !book.is_settled {
             self.share(&mut book).map(drop)
         } else if let Some(all) = all.filter(|_| follows) {
             // Nothing changes for the others, however many they are.
@@ -318,7 +334,7 @@ impl Isolation {
             Ok(())
         };
         drop(book);
-        match shared {
+        match shared.and_then(|()| self.make_room(&leaf, &limits)) {
             Ok(()) => Ok(leaf),
             Err(error) => {
                 let _told = self.remove(&leaf);
@@ -344,7 +360,7 @@ impl Isolation {
     /// Takes a leaf of an earlier agent process into the book; changes nothing.
     pub fn know(&self, leaf: &Leaf, limits: &Limits) {
         if let Some(name) = leaf.name() {
-            let limits = self.within_part(limits);
+            let limits = self.applicable(limits);
             self.book().note(name, Some(leaf.clone()), limits);
         }
     }
@@ -367,19 +383,21 @@ impl Isolation {
     /// As for [`Isolation::create`]; then the book holds the new limits and
     /// [`Isolation::reconcile`] tries again, unless they were refused before anything was written.
     pub fn change(&self, leaf: &Leaf, limits: &Limits) -> Result<(), IsolateError> {
-        let limits = self.within_part(limits);
+        let limits = self.applicable(limits);
         self.check_pages(&limits)?;
         let name = leaf.name().unwrap_or_default();
         let all = self.cpus();
         let mut book = self.book();
         book.enter(&name, &limits, all.as_ref())?;
         book.note(name.clone(), Some(leaf.clone()), limits.clone());
-        if let Some(all) = all.filter(|_| leaf.is_nest && !limits.cores.is_empty()) {
-            self.confine(&book, &name, &all)?;
+        if let Some(all) = all.filter(|_| !limits.cores.is_empty()) {
+            self.pin(&book, &name, &book.common(&all))?;
         }
         self.versions()
-            .try_for_each(|version| version.hold(leaf, &limits).map(drop))?;
-        self.share(&mut book).map(drop)
+            .try_for_each(|version| version.hold(leaf, &limits.without_cpuset()).map(drop))?;
+        self.share(&mut book)?;
+        drop(book);
+        self.make_room(leaf, &limits)
     }
 
     fn create_once(&self, name: LeafName<'_>, limits: &Limits) -> Result<Leaf, IsolateError> {
@@ -394,9 +412,13 @@ impl Isolation {
         Ok(leaf)
     }
 
-    /// v1 refuses a child whose quota is above its parent's.
-    fn within_part(&self, limits: &Limits) -> Limits {
+    /// The limits as this agent can apply them.
+    fn applicable(&self, limits: &Limits) -> Limits {
         let mut limits = limits.clone();
+        if self.book().numa.is_uniform {
+            limits.mems.clear();
+        }
+        // v1 refuses a child whose quota is above its parent's.
         if let (Some(own), Some(part)) = (limits.cpu_limit_milli, self.part.cpu_milli) {
             limits.cpu_limit_milli = Some(own.min(part));
         }

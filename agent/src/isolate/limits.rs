@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::devices::DeviceRule;
 use super::files::{self, CgroupFiles};
 use super::pages::PageSize;
-use super::{Controller, DiskLimit, IsolateError};
+use super::{Controller, DiskLimit, IsolateError, cpuset};
 
 /// The files that limit huge pages: those in use, and those promised to a mapping.
 pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
@@ -34,13 +34,15 @@ pub struct Limits {
     pub cpu_limit_milli: Option<u64>,
     /// Most memory, bytes; rounded up to whole pages.
     pub memory_bytes: Option<u64>,
+    /// The granted memory in bytes, if it may differ from the limit.
+    pub memory_request: Option<u64>,
     /// Most processes and threads.
     pub pids: Option<u64>,
     /// Named logical CPUs; empty: the shared set.
     pub cores: Vec<u32>,
     /// Of a nest with `cores`: some of its containers run on the shared set.
     pub also_shares: bool,
-    /// NUMA nodes that its memory comes from; empty: all.
+    /// NUMA nodes on which its memory or huge pages are charged; empty: none in particular.
     pub mems: Vec<u32>,
     /// Huge pages by their size in bytes; of every other size there are none for it.
     pub pages: BTreeMap<u64, u64>,
@@ -48,6 +50,19 @@ pub struct Limits {
     pub devices: Vec<DeviceRule>,
     /// What its directory may take; not held by a control group.
     pub disk: Option<DiskLimit>,
+}
+
+impl Limits {
+    /// The limits to write to an existing leaf, whose CPUs and memory nodes depend on the other
+    /// leaves and are written separately.
+    pub(super) fn without_cpuset(&self) -> Self {
+        Self {
+            // Keeps `cores` out of `cpuset.cpus`, while they still rule out a CPU quota.
+            also_shares: true,
+            mems: Vec::new(),
+            ..self.clone()
+        }
+    }
 }
 
 /// The part of the machine that one of several agents was given; limits of its top directory.
@@ -348,14 +363,8 @@ pub(super) fn give_cpus<'a>(
     sets: impl Iterator<Item = (PathBuf, &'a BTreeSet<u32>)>,
 ) -> Result<Vec<Difference>, IsolateError> {
     let mut found = Vec::new();
-    for (directory, cpus) in sets.filter(|(_, cpus)| !cpus.is_empty()) {
-        let cpus = crate::discover::cpu::format_list(cpus);
-        let setting = Setting::new(Controller::Cpuset, "cpuset.cpus", cpus);
-        match apply(files, &directory, &setting) {
-            Ok(difference) => found.extend(difference),
-            Err(error) if error.is_missing() => {}
-            Err(error) => return Err(error),
-        }
+    for (directory, cpus) in sets {
+        found.extend(cpuset::write(files, &directory, cpuset::CPUS, cpus)?);
     }
     Ok(found)
 }

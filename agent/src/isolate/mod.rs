@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 mod book;
+mod cpuset;
 mod devices;
 mod disk;
 mod enforcement;
@@ -45,8 +46,10 @@ mod isolation;
 mod limits;
 mod mounts;
 mod nest;
+mod numa;
 pub(crate) mod own_threads;
 mod pages;
+mod pinning;
 mod programs;
 mod reconcile;
 pub(crate) mod resctrl;
@@ -69,7 +72,7 @@ pub(crate) use self::mounts::mounted_below;
 pub use self::mounts::{Hierarchies, Home};
 pub use self::nest::{Nest, NoNests, Seat};
 pub use self::own_threads::OwnThreads;
-pub use self::reconcile::Reconciled;
+pub use self::reconcile::{Faults, Reconciled};
 pub use self::v1::V1;
 pub use self::v2::V2;
 
@@ -198,7 +201,7 @@ impl Leaf {
 /// Names of a leaf below the agent's top; each one directory name.
 #[derive(Debug, Clone, Copy)]
 pub struct LeafName<'a> {
-    /// The task group.
+    /// The task group. A run with exclusive cores must be the only one in it.
     pub group: &'a str,
     /// The run in it.
     pub run: &'a str,
@@ -209,9 +212,11 @@ impl LeafName<'_> {
     /// remove control groups is much of what a short task costs.
     pub const ALONE: &'static str = "main";
 
-    /// Its directory, below the one that has all groups.
-    fn below(self, top: &Path) -> PathBuf {
-        let between = if self.run == Self::ALONE { '.' } else { '/' };
+    /// Its directory, below the one that has all groups. A cpuset with exclusive cores always gets
+    /// a parent, whose CPUs the kernel uses if those cores go offline.
+    fn below(self, top: &Path, is_pinned_cpuset: bool) -> PathBuf {
+        let is_flat = self.run == Self::ALONE && !is_pinned_cpuset;
+        let between = if is_flat { '.' } else { '/' };
         top.join(format!("{}{between}{}", self.group, self.run))
     }
 }

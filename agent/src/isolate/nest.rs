@@ -8,18 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::book::Book;
+use super::cpuset::{self, CPUS};
 use super::files::{self, CgroupFiles, path_down};
-use super::limits::{self, PAGES_V1, PAGES_V2, give_cpus};
+use super::limits::{self, PAGES_V1, PAGES_V2};
 use super::pages::PageSize;
 use super::{
     Controller, Difference, Hierarchies, IsolateError, Isolation, Leaf, LeafName, Limits,
     check_name,
 };
-use crate::discover::cpu::parse_list;
-
-/// How often the CPUs of a nest are written when containers begin in it at that moment.
-const TRIES: u32 = 10;
 
 /// The control groups around all containers of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -78,79 +74,27 @@ pub(super) fn directories(mount: &Path, inside: &Path) -> Vec<PathBuf> {
     path_down(mount, &names)
 }
 
-/// Gives `all` to a nest, and to each directory in it what `cpus_of` says of its name. The kernel
-/// lets nobody have a CPU that the directory above does not have: so first that is widened, and
-/// narrowed last.
+/// Gives `all` to a nest, and to each cgroup in it the CPUs that `cpus_of` returns for its name.
 pub(super) fn confine(
     files: &dyn CgroupFiles,
     nest: &Path,
     all: &BTreeSet<u32>,
     cpus_of: impl Fn(&str) -> BTreeSet<u32>,
 ) -> Result<Vec<Difference>, IsolateError> {
-    let give =
-        |at: &Path, cpus: &BTreeSet<u32>| give_cpus(files, std::iter::once((at.to_owned(), cpus)));
-    let mut tries = 0_u32;
-    loop {
-        let Ok(before) = files.read(&nest.join("cpuset.cpus")) else {
-            // Gone meanwhile.
-            return Ok(Vec::new());
-        };
-        let inner = files.names(nest).unwrap_or_default().directories;
-        if !inner.is_empty() {
-            give(nest, &(&parse_list(&before).unwrap_or_default() | all))?;
+    let mut found = Vec::new();
+    let own = cpuset::write_parent(files, nest, CPUS, all, || {
+        for name in cpuset::children(files, nest) {
+            let cpus = cpus_of(&name);
+            found.extend(cpuset::write(files, &nest.join(name), CPUS, &cpus)?);
         }
-        let mut found = Vec::new();
-        for name in inner {
-            found.extend(give(&nest.join(&name), &cpus_of(&name))?);
-        }
-        // One that had none yet was not written by anybody.
-        found.retain(|difference| !difference.found.is_empty());
-        tries = tries.saturating_add(1);
-        match give(nest, all) {
-            // A container that began meanwhile has what the nest had.
-            Err(error) if error.is_busy() && tries < TRIES => {}
-            given => return Ok([found, given?].concat()),
-        }
-    }
-}
-
-/// Where the CPUs of a nest are written.
-fn cpuset_of(nest: &Leaf) -> Option<&PathBuf> {
-    let v1 = nest.v1.get(&Controller::Cpuset);
-    v1.map(|own| &own.directory).or(nest.v2.as_ref())
+        Ok(())
+    })?;
+    // One that had none yet was not written by anybody.
+    found.retain(|difference| !difference.found.is_empty());
+    Ok([found, own].concat())
 }
 
 impl Isolation {
-    /// Has each container of a nest with cores on its own, as far as they are online, and whatever
-    /// else is in it on the shared set if the nest has that too.
-    pub(super) fn confine(
-        &self,
-        book: &Book,
-        name: &str,
-        online: &BTreeSet<u32>,
-    ) -> Result<Vec<Difference>, IsolateError> {
-        let Some((nest, limits)) = book.get(name) else {
-            return Ok(Vec::new());
-        };
-        let own = &BTreeSet::from_iter(limits.cores) & online;
-        let others = if limits.also_shares {
-            book.common(online).shared
-        } else {
-            own.clone()
-        };
-        let cpus_of = |directory: &str| {
-            let mut seats = book.seats.get(name).into_iter().flatten();
-            // Some runtimes put their own name before the id.
-            let seat = seats.find(|seat| directory.ends_with(&seat.id));
-            seat.map(|seat| &seat.cores & &own)
-                .filter(|cores| !cores.is_empty())
-                .unwrap_or_else(|| others.clone())
-        };
-        cpuset_of(&nest).map_or(Ok(Vec::new()), |at| {
-            confine(&*self.files, at, &(&own | &others), cpus_of)
-        })
-    }
-
     /// Takes a container into the book, in place of an earlier one of its name; changes nothing.
     pub fn know_seat(&self, nest: &Nest, seat: Seat) {
         let mut book = self.book();
@@ -168,13 +112,13 @@ impl Isolation {
     /// # Errors
     /// What the kernel refused.
     pub fn seat_container(&self, nest: &Nest, seat: Seat) -> Result<(), IsolateError> {
-        let (Some(at), Some(online)) = (cpuset_of(&nest.leaf), self.cpus()) else {
+        let (Some(at), Some(online)) = (cpuset::directory(&nest.leaf), self.cpus()) else {
             return Ok(());
         };
         files::make(&*self.files, &at.join(&seat.id))?;
         self.know_seat(nest, seat);
-        self.confine(&self.book(), &nest.leaf.name().unwrap_or_default(), &online)
-            .map(drop)
+        let (book, name) = (self.book(), nest.leaf.name().unwrap_or_default());
+        self.pin(&book, &name, &book.common(&online)).map(drop)
     }
 
     /// Gives a container these of its nest's huge pages, by size in bytes, and none of other sizes.

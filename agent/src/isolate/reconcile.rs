@@ -1,10 +1,10 @@
 //! The book compared with the kernel: what somebody else has written is written back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::book::Book;
-use super::{Controller, Difference, IsolateError, Isolation, Leaf, V1};
+use super::{Difference, IsolateError, Isolation, Leaf, V1, cpuset, numa};
 use crate::discover::cpu::parse_list;
 
 /// What one look has found.
@@ -16,6 +16,15 @@ pub struct Reconciled {
     pub refused: Vec<IsolateError>,
     /// Leaves below this agent's top that are nobody's. They are left alone, and keep their cores.
     pub strangers: Vec<PathBuf>,
+}
+
+/// Grants that cannot be enforced, by the name of the leaf: `GROUP/RUN`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Faults {
+    /// Pinned runs whose cores are offline while every other CPU is exclusive.
+    pub without_cpu: Vec<String>,
+    /// Runs that may allocate beyond the NUMA nodes of their grant, with the nodes they may use.
+    pub widened: BTreeMap<String, BTreeSet<u32>>,
 }
 
 impl Reconciled {
@@ -38,33 +47,48 @@ impl Isolation {
         }
         let all = self.cpus();
         let names = self.book().names();
-        for name in names {
+        let mut without_cpu = Vec::new();
+        for name in &names {
             // Held while one leaf is looked at: it is not changed or removed in between.
             let book = self.book();
-            let Some((leaf, mut limits)) = book.get(&name) else {
+            let Some((leaf, limits)) = book.get(name) else {
                 continue;
             };
-            let is_pinned = !limits.cores.is_empty();
-            if let Some(all) = &all {
-                // A CPU that is offline cannot be written; it is when it is back.
-                limits.cores.retain(|core| all.contains(core));
+            if let Some(all) = all.as_ref().filter(|_| !limits.cores.is_empty()) {
+                let common = book.common(all);
+                done.add(self.pin(&book, name, &common));
+                if !all.is_empty() && common.usable_by(&limits.cores).is_empty() {
+                    without_cpu.push(name.clone());
+                }
             }
             for version in self.versions() {
-                done.add(version.hold(&leaf, &limits));
-            }
-            // Containers sit in groups of their own below a nest, each on its part of the cores.
-            if let Some(v1) = self.v1.as_ref().filter(|_| is_pinned && !leaf.is_nest) {
-                let inside = self.processes(&leaf);
-                let inside = inside.map(Option::unwrap_or_default);
-                let has_cpus = !limits.cores.is_empty();
-                done.add(inside.and_then(|pids| v1.seat(&leaf, &pids, has_cpus)));
+                done.add(version.hold(&leaf, &limits.without_cpuset()));
             }
         }
         let mut book = self.book();
+        book.without_cpu = without_cpu;
         done.strangers = self.set_aside(&mut book);
         let shared = self.share(&mut book);
         done.add(shared);
+        drop(book);
+        if let Some(v1) = &self.v1 {
+            let leaves = names.iter().filter_map(|name| self.book().get(name));
+            (done.repaired).extend(leaves.flat_map(|(leaf, _)| v1.reattach(&leaf)));
+        }
+        for (_, error) in self.place_memory(|cache| *cache = numa::Cache::default()) {
+            done.add(Err(error));
+        }
         done
+    }
+
+    /// The grants that cannot be enforced now.
+    #[must_use]
+    pub fn faults(&self) -> Faults {
+        let book = self.book();
+        Faults {
+            without_cpu: book.without_cpu.clone(),
+            widened: book.numa.widened.clone(),
+        }
     }
 
     /// Looks for leaves that no run knows, once all runs that are here are in the book. What an
@@ -114,8 +138,7 @@ impl Isolation {
 
     /// The cores that a leaf has for itself, as its own file says.
     fn cores_of(&self, leaf: &Leaf) -> Vec<u32> {
-        let v1 = leaf.v1.get(&Controller::Cpuset);
-        let directory = v1.map(|own| &own.directory).or(leaf.v2.as_ref());
+        let directory = cpuset::directory(leaf);
         let text = directory.and_then(|at| self.files.read(&at.join("cpuset.cpus")).ok());
         let cores = text.and_then(|text| parse_list(&text).ok());
         // With all of them it shares.

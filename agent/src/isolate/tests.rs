@@ -8,6 +8,7 @@ use super::*;
 mod fake;
 mod held;
 mod nests;
+mod numa;
 
 use self::fake::{Fake, V2};
 

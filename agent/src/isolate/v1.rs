@@ -16,7 +16,7 @@ use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
     Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, LeafV1,
-    Limits, PartLimits, check_name, devices, group_above, nest,
+    Limits, PartLimits, check_name, cpuset, devices, group_above, nest,
 };
 
 /// How long a freeze may take before the processes are signalled anyway.
@@ -186,34 +186,48 @@ impl V1 {
         Ok(())
     }
 
-    /// Has the processes of a leaf with cores of its own where these are. When the last of them is
-    /// offline the kernel moves everybody one up, onto whatever CPUs there are, and leaves them
-    /// there; until it is back they are with those who share.
-    pub(super) fn seat(
-        &self,
-        leaf: &Leaf,
-        pids: &[u32],
-        has_cpus: bool,
-    ) -> Result<Vec<Difference>, IsolateError> {
-        let own = Self::owned(leaf, Controller::Cpuset).filter(|_| !pids.is_empty());
-        let (Some(home), Some(own)) = (self.homes.get(&Controller::Cpuset), own) else {
-            return Ok(Vec::new());
-        };
-        let shared = self.top(home).join("shared");
-        let seats = if has_cpus { own } else { &shared }.join("cgroup.procs");
-        let there = files::pids(&files::read(&*self.files, &seats)?);
+    /// The cpuset of all tasks that have none of their own.
+    pub(super) fn shared_cpuset(&self) -> Option<PathBuf> {
+        let home = self.homes.get(&Controller::Cpuset)?;
+        Some(self.top(home).join("shared"))
+    }
+
+    /// The NUMA nodes that tasks can allocate from, if this version serves cpusets.
+    pub(super) fn memory_nodes(&self) -> Option<BTreeSet<u32>> {
+        let home = self.homes.get(&Controller::Cpuset)?;
+        Some(cpuset::read(&*self.files, &self.top(home), cpuset::MEMS))
+    }
+
+    /// Moves the processes of a leaf and of its containers back into their cpusets. When the last
+    /// CPU of a cpuset goes offline, the kernel moves them to an ancestor and leaves them there.
+    pub(super) fn reattach(&self, leaf: &Leaf) -> Vec<Difference> {
         let mut found = Vec::new();
-        for pid in pids.iter().filter(|pid| !there.contains(pid)) {
-            // Gone meanwhile needs no seat; who stays out is tried again at the next look.
-            if files::write(&*self.files, &seats, &pid.to_string()).is_ok() {
-                found.push(Difference {
-                    path: seats.clone(),
-                    wanted: pid.to_string(),
-                    found: String::new(),
-                });
+        let tracker = leaf.v2.as_deref().or_else(|| Self::tracker(leaf));
+        let (Some(tracker), Some(own)) = (tracker, leaf.v1.get(&Controller::Cpuset)) else {
+            return found;
+        };
+        let pids = |at: &Path| self.pids(at, false).unwrap_or_default();
+        let top = own.directory.parent().filter(|_| !own.owned);
+        if top.is_some_and(|top| pids(top).is_empty()) {
+            return found;
+        }
+        let containers = (leaf.is_nest).then(|| cpuset::children(&*self.files, tracker));
+        for name in containers.unwrap_or_else(|| vec![String::new()]) {
+            let cpuset = own.directory.join(&name);
+            let (members, attached) = (pids(&tracker.join(&name)), pids(&cpuset));
+            let path = cpuset.join("cgroup.procs");
+            for pid in members.iter().filter(|pid| !attached.contains(pid)) {
+                // It may have exited; otherwise the next pass tries again.
+                if self.files.write(&path, &pid.to_string()).is_ok() {
+                    found.push(Difference {
+                        path: path.clone(),
+                        wanted: pid.to_string(),
+                        found: String::new(),
+                    });
+                }
             }
         }
-        Ok(found)
+        found
     }
 
     /// Finds out which sizes of huge pages it can limit, once its top is there.
@@ -275,7 +289,7 @@ impl V1 {
             }
             return Ok(());
         }
-        let directory = name.below(top);
+        let directory = name.below(top, cpuset && !limits.cores.is_empty());
         if let Some(group) = group_above(&directory)
             && files::make(&*self.files, group)?
             && cpuset
@@ -350,7 +364,9 @@ impl V1 {
         if let Some(group) = group.filter(|_| controllers.contains(&Controller::Cpuset)) {
             // Above its own what it is given now.
             found.extend(self.copy_down(group, "cpuset.mems")?);
-            found.extend(self.copy_down(group, "cpuset.cpus")?);
+            if limits.cores.is_empty() {
+                found.extend(self.copy_down(group, "cpuset.cpus")?);
+            }
         }
         let settings = limits::leaf_v1(limits, &self.page_sizes);
         found.extend(self.apply(directory, &settings, controllers)?);

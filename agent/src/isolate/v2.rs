@@ -13,7 +13,7 @@ use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
     Cgroups, CommonCpus, Controller, Difference, Facts, Home, IsolateError, Leaf, LeafName, Limits,
-    PartLimits, check_name, devices, group_above, nest,
+    PartLimits, check_name, cpuset, devices, group_above, nest,
 };
 
 /// Those of this tree that mete uses.
@@ -107,6 +107,11 @@ impl V2 {
     /// Says whether tasks without cores of their own have a directory to themselves.
     pub(super) fn has_shared(&self) -> bool {
         self.shared().is_some()
+    }
+
+    /// The NUMA nodes that tasks can allocate from.
+    pub(super) fn memory_nodes(&self) -> BTreeSet<u32> {
+        cpuset::read(&*self.files, &self.top(), "cpuset.mems.effective")
     }
 
     /// Makes a nest at a path inside the mount; adds it to `leaf`.
@@ -308,7 +313,8 @@ impl Cgroups for V2 {
         check_name(name.group)?;
         check_name(name.run)?;
         let above = self.shared().filter(|_| limits.cores.is_empty());
-        let directory = name.below(&above.unwrap_or_else(|| self.top()));
+        let is_pinned_cpuset = self.has_shared() && !limits.cores.is_empty();
+        let directory = name.below(&above.unwrap_or_else(|| self.top()), is_pinned_cpuset);
         if let Some(group) = group_above(&directory)
             && files::make(&*self.files, group)?
             && !self.controllers.is_empty()

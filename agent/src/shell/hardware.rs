@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::device::Listed;
 use crate::discover::part::Part;
 use crate::discover::{self, Glance, Roots};
-use crate::isolate::Enforcement;
+use crate::isolate::{Enforcement, Isolation};
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_secs(1);
@@ -71,9 +71,18 @@ impl Hardware {
         &self.told
     }
 
+    /// Passes the CPUs and NUMA nodes that were last reported to the isolation.
+    pub(super) fn configure(&self, isolation: &Isolation) {
+        let reserved = self.told.topology.iter().flat_map(|it| it.reserved.iter());
+        let kubelets = &self.machine.kubelets_cpus;
+        isolation.set_reserved_cpus(reserved.filter(|cpu| !kubelets.contains(cpu)).collect());
+        isolation.share_only(self.shared_cpus());
+        isolation.set_numa_nodes(&self.told);
+    }
+
     /// The CPUs that tasks without cores of their own may share: what is offered, less what the
     /// kernel keeps its own work off.
-    pub(super) fn shared_cpus(&self) -> BTreeSet<u32> {
+    fn shared_cpus(&self) -> BTreeSet<u32> {
         let kubelets = &self.machine.kubelets_cpus;
         let is_shared = |core: &&discover::Core| !core.isolated && !kubelets.contains(&core.cpu);
         let cores = self.machine.cores.iter().filter(is_shared);

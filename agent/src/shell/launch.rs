@@ -143,6 +143,7 @@ fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
             .filter(|_| cores.is_empty())
             .map(|limit| limit.0),
         memory_bytes: (!memory.is_zero()).then_some(memory.0),
+        memory_request: None,
         pids: Some(
             spec.pids_limit
                 .unwrap_or(u32::MAX)
@@ -165,7 +166,6 @@ fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
 /// kernel has them.
 fn grant(start: &StartTask, own: &Path) -> GrantFile {
     let resources = &start.resources;
-    let nodes: BTreeSet<u32> = resources.local.iter().map(|(of, _)| of.node).collect();
     let local = resources.local.iter().map(|(of, amount)| match of.page {
         None => json!({ "node": of.node, "memory_bytes": amount }),
         Some(size) => json!({ "node": of.node, "page_bytes": size.0, "pages": amount }),
@@ -180,7 +180,7 @@ fn grant(start: &StartTask, own: &Path) -> GrantFile {
         "memory_bytes": resources.memory.0,
         "disk_bytes": resources.disk.0,
         "cores": resources.cores.iter().collect::<Vec<u32>>(),
-        "numa_nodes": nodes,
+        "numa_nodes": memory_nodes(resources),
         "local": local.collect::<Vec<_>>(),
         "devices": devices.collect::<Vec<_>>(),
     });
@@ -190,14 +190,8 @@ fn grant(start: &StartTask, own: &Path) -> GrantFile {
     }
 }
 
-/// The NUMA nodes that a task's memory comes from, where all of it is given by node; else it may
-/// come from anywhere.
+/// The NUMA nodes on which a task's memory or huge pages are charged.
 fn memory_nodes(resources: &Resources) -> Vec<u32> {
-    let ordinary = resources.local.iter().filter(|(of, _)| of.page.is_none());
-    let placed = ordinary.fold(0_u64, |sum, (_, bytes)| sum.saturating_add(bytes));
-    if placed == 0 || placed < resources.memory.0 {
-        return Vec::new();
-    }
     let nodes: BTreeSet<u32> = resources.local.iter().map(|(of, _)| of.node).collect();
     nodes.into_iter().collect()
 }

@@ -247,7 +247,7 @@ async fn run_until(
     let pages = (&folded.pages(), strangers(&place));
     let (listed, epoch) = (devices.list(), recovered.topology_epoch);
     let hardware = Hardware::new(&config, &place.machine, held, pages, listed, epoch);
-    isolation.share_only(hardware.shared_cpus());
+    hardware.configure(&isolation);
     let who = (recovered.agent_id, own_view);
     let (runtimes, events) = runtimes(&config, &place, &isolation, devices.drivers(), who)?;
     let found = found_here(Arc::new(runtimes.clone()), &isolation, &place.home).await?;

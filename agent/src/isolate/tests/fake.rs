@@ -77,6 +77,12 @@ impl Fake {
         self.state.lock().expect("no panic").lost.insert(file);
     }
 
+    /// Sets a file as the kernel would, without a recorded write.
+    pub(super) fn put(&self, path: &Path, content: &str) {
+        let mut state = self.state.lock().expect("no panic");
+        state.files.insert(path.to_owned(), content.to_owned());
+    }
+
     pub(super) fn content(&self, path: &str) -> String {
         let state = self.state.lock().expect("no panic");
         state

@@ -238,6 +238,8 @@ fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
 fn a_task_whose_only_core_was_offline_gets_it_back() {
     let (fake, isolation, top) = with_cpusets(1);
     let leaf = isolation.create(NAME, &pinned(&[1])).expect("free");
+    let other = LeafName { group: "h", ..NAME };
+    isolation.create(other, &pinned(&[3])).expect("free");
     let put = |file: &str, value: &str| fake.write(Path::new(file), value).expect("there");
     let seats = |at: &str| format!("{top}/{at}/cgroup.procs");
     let tree = leaf.v2.as_deref().expect("a tree").join("cgroup.procs");
@@ -252,9 +254,9 @@ fn a_task_whose_only_core_was_offline_gets_it_back() {
     put(&seats("g"), "17");
     isolation.reconcile();
     assert_eq!(
-        fake.content(&seats("shared")),
-        "17",
-        "with those who share, and not on the cores of others"
+        ["cgroup.procs", "cpuset.cpus"].map(|file| fake.content(&format!("{top}/g/r/{file}"))),
+        ["17", "0,2"],
+        "on the shared CPUs, and not on the cores of others"
     );
     let before = fake.written().len();
     isolation.reconcile();
@@ -267,6 +269,41 @@ fn a_task_whose_only_core_was_offline_gets_it_back() {
         (cpus, fake.content(&seats("g/r"))),
         ("1".into(), "17".into())
     );
+}
+
+#[test]
+fn the_parent_of_a_pinned_cpuset_never_has_the_cores_of_another_task() {
+    for (version, reserved, parent) in [
+        (1, vec![0], "0-1"),
+        (2, vec![0], "0-1"),
+        (1, vec![], "0-2"),
+        (2, vec![], "0-2"),
+    ] {
+        let (fake, isolation, top) = with_cpusets(version);
+        isolation.set_reserved_cpus(reserved.into_iter().collect());
+        for (group, core) in [("first", 1), ("second", 3)] {
+            let run = LeafName::ALONE;
+            let created = isolation.create(LeafName { group, run }, &pinned(&[core]));
+            created.expect("free");
+        }
+        let cpus = |at: &str| fake.content(&format!("{top}/{at}/cpuset.cpus"));
+        assert_eq!([cpus("first"), cpus("first/main")], [parent, "1"]);
+    }
+}
+
+#[test]
+fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
+    let (fake, isolation, top) = with_cpusets(2);
+    isolation.set_reserved_cpus([0].into());
+    isolation.share_only([1, 2, 3].into());
+    isolation.create(NAME, &pinned(&[1, 2])).expect("free");
+    let other = LeafName { group: "h", ..NAME };
+    isolation.create(other, &limits()).expect("room");
+
+    fake.put(Path::new(&format!("{top}/cpuset.cpus.effective")), "0-2");
+    isolation.reconcile();
+
+    assert_eq!(fake.content(&format!("{top}/shared/cpuset.cpus")), "0");
 }
 
 #[test]

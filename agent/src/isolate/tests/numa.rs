@@ -1,0 +1,119 @@
+//! NUMA placement in the files of both cgroup versions. `tests/e2e/numa.rs` uses a real kernel.
+
+use mete_model::{Inventory, NodeMemory};
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// An agent on a machine with two nodes of 100 MiB.
+fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
+    let (fake, found) = match version {
+        1 => Fake::new(&["cpuset", "memory"], None),
+        _ => Fake::new(&[], Some("cpuset memory")),
+    };
+    fake.put(Path::new("/cg/cpuset/cpuset.mems"), "0-1");
+    let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
+    fake.put(Path::new("/cg/unified/mete/a/cpuset.mems.effective"), "0-1");
+    let mut inventory = Inventory::default();
+    let nodes = [0, 1].map(|node| (NodeMemory::ordinary(node), 100 * MIB));
+    inventory.total.local = nodes.into_iter().collect();
+    isolation.set_numa_nodes(&inventory);
+    (fake, isolation)
+}
+
+fn alone(group: &str) -> LeafName<'_> {
+    let run = LeafName::ALONE;
+    LeafName { group, run }
+}
+
+fn memory(mib: u64, mems: &[u32]) -> Limits {
+    Limits {
+        memory_bytes: (mib > 0).then_some(mib * MIB),
+        mems: mems.to_vec(),
+        ..Limits::default()
+    }
+}
+
+fn mems(fake: &Fake, leaf: &Leaf) -> String {
+    let at = cpuset::directory(leaf).expect("a cpuset");
+    fake.content(&format!("{}/cpuset.mems", at.display()))
+}
+
+#[test]
+fn other_tasks_leave_a_granted_node_before_the_launch_returns_and_come_back_later() {
+    for version in [1, 2] {
+        let (fake, isolation) = two_nodes(version);
+        let create = |name, limits| isolation.create(alone(name), &limits).expect("room");
+        let before = create("before", memory(50, &[]));
+        let aligned = create("aligned", memory(60, &[0]));
+        assert_eq!([&before, &aligned].map(|it| mems(&fake, it)), ["1", "0"]);
+        let (large, small) = (create("l", memory(45, &[])), create("s", memory(1, &[])));
+        assert_eq!([&large, &small].map(|it| mems(&fake, it)), ["1", "0-1"]);
+
+        let writes = fake.written().len();
+        isolation.reconcile();
+        assert_eq!(fake.written().len(), writes, "nothing moves by itself");
+        isolation.remove(&aligned).expect("empty");
+        isolation.reconcile();
+        assert_eq!([&before, &large].map(|it| mems(&fake, it)), ["0-1", "0-1"]);
+    }
+}
+
+#[test]
+fn a_task_without_a_limit_counts_with_the_memory_that_it_uses() {
+    for version in [1, 2] {
+        let (fake, isolation) = two_nodes(version);
+        let create = |name, limits| isolation.create(alone(name), &limits).expect("room");
+        create("aligned", memory(60, &[0]));
+        let unlimited = create("unlimited", memory(0, &[]));
+        assert_eq!(mems(&fake, &unlimited), "0-1");
+
+        let (bytes, page) = (50 * MIB, rustix::param::page_size() as u64);
+        let (at, stat) = match &unlimited.v2 {
+            Some(at) => (
+                at,
+                format!("anon N0={bytes} N1=0\nfile N0={} N1=0", 1 << 30),
+            ),
+            None => (
+                &unlimited.v1[&Controller::Memory].directory,
+                format!("hierarchical_anon={0} N0={0} N1=0", bytes / page),
+            ),
+        };
+        fake.put(&at.join("memory.numa_stat"), &stat);
+        isolation.reconcile();
+        assert_eq!(mems(&fake, &unlimited), "1");
+    }
+}
+
+#[test]
+fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
+    for version in [1, 2] {
+        let (fake, isolation) = two_nodes(version);
+        let aligned = isolation.create(alone("aligned"), &memory(60, &[0]));
+        let aligned = aligned.expect("room");
+        let granted = |mib| Limits {
+            memory_request: Some(mib * MIB),
+            ..memory(500, &[])
+        };
+        let nest = isolation.create_nest(NAME, &granted(50)).expect("room");
+        assert_eq!(mems(&fake, &nest.leaf), "1");
+        assert_eq!(isolation.faults(), Faults::default());
+
+        isolation.change(&nest.leaf, &granted(120)).expect("room");
+        assert_eq!([&aligned, &nest.leaf].map(|it| mems(&fake, it)), ["0-1"; 2]);
+        let widened = [("aligned/main".to_owned(), [0, 1].into())].into();
+        assert_eq!(isolation.faults().widened, widened);
+    }
+}
+
+#[test]
+fn nothing_is_bound_where_the_inventory_has_one_node() {
+    for version in [1, 2] {
+        let (fake, isolation) = two_nodes(version);
+        isolation.set_numa_nodes(&Inventory::default());
+        let leaf = isolation.create(alone("pages"), &memory(60, &[0]));
+        isolation.reconcile();
+        assert_ne!(mems(&fake, &leaf.expect("room")), "0");
+    }
+}
