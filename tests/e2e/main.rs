@@ -34,4 +34,5 @@ mod settings;
 mod stopping;
 mod survives;
 mod topology;
+mod vm;
 mod wrong_input;

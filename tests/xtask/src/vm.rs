@@ -1,5 +1,5 @@
-//! Runs the agent's isolation tests in the virtual machine of `tests/guest`, which has cgroup v2 only
-//! and two NUMA nodes.
+//! Runs the isolation and NUMA tests in the virtual machine of `tests/guest`, which has systemd,
+//! cgroup v2 only and two NUMA nodes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -9,11 +9,12 @@ use anyhow::{Context, Result, ensure};
 
 use crate::nextest::{parse_skip, test_binary};
 use crate::process::{command, is_installed, is_root, root};
+use crate::setup::Tool;
 use crate::tally::Tally;
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
 /// slow for all of the agent's tests.
-const TESTS: [&str; 8] = [
+const AGENT_TESTS: [&str; 8] = [
     "containers::limits::",
     "containers::parts::",
     "runtime::adoption::",
@@ -24,17 +25,28 @@ const TESTS: [&str; 8] = [
     "runtime::view::",
 ];
 
+/// Runs both test binaries in one boot; `$0` is the end-to-end tests and `$@` the agent's. The
+/// former need the machine to themselves.
+const SCRIPT: &str = r#""$@"; status=$?; "$0" --ignored --test-threads=1 vm:: && exit $status"#;
+
 pub(crate) fn run() -> Result<Tally> {
-    if !is_root() || !is_installed("qemu-system-x86_64") {
-        return Ok(Tally::skipped("the virtual machine needs root and QEMU"));
+    if !is_root() || !is_installed("qemu-system-x86_64") || !is_installed("/lib/systemd/systemd") {
+        return Ok(Tally::skipped(
+            "the virtual machine needs root, QEMU and systemd",
+        ));
     }
     let mut guest = command(root().join("tests/guest/run"))
+        .env(
+            "METE_EARLIER",
+            Tool::LastRelease.install()?.join("bin/mete"),
+        )
+        .args(["sh", "-c", SCRIPT])
+        .arg(test_binary("mete::e2e")?)
         .arg(test_binary("mete-agent::integration")?)
-        .env("METE_CGROUP_V2_ONLY", "1")
         // Its time bound is for real hardware.
         .args(["--skip", "a_start_costs_little_over_a_bare_one"])
         .arg("--test-threads=2")
-        .args(TESTS)
+        .args(AGENT_TESTS)
         .stdout(Stdio::piped())
         .spawn()?;
     let mut console = Vec::new();

@@ -1,0 +1,156 @@
+//! Tests that need NUMA nodes, huge pages, CPU hotplug or systemd.
+//!
+//! They fill nodes, take CPUs offline and install units, so they run only in the machine of
+//! `tests/guest/run`, one at a time. Its header describes the topology.
+
+mod cpus;
+mod huge_pages;
+mod memory;
+mod systemd;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use mete_agent::discover::cpu::parse_list;
+use mete_test_support::containers::{Containerd, IMAGE, Release};
+
+use crate::support::{Site, holds, until};
+
+const AGENT: &str = "n1";
+
+/// The flags that make a job a process, and those that make it a container.
+fn kinds() -> [String; 2] {
+    let container = format!("--image {IMAGE} --mount /dev/hugepages");
+    [String::new(), container]
+}
+
+struct Cluster {
+    /// Dropped first, since its files are in the site.
+    _containerd: Option<Containerd>,
+    site: Site,
+}
+
+impl Cluster {
+    fn site() -> Site {
+        let is_guest = std::env::var_os("METE_GUEST").is_some();
+        assert!(is_guest, "run this with `cargo xtask ci --only vm`");
+        Site::new()
+    }
+
+    fn start(mut site: Site, agent_flags: &[&str], containerd: Option<Containerd>) -> Self {
+        site.start_master();
+        site.start_agent(AGENT, agent_flags);
+        site.start_batch();
+        Self {
+            _containerd: containerd,
+            site,
+        }
+    }
+
+    fn with_containers() -> Option<Self> {
+        let site = Self::site();
+        let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
+        let socket = containerd.socket().display().to_string();
+        let flags = ["--containers", &socket];
+        Some(Self::start(site, &flags, Some(containerd)))
+    }
+
+    /// Submits a script, in which `$MARKED` prefixes the one command that [`Job`] observes.
+    fn submit(&self, flags: &str, script: &str) -> Job {
+        let mark = format!("MARK={}", uuid::Uuid::new_v4());
+        let script = format!("MARKED='env {mark}'; {script}");
+        let mut args = vec!["submit"];
+        args.extend(flags.split_whitespace());
+        args.extend(["--", "sh", "-c", &script]);
+        let id = self.site.mete(&args).done();
+        let directory = until("the job to reach its marked command", || {
+            let mut processes = std::fs::read_dir("/proc").expect("procfs").flatten();
+            let is_marked = |process: &std::fs::DirEntry| {
+                let environment = std::fs::read(process.path().join("environ"));
+                String::from_utf8_lossy(&environment.unwrap_or_default()).contains(&mark)
+            };
+            let found = processes.find(is_marked).map(|process| process.path());
+            found.ok_or_else(|| format!("job {id} has no such process"))
+        });
+        Job { id, directory }
+    }
+
+    fn idle(&self, flags: &str) -> Job {
+        self.submit(flags, "exec $MARKED sleep 3600")
+    }
+
+    fn cancel(&self, jobs: &[&Job]) {
+        for job in jobs {
+            self.site.mete(&["batch", "cancel", &job.id]).done();
+        }
+        until("all tasks to end", || {
+            let tasks = self.site.json(&["task", "list"]);
+            let is_live = |phase: &&str| ["RUNNING", "FINISHING"].contains(phase);
+            holds(!tasks.texts("phase").iter().any(is_live), || {
+                tasks.0.to_string()
+            })
+        });
+    }
+
+    /// Waits until `mete why` about a job contains this text.
+    fn wait_for_explanation(&self, job: &Job, text: &str) {
+        let task = format!("{}#1", job.id);
+        until(text, || {
+            let answer = self.site.mete(&["why", "task", &task, "-o", "json"]);
+            holds(answer.stdout.contains(text), || answer.to_string())
+        });
+    }
+}
+
+/// A job and one of its processes.
+struct Job {
+    id: String,
+    directory: PathBuf,
+}
+
+impl Job {
+    /// The first word of a field of `/proc/PID/status`.
+    fn status(&self, field: &str) -> String {
+        let status = std::fs::read_to_string(self.directory.join("status")).unwrap_or_default();
+        let prefix = format!("{field}:");
+        let line = status.lines().find_map(|line| line.strip_prefix(&prefix));
+        let word = line.and_then(|line| line.split_whitespace().next());
+        word.unwrap_or_else(|| panic!("job {} has died", self.id))
+            .to_owned()
+    }
+
+    fn cpus(&self) -> BTreeSet<u32> {
+        parse_list(&self.status("Cpus_allowed_list")).expect("a list")
+    }
+
+    fn wait_for(&self, field: &str, wanted: &str) {
+        until(&format!("{field} to be {wanted}"), || {
+            let found = self.status(field);
+            holds(found == wanted, || found)
+        });
+    }
+}
+
+/// CPUs that are offline until this is dropped.
+struct Offline(BTreeSet<u32>);
+
+impl Offline {
+    fn new(cpus: BTreeSet<u32>) -> Self {
+        let offline = Self(cpus);
+        offline.write("0");
+        offline
+    }
+
+    fn write(&self, state: &str) {
+        for cpu in &self.0 {
+            let file = format!("/sys/devices/system/cpu/cpu{cpu}/online");
+            std::fs::write(file, state).expect("CPU hotplug");
+        }
+    }
+}
+
+impl Drop for Offline {
+    fn drop(&mut self) {
+        self.write("1");
+    }
+}
