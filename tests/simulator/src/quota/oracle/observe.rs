@@ -46,6 +46,11 @@ fn task(state: &State, run: &Run) -> Option<Task> {
     })
 }
 
+/// The ticket for which a run is being killed.
+fn killed_by(run: &Run) -> Option<TicketId> {
+    Some(run.kill.as_ref()?.reclaimed.as_ref()?.ticket)
+}
+
 pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
     let job = index(ticket.claimant.as_ref()?.claim.as_str());
     let victims = |is_meant: fn(VictimEnd) -> bool| {
@@ -58,7 +63,7 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
             live.or_else(|| state.past_run(it.framework, &it.run))
         });
         // One that was stopping before the ticket is only named in it.
-        let own = runs.filter(|run| run.kill.as_ref().is_none_or(|it| it.reclaimed.is_some()));
+        let own = runs.filter(|run| run.kill.is_none() || killed_by(run) == Some(ticket.id));
         own.filter_map(|run| task(state, run)).collect()
     };
     let mut slots = Vec::new();
@@ -88,12 +93,12 @@ impl Seen {
             ..Self::default()
         };
         for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
-            let is_named = state.ticket_of_run(run.framework, &run.id).is_some();
+            let named_by = state.ticket_of_run(run.framework, &run.id).map(|it| it.id);
             match &run.kill {
-                Some(kill) if !is_named || kill.reclaimed.is_none() => {
+                Some(_) if named_by.is_none() || named_by != killed_by(run) => {
                     seen.stopping.extend(task(state, run))
                 }
-                None if !is_named => seen.staying.extend(task(state, run)),
+                None if named_by.is_none() => seen.staying.extend(task(state, run)),
                 Some(_) | None => {}
             }
         }
