@@ -291,9 +291,10 @@ impl<'a> Survey<'a> {
         }))
     }
 
-    /// Whether an owner's ticket must keep its idle room and its victims whatever else becomes free.
-    /// One for a band would give the idle room of several places away. One for a guarantee would
-    /// spare a victim whenever a task of the owner ends beside it, which brings the owner nothing.
+    /// Whether a ticket must keep its idle room and its victims whatever else becomes free. One for
+    /// a band would give the idle room of several places away, which delays an owner and makes a
+    /// gang start over. One for a guarantee would spare a victim whenever a task of the owner ends
+    /// beside it, which brings the owner nothing.
     fn needs_all_victims(&self, wish: &Wish<'_>, plan: &Plan) -> bool {
         let Sources { state, book, .. } = self.sources;
         let mut agents = plan
@@ -306,7 +307,7 @@ impl<'a> Survey<'a> {
                 || book.offered_of_agent(*agent).is_some()
         };
         if plan.rule == Some(Cause::R0) {
-            return wish.is_owned && plan.places.len() > 1;
+            return (wish.is_owned || wish.together > 1) && plan.places.len() > 1;
         }
         matches!(plan.rule, Some(Cause::R1 | Cause::R1L))
             && wish.tasks > plan.tasks
