@@ -105,6 +105,19 @@ fn a_cancelled_session_task_signals_a_child_in_another_process_group() {
     assert!(site.path("work/saved").exists());
 }
 
+#[test]
+fn a_requeue_from_a_trap_at_the_time_limit_outlasts_a_restart() {
+    let mut site = Site::cluster();
+    let script = "[ -e requeued ] && exit 0
+        trap '$METE_PROGRAM batch requeue $METE_JOB && touch requeued; sleep 5; exit' TERM
+        while :; do sleep 0.05; done";
+    let job = submit(&site, &[], "--time=5s", script);
+    wait_for_file(&site.path("work/requeued"));
+    site.restart("batch");
+    site.wait_for_batch();
+    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+}
+
 /// `tail` keeps its endless line in memory. The shell exits 0 a little later, as after more work.
 const OUT_OF_MEMORY: &str = "tail /dev/zero | cat; sleep 1; exit 0";
 

@@ -1,5 +1,7 @@
 //! One job: its spec, its elements, and what they add up to.
 
+use std::collections::BTreeSet;
+
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Timestamp, Usage};
@@ -44,6 +46,8 @@ pub struct Job {
     pub past: Vec<wire::PastAttempt>,
     /// The last attempts that were warned of their eviction.
     pub warned: Vec<wire::Warned>,
+    /// The positions of running elements that run again however their attempt ends.
+    pub requeued: BTreeSet<usize>,
     /// Of tasks of a session: what each is given.
     pub input: Input,
     /// The same: bytes of each record of what they answered.
@@ -155,6 +159,7 @@ impl Job {
             blocked: None,
             past: Vec::new(),
             warned: Vec::new(),
+            requeued: BTreeSet::new(),
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,

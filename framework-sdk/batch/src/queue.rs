@@ -540,7 +540,12 @@ impl Queue {
         let ran = present.ended.since(present.started).0;
         element.exit = update.exit;
         let cancelling = element.state == State::Cancelling;
-        let end = self.warnings.end_of((number, at), update, present);
+        let mut end = self.warnings.end_of((number, at), update, present);
+        // The attempt may have ended by itself, or at its time limit, before the kill arrived.
+        if job.requeued.remove(&at) {
+            self.dirty_jobs.insert(number);
+            (end.phase, end.reason) = (TaskPhase::Killed, Some(Code::KilledByFramework));
+        }
         let node = present.node.clone();
         let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
         let tries = Tries {

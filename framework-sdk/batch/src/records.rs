@@ -15,6 +15,10 @@ use crate::lines;
 /// Elements in one record.
 const PIECE: usize = 4096;
 
+/// Pending requeues in a job's record. After a restart, further ones depend on their kill arriving
+/// before the attempt ends.
+const MAX_REQUEUED: usize = 256;
+
 /// The largest job record; the store takes 256 KiB.
 pub const MOST_JOB_BYTES: usize = 240 << 10;
 
@@ -159,6 +163,9 @@ fn record(job: &Job) -> wire::JobRecord {
         ended_ms: job.ended.map_or(0, |at| at.0),
         past: job.past.clone(),
         warned: job.warned.clone(),
+        requeued: (job.requeued.iter().take(MAX_REQUEUED))
+            .filter_map(|at| u32::try_from(*at).ok())
+            .collect(),
     }
 }
 
@@ -240,6 +247,8 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
     job.ended = time(record.ended_ms);
     job.past = record.past;
     job.warned = record.warned;
+    let requeued = record.requeued.into_iter();
+    job.requeued = requeued.filter_map(|at| at.try_into().ok()).collect();
     Ok(job)
 }
 

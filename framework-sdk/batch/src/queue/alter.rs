@@ -130,7 +130,11 @@ impl Queue {
         }
         for (at, state, _) in states {
             if state == State::Running {
-                ending.extend(self.jobs.get(&number).and_then(|job| run_of(job, at)));
+                if let Some(job) = self.jobs.get_mut(&number) {
+                    job.requeued.insert(at);
+                    ending.extend(run_of(job, at));
+                }
+                self.dirty_jobs.insert(number);
             } else {
                 self.wait_again(number, at, now);
             }

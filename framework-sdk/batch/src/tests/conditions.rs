@@ -274,6 +274,26 @@ fn a_job_runs_once_more_under_its_own_name() {
 }
 
 #[test]
+fn a_requeued_element_runs_again_however_its_attempt_ends() {
+    for (phase, reason) in [
+        (TaskPhase::Finished, None),
+        (TaskPhase::Failed, Some(Code::TimeLimit)),
+    ] {
+        let mut queue = Queue::new();
+        let name = submit(&mut queue, "x", wire::JobSpec::default());
+        let run = start(&mut queue, &name).expect("a run");
+        let kills = queue.alter(&name, &Alteration::Requeue, false, NOW);
+        kills.expect("it runs");
+        queue.update(&ended(&run, phase, reason, None), NOW);
+        assert_eq!(state(&queue, &name), wire::JobState::Pending);
+        queue.release_delayed(Timestamp(NOW.0 + 60_000));
+        let run = start(&mut queue, &name).expect("a second run");
+        queue.update(&finished(&run), NOW);
+        assert_eq!(state(&queue, &name), wire::JobState::Completed);
+    }
+}
+
+#[test]
 fn an_end_means_what_the_user_says() {
     use wire::JobState::{Completed, Failed, Pending};
     for (code, then) in [(0, Completed), (3, Completed), (75, Pending), (1, Failed)] {
