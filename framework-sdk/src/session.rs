@@ -572,8 +572,12 @@ impl Session {
         NodeClient::new(Arc::clone(self.core.dial()), address)
     }
 
-    /// Asks the broker for the node API of the agent that holds a run.
-    async fn node_address(&self, run: &RunId) -> Result<String> {
+    /// Asks the master for the node API of a run's agent. The address in [`Session::run`] is out of
+    /// date if the agent has restarted on another port.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with `NOT_FOUND` if the run or its node is unknown.
+    pub async fn node_address(&self, run: &RunId) -> Result<String> {
         let request = fw::ReconcileRequest {
             header: None,
             runs: vec![write_run(run)],

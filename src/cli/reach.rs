@@ -17,7 +17,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Service and call, and a command line that makes it.
-const REACHED: [(&str, &str); 45] = [
+const REACHED: [(&str, &str); 46] = [
     ("AdminService.GetStatus", "mete status"),
     ("AdminService.List", "mete node list"),
     ("AdminService.Get", "mete node show n1"),
@@ -80,6 +80,7 @@ const REACHED: [(&str, &str); 45] = [
     ("BatchService.Answers", "mete batch logs trades-42"),
     ("ExecutorService.Attach", "mete batch executor -- price"),
     ("NodeService.Logs", "mete task logs web-1 -f"),
+    ("NodeService.SetTimeLimit", "mete batch set train-41 --time 2h"),
     ("NodeService.Ledger", "mete agent show n1"),
     ("NodeService.Exec", "mete task exec web-1 -it -- bash"),
     ("NodeService.Attach", "mete task attach web-1"),

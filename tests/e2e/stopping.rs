@@ -220,6 +220,19 @@ fn a_time_limit_that_cannot_be_delivered_is_an_error() {
 }
 
 #[test]
+fn limits_and_signals_reach_an_agent_on_a_new_port() {
+    let mut site = Site::cluster();
+    let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";
+    let job = submit(&site, &[], "--time=1h", script);
+    wait_for_file(&site.path("work/ready"));
+    site.restart("n1");
+    site.wait_for_agent("n1");
+    site.mete(&["batch", "set", &job, "--time=2h"]).done();
+    site.mete(&["batch", "signal", "USR1", &job]).done();
+    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+}
+
+#[test]
 fn the_warning_signal_follows_a_new_time_limit_across_a_restart() {
     let mut site = Site::cluster();
     let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";

@@ -56,9 +56,21 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
     Err(first)
 }
 
-async fn one(session: &Session, signal: Signal) -> Result<(), Refused> {
+async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
     let run = signal.run.clone();
-    let sent = tokio::time::timeout(ANSWER_WITHIN, deliver(session, signal)).await;
+    let attempts = async {
+        let first = deliver(session, signal.clone()).await;
+        // The agent may have restarted on another port.
+        if matches!(first, Err(Error::Unavailable(_)))
+            && let Ok(address) = session.node_address(&run).await
+            && address != signal.node_address
+        {
+            signal.node_address = address;
+            return deliver(session, signal).await;
+        }
+        first
+    };
+    let sent = tokio::time::timeout(ANSWER_WITHIN, attempts).await;
     let sent = sent.unwrap_or_else(|_late| {
         let detail = format!("its node has not answered within {ANSWER_WITHIN:?}");
         Err(Error::Unavailable(mete_sdk::Reason::new(

@@ -104,8 +104,12 @@ async fn tell_agent(session: &Session, run: &RunId, limit: Option<Duration>) -> 
         return Err(Reason::new(Code::Unsupported, "its node is simulated"));
     }
     let framework = session.framework_id().unwrap_or_default();
-    let node = session.node(&info.node_address);
-    match timeout(TIMEOUT, node.set_time_limit(&framework, run, limit)).await {
+    let call = async {
+        let address = session.node_address(run).await;
+        let node = session.node(&address.unwrap_or(info.node_address));
+        node.set_time_limit(&framework, run, limit).await
+    };
+    match timeout(TIMEOUT, call).await {
         Ok(answer) => answer.map_err(|error| reason_of(&error)),
         Err(_late) => Err(Reason::new(Code::Unreachable, "its node does not answer")),
     }

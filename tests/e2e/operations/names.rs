@@ -53,11 +53,10 @@ fn a_whole_word_of_a_name_changes_no_node_or_task() {
         &["node", "deactivate", "n1", "--reason", "test"],
         &["task", "kill", "train"],
         &["task", "kill", "batch/"],
+        &["batch", "exec", "train", "--", "true"],
     ] {
         site.mete(command).refused(2, "AMBIGUOUS");
     }
-    site.mete(&["batch", "exec", "train", "--", "true"])
-        .refused(125, "AMBIGUOUS");
     finish_job(&site, &job, 1);
 }
 
