@@ -225,6 +225,10 @@ fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
             let sentence = format!("the working directory {} is not UTF-8", odd.display());
             CliError::new(Code::Usage, sentence).next("--chdir /", "run it somewhere else")
         })?;
+        let group = spec.containers.as_mut();
+        if let Some(task) = group.and_then(|group| group.containers.first_mut()) {
+            task.working_directory.clone_from(&text);
+        }
         spec.working_directory = text;
     }
     let inherited = INHERITED
