@@ -80,7 +80,10 @@ const REACHED: [(&str, &str); 46] = [
     ("BatchService.Answers", "mete batch logs trades-42"),
     ("ExecutorService.Attach", "mete batch executor -- price"),
     ("NodeService.Logs", "mete task logs web-1 -f"),
-    ("NodeService.SetTimeLimit", "mete batch set train-41 --time 2h"),
+    (
+        "NodeService.SetTimeLimit",
+        "mete batch set train-41 --time 2h",
+    ),
     ("NodeService.Ledger", "mete agent show n1"),
     ("NodeService.Exec", "mete task exec web-1 -it -- bash"),
     ("NodeService.Attach", "mete task attach web-1"),

@@ -50,7 +50,7 @@ fn end_of(site: &Site, job: &str) -> (String, String) {
 fn a_child_saves_its_work(site: &Site, modes: Modes) {
     for (number, mode) in modes.iter().enumerate() {
         let script = format!(
-            "sh -c 'trap \"sleep 3; touch saved{number}; exit\" TERM; touch ready{number}
+            "sh -c 'trap \"sleep 3; : > saved{number}; exit\" TERM; : > ready{number}
                 while :; do sleep 0.05; done'; exit"
         );
         let job = submit(site, mode, "--time=1h", &script);
@@ -155,7 +155,7 @@ fn a_child_in_a_container_killed_for_memory_fails_the_job() {
 fn the_limit_changes(site: &Site, modes: Modes) {
     let mut jobs = Vec::new();
     for (number, mode) in modes.iter().enumerate() {
-        let script = format!("touch ready{number}; exec sleep 1000");
+        let script = format!(": > ready{number}; exec sleep 1000");
         let job = submit(site, mode, "--time=15s", &script);
         wait_for_file(&site.path(&format!("work/ready{number}")));
         site.mete(&["batch", "set", &job, "--time=1h"]).done();
