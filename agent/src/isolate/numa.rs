@@ -168,6 +168,13 @@ impl Isolation {
             if cpuset::read(files, at, MEMS) == *nodes {
                 return Ok(());
             }
+            // v2 migrates from the nodes that it noted at the last change or attach. It has noted
+            // none for processes that were cloned into the cgroup, so make it note them first.
+            let before = cpuset::read(files, at, "cpuset.mems.effective");
+            if !before.is_subset(nodes) {
+                cpuset::write(files, at, MEMS, nodes)?;
+                cpuset::write(files, at, MEMS, &(&before | nodes))?;
+            }
             // v2 always migrates and lacks this file. Left on, it would slow every launch.
             let migrate = at.join("cpuset.memory_migrate");
             let _only_v1 = files.write(&migrate, "1");
