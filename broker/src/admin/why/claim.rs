@@ -9,7 +9,7 @@ use mete_state::{ClaimRecord, Run, State};
 use super::preemption::{self, Finding};
 use super::{
     constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
-    sentence,
+    sentence, task,
 };
 use crate::admin::Problem;
 use crate::admin::rows::framework_name;
@@ -369,6 +369,7 @@ pub(super) async fn job(
     let now = present(handle).await?;
     let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
     preemption::add(&mut answer, notices);
+    answer.reasons.extend(runs.fault);
     if let Some((at, ticket)) = runs.last_preemption {
         let text = format!(
             "{} preempted so far, the last by {ticket}",
@@ -476,6 +477,8 @@ struct JobRuns {
     preempted: usize,
     /// When the last preempted run ended, and for which ticket.
     last_preemption: Option<(Timestamp, String)>,
+    /// Of the first running task that has lost a part of its grant.
+    fault: Option<wire::Reason>,
 }
 
 fn is_of_job(run: &Run, job: &str) -> bool {
@@ -492,6 +495,7 @@ async fn runs_of(state: &State, job: &str) -> JobRuns {
         let count = runs.by_phase.entry(run.phase.word()).or_default();
         *count = count.saturating_add(1);
         runs.repeated = runs.repeated.saturating_add(u64::from(run.id.attempt > 1));
+        runs.fault = runs.fault.take().or_else(|| task::fault(run));
         let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
         if let Some(ended) = run.ended.filter(|_| is_preempted) {
             runs.preempted = runs.preempted.saturating_add(1);

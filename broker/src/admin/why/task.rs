@@ -99,6 +99,14 @@ fn ended(state: &State, run: &Run) -> wire::Reason {
     told
 }
 
+/// What a running task has lost of its grant: a device, a CPU or its NUMA binding.
+pub(super) fn fault(run: &Run) -> Option<wire::Reason> {
+    let status = run.statuses.last()?;
+    let code = status.reason.filter(|_| run.phase == TaskPhase::Running)?;
+    let text = format!("{}: {}", run.id, status.message);
+    Some(reason(code.as_str(), "node", text))
+}
+
 fn live(
     (state, now): (&State, Timestamp),
     run: &Run,
@@ -124,12 +132,8 @@ fn live(
         );
         return reason(kill.by.as_str(), "launch", text);
     }
-    // A running task can lose a device, a CPU or its NUMA binding.
-    let last = run.statuses.last();
-    if let Some(status) = last.filter(|status| status.phase == TaskPhase::Running)
-        && let Some(code) = status.reason
-    {
-        return reason(code.as_str(), "node", status.message.clone());
+    if let Some(fault) = fault(run) {
+        return fault;
     }
     let waited = since(now.since(run.launched));
     let text = match run.phase {
