@@ -25,12 +25,13 @@ fn a_job_whose_cpu_goes_offline_stays_off_exclusive_cores_and_its_owner_is_told(
         cluster.site.signal(AGENT, Signal::CONT);
         job.wait_for("Cpus_allowed_list", "3");
         cluster.wait_for_explanation(&job, "exclusive CPU 2 is offline");
+        let why = cluster.site.mete(&["why", "job", &job.id]).done();
+        assert!(why.contains("DEVICE_GONE"), "{why}");
 
         drop(offline);
         job.wait_for("Cpus_allowed_list", "2");
         cluster.wait_for_explanation(&job, "its command runs");
-        cluster.site.mete(&["batch", "cancel", &job.id]).done();
-        cluster.wait_for_explanation(&job, "KILLED");
+        cluster.cancel(&[&job]);
     }
 }
 
@@ -45,6 +46,6 @@ fn a_job_ends_if_its_cpu_goes_offline_and_all_others_are_exclusive() {
     let _offline = Offline::new(job.cpus());
 
     cluster.wait_for_explanation(&job, "no CPU is shared");
-    assert!(!job.directory.exists());
+    assert!(!job.directory.join("cwd").exists());
     assert_eq!(other.cpus().len(), 3);
 }

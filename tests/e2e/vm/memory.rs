@@ -43,7 +43,7 @@ fn aligned_and_unaligned_jobs_that_exceed_one_numa_node_both_keep_their_memory()
 
         let later = cluster.idle(&format!("--memory 600MiB {kind}"));
         assert_eq!(later.status("Mems_allowed_list"), "1");
-        cluster.site.mete(&["batch", "cancel", &aligned.id]).done();
+        cluster.cancel(&[&aligned]);
         first.wait_for("Mems_allowed_list", "0-1");
         later.wait_for("Mems_allowed_list", "0-1");
         cluster.cancel(&[&first, &later]);

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use mete_agent::discover::cpu::parse_list;
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 
+use crate::support::reap::entries;
 use crate::support::{Site, holds, until};
 
 const AGENT: &str = "n1";
@@ -58,18 +59,20 @@ impl Cluster {
     /// Submits a script, in which `$MARKED` prefixes the one command that [`Job`] observes.
     fn submit(&self, flags: &str, script: &str) -> Job {
         let mark = format!("MARK={}", uuid::Uuid::new_v4());
-        let script = format!("MARKED='env {mark}'; {script}");
+        // A container's first process ignores SIGTERM unless it has a handler.
+        let script = format!("trap exit TERM; MARKED='env {mark}'; ({script}) & wait");
         let mut args = vec!["submit"];
         args.extend(flags.split_whitespace());
         args.extend(["--", "sh", "-c", &script]);
+        let processes = || BTreeSet::from_iter(entries("/proc".as_ref()));
+        let older = processes();
         let id = self.site.mete(&args).done();
         let directory = until("the job to reach its marked command", || {
-            let mut processes = std::fs::read_dir("/proc").expect("procfs").flatten();
-            let is_marked = |process: &std::fs::DirEntry| {
-                let environment = std::fs::read(process.path().join("environ"));
+            let is_marked = |process: &PathBuf| {
+                let environment = std::fs::read(process.join("environ"));
                 String::from_utf8_lossy(&environment.unwrap_or_default()).contains(&mark)
             };
-            let found = processes.find(is_marked).map(|process| process.path());
+            let found = (&processes() - &older).into_iter().find(is_marked);
             found.ok_or_else(|| format!("job {id} has no such process"))
         });
         Job { id, directory }
@@ -79,17 +82,15 @@ impl Cluster {
         self.submit(flags, "exec $MARKED sleep 3600")
     }
 
+    /// Cancels jobs and waits until they have ended.
     fn cancel(&self, jobs: &[&Job]) {
-        for job in jobs {
-            self.site.mete(&["batch", "cancel", &job.id]).done();
-        }
-        until("all tasks to end", || {
-            let tasks = self.site.json(&["task", "list"]);
-            let is_live = |phase: &&str| ["RUNNING", "FINISHING"].contains(phase);
-            holds(!tasks.texts("phase").iter().any(is_live), || {
-                tasks.0.to_string()
-            })
-        });
+        let batch = |command| {
+            let mut args = vec!["batch", command];
+            args.extend(jobs.iter().map(|job| job.id.as_str()));
+            self.site.mete(&args)
+        };
+        batch("cancel").done();
+        batch("wait");
     }
 
     /// Waits until `mete why` about a job contains this text.
