@@ -58,6 +58,22 @@ fn a_guarantee_preempts_everything_but_overhead() {
 }
 
 #[test]
+fn overhead_uses_up_the_guarantee_of_its_role() {
+    let (mut world, mut agent, _framework) = cluster();
+    for (role, owned) in [("a", 1000), ("b", 2000)] {
+        let owns = RolePatch {
+            guarantee: cores(owned),
+            ..RolePatch::default()
+        };
+        world.change_role(role, owns);
+    }
+    let mut owner = world.framework("owner", &["b"]);
+    world.demand(&mut owner, vec![claim("two", "b", 2000, 1)]);
+    world.pass_alive(5000, &mut [&mut agent]);
+    assert_eq!(victims(&world), ["plain"]);
+}
+
+#[test]
 fn a_lowered_limit_preempts_everything_but_overhead() {
     let (mut world, mut agent, _framework) = cluster();
     let lowered = RolePatch {
