@@ -137,17 +137,20 @@ fn jobs_run_once_with_their_exit_code_through_fifty_kills_of_the_framework() {
         return;
     };
     let mut rng = Dice::new();
-    let mut jobs = create(&stage, "round0", &[0, 1]);
-    for round in 0..50 {
+    let mut jobs = create(&stage, "round0", &[0, 0, 1]);
+    for round in 0..25 {
         await_start(&stage, &jobs);
-        // The kill falls while one round's pods end and the next round's are bound.
-        let codes = [0, 1 + rng.below(125)];
+        let codes = [0, 0, 1 + rng.below(125)];
         jobs.extend(create(&stage, &format!("round{}", round + 1), &codes));
         open(&stage, &format!("round{round}"));
-        std::thread::sleep(Duration::from_millis(rng.below(1500)));
-        stage.site.restart("kube");
+        // The first kill falls while one round's pods end and the next round's are bound, and the
+        // second while the framework recovers from that.
+        for _ in 0..2 {
+            std::thread::sleep(Duration::from_millis(rng.below(1500)));
+            stage.site.restart("kube");
+        }
     }
     await_start(&stage, &jobs);
-    open(&stage, "round50");
+    open(&stage, "round25");
     check(&stage, &jobs, true);
 }
