@@ -191,7 +191,6 @@ fn groups<'a>(
             Some((_, request)) => request,
             // What can never run has its obstacle told by the extender.
             None => demand_of(shared, pod)
-                .ok()
                 .filter(|_| unsupported(pod).is_none())
                 .map(|shape| Arc::new(request(shared, pod, &shape, &known.terms))),
         };

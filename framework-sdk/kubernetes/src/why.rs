@@ -83,10 +83,8 @@ pub(crate) async fn pod(
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
-    let claim = match demand_of(&shared, &pod) {
-        Ok(shape) if is_ours(&pod) => Some(claim_name(&shared, &pod, &shape)),
-        Ok(_) | Err(_) => None,
-    };
+    let shape = demand_of(&shared, &pod).filter(|_| is_ours(&pod));
+    let claim = shape.map(|shape| claim_name(&shared, &pod, &shape));
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.clone());
     Ok(Json(Known {

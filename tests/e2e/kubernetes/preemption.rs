@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::kubernetes::stage::{PATIENCE, Stage, condition, container, pod};
-use crate::kubernetes::{done, is_running, pods};
+use crate::kubernetes::{done, get, is_running, name_of, pods};
 use crate::support::{holds, within};
 
 /// The running batch tasks on a node, once there are two.
@@ -24,10 +24,32 @@ fn one_cpu(name: &str) -> Value {
     pod(name, &[container("main", "", cpu)])
 }
 
-/// Creates a pod that the scheduler can put nowhere, and checks that it has no claim.
-fn apply_without_claim(stage: &Stage, name: &str, pool: &str) {
+/// A pod of one CPU that selects the nodes whose label `pool` is its name.
+fn in_own_pool(name: &str) -> Value {
     let mut pod = one_cpu(name);
-    pod["spec"]["nodeSelector"] = json!({ "pool": pool });
+    pod["spec"]["nodeSelector"] = json!({ "pool": name });
+    pod
+}
+
+/// Two nodes of one CPU each, and their names. Kubernetes owns one CPU.
+fn two_nodes() -> Option<(Stage, [String; 2])> {
+    let share = "--share=1,512MiB";
+    let mut stage = Stage::on(&[share])?;
+    let socket = stage.containerd.as_ref().expect("it runs").socket();
+    let containers = format!("--containers={}", socket.display());
+    stage.site.start_agent("n2", &[share, &containers]);
+    let owns = Vec::from_iter("quota set kubernetes --guarantee=cpu=1 --grace=2s".split(' '));
+    stage.site.mete(&owns).done();
+    let nodes = ["n1", "n2"].map(|name| stage.site.node(name));
+    for node in &nodes {
+        stage.until(&format!("node/{node}"), "to be there", Value::is_object);
+    }
+    Some((stage, nodes))
+}
+
+/// Creates a pod that the scheduler can put nowhere, and checks that it has no claim.
+fn apply_without_claim(stage: &Stage, pod: &Value) {
+    let name = name_of(pod);
     stage.plane.apply(&pod.to_string());
     stage.until(&format!("pod/{name}"), "to be unschedulable", |pod| {
         condition(pod, "PodScheduled")["reason"] == "Unschedulable"
@@ -40,43 +62,63 @@ fn apply_without_claim(stage: &Stage, name: &str, pool: &str) {
 
 #[test]
 fn tasks_are_preempted_only_where_the_scheduler_would_put_the_pod() {
-    let share = "--share=1,512MiB";
-    let Some(mut stage) = Stage::on(&[share]) else {
+    let Some((mut stage, nodes)) = two_nodes() else {
         return;
     };
-    let socket = stage.containerd.as_ref().expect("it runs").socket();
-    let containers = format!("--containers={}", socket.display());
-    stage.site.start_agent("n2", &[share, &containers]);
     stage.site.start_batch();
-    let owns = ["quota", "set", "kubernetes", "--guarantee=cpu=1"];
-    stage
-        .site
-        .mete(&[&owns[..], &["--grace=2s"]].concat())
-        .done();
     let array = ["submit", "--array=0-3", "--cpus=0.5", "--memory=16MiB"];
     let array = [&array[..], &["--", "sleep", "1000"]].concat();
     stage.site.mete(&array).done();
-    let nodes = ["n1", "n2"].map(|name| stage.site.node(name));
     let [n1, n2] = nodes.each_ref().map(String::as_str);
     let before = [n1, n2].map(|node| elements(&stage, node));
-    apply_without_claim(&stage, "nowhere", "none");
+    apply_without_claim(&stage, &in_own_pool("nowhere"));
+    let mut lacking = one_cpu("lacking");
+    lacking["spec"]["resourceClaims"] = json!([{ "name": "a", "resourceClaimName": "missing" }]);
+    stage.plane.apply(&lacking.to_string());
 
     // Each node in turn, since the preferred victims may be on the right one by chance.
     for (name, node, other) in [("first", n1, n2), ("second", n2, n1)] {
         let untouched = elements(&stage, other);
-        stage.until(&format!("node/{node}"), "to be there", Value::is_object);
         done(&stage.plane, &["cordon", node]);
         done(
             &stage.plane,
             &["label", "node", node, &format!("pool={name}")],
         );
-        apply_without_claim(&stage, name, name);
+        apply_without_claim(&stage, &in_own_pool(name));
         assert!(before.contains(&elements(&stage, node)));
         done(&stage.plane, &["uncordon", node]);
         let pod = stage.until(&format!("pod/{name}"), "to run", is_running);
         assert_eq!(pod["spec"]["nodeName"], node);
         assert_eq!(elements(&stage, other), untouched);
         stage.delete(name);
+    }
+}
+
+/// The scheduler does not ask the extender about a node that is full of other pods.
+#[test]
+fn a_pod_preempts_other_pods_only_on_the_node_that_it_selects() {
+    let Some((stage, nodes)) = two_nodes() else {
+        return;
+    };
+    // With equal priorities, the scheduler itself preempts nothing.
+    let class = ["create", "priorityclass", "cheap", "--value=0"];
+    done(&stage.plane, &class);
+    let fill = |name: &str, node: &str| {
+        let mut filler = one_cpu(name);
+        filler["spec"]["priorityClassName"] = "cheap".into();
+        filler["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": node });
+        stage.run(&filler)
+    };
+    let mut spared = fill("spared", &nodes[1]);
+    fill("victim", &nodes[0]);
+    for (name, node) in ["first", "second"].into_iter().zip(&nodes) {
+        let label = format!("pool={name}");
+        done(&stage.plane, &["label", "node", node, &label]);
+        assert_eq!(stage.run(&in_own_pool(name))["spec"]["nodeName"], **node);
+        let now = get(&stage.plane, &["pod", &name_of(&spared)]).expect("it is spared");
+        assert!(is_running(&now) && now["metadata"]["deletionTimestamp"].is_null());
+        stage.delete(name);
+        spared = fill(&format!("after-{name}"), node);
     }
 }
 

@@ -152,9 +152,11 @@ pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
 }
 
 /// What a pod that waits asks the broker for: with the devices of agents that its claims want.
-pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
-    let names: BTreeSet<String> = named(pod).into_iter().filter_map(|it| it.name).collect();
-    let mut shape = own_shape(shared, pod)?;
+/// `None`: it cannot start, because its requests are invalid or a ResourceClaim is missing.
+pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
+    let names = named(pod).into_iter().map(|it| it.name);
+    let names: BTreeSet<String> = names.collect::<Option<_>>()?;
+    let mut shape = own_shape(shared, pod).ok()?;
     if !is_made(pod) {
         let wants = bridged(shared, pod).into_iter();
         add(
@@ -162,13 +164,14 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
             &mut shape,
         );
     }
-    for claim in names.iter().filter_map(|name| watched(shared, pod, name)) {
+    for name in &names {
+        let claim = watched(shared, pod, name)?;
         // What another pod has by the same claim, nobody else can give back.
         if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
             add_wants(shared, &claim, &mut shape);
         }
     }
-    Ok(shape)
+    Some(shape)
 }
 
 /// The DeviceClass of a request and its count: of the alternative that was chosen, else of the
