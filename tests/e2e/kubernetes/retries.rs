@@ -107,7 +107,7 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     stage.site.restart("kube");
     read(&stage, "cat /mixed/token", &|it| it != token);
     // The container may end before the command does.
-    let _ended = (stage.plane).kubectl(&["exec", "user", "--", "touch", "/tmp/exit"]);
+    let _ended = (stage.plane).kubectl(&["exec", "user", "--", "sh", "-c", ": >/tmp/exit"]);
     stage.until("pod/user", "to restart", |pod| {
         is_running(pod) && first(pod)["restartCount"] == 1
     });
