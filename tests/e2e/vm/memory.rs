@@ -11,18 +11,16 @@ impl Cluster {
     fn hold_memory(&self, flags: &str, mib: u32) -> Job {
         let script = format!("$MARKED dd if=/dev/zero bs={mib}M count=1 | sleep 3600");
         let job = self.submit(flags, &script);
-        until("the job to touch its memory", || {
-            let kib: u32 = job.status("RssAnon").parse().expect("a number");
-            holds(kib >= mib << 10, || format!("{kib} KiB"))
-        });
+        until("the job to touch its memory", || job.holds_mib(mib));
         job
     }
 }
 
 impl Job {
-    fn assert_holds_mib(&self, mib: u32) {
+    fn holds_mib(&self, mib: u32) -> Result<(), String> {
         let kib: u32 = self.status("RssAnon").parse().expect("a number");
-        assert!(kib >= mib << 10, "{kib} KiB");
+        // The kernel updates this count in batches.
+        holds(kib >= (mib - 1) << 10, || format!("{kib} KiB"))
     }
 }
 
@@ -37,7 +35,7 @@ fn aligned_and_unaligned_jobs_that_exceed_one_numa_node_both_keep_their_memory()
         let first = cluster.hold_memory(&format!("{UNALIGNED} {kind}"), 520);
         assert_eq!(first.status("Mems_allowed_list"), "0-1");
         let aligned = cluster.hold_memory(&format!("{ALIGNED} {kind}"), 500);
-        first.assert_holds_mib(520);
+        first.holds_mib(520).expect("it keeps its memory");
         assert_eq!(aligned.status("Mems_allowed_list"), "0");
         assert_eq!(first.status("Mems_allowed_list"), "1");
 
@@ -62,7 +60,7 @@ fn a_job_of_the_last_release_is_moved_like_any_other_after_an_upgrade() {
     cluster.site.wait_for_agent(AGENT);
 
     let aligned = cluster.hold_memory(ALIGNED, 500);
-    old.assert_holds_mib(520);
+    old.holds_mib(520).expect("it keeps its memory");
     let _offline = Offline::new(old.cpus());
     old.wait_for("Cpus_allowed_list", "4-7");
     assert_eq!(aligned.cpus(), [3].into());
