@@ -80,7 +80,9 @@ fn containers_that_see_the_process_of_their_sandbox_find_it_behind_a_filter() {
 fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        let beside = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
+        // The shell reports on stderr that its `sleep` got the signal too.
+        let beside = "exec 2>/dev/null
+            trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
         let mut once = container("once", "echo ran; exit 3");
         once.restart = Restart::Never;
         let group = ContainerGroup {
