@@ -92,7 +92,7 @@ fn summary(reason: &wire::Reason, helps: &[wire::Help]) -> (String, Vec<String>)
     )
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_owner_learns_of_the_preemption_before_its_ticket_exists() {
     let mut cluster = Cluster::new();
     let expected = "RECLAIMING: preempting 2 tasks of role a will start 2 tasks after a grace of \
@@ -110,7 +110,7 @@ async fn an_owner_learns_of_the_preemption_before_its_ticket_exists() {
     assert!(!commands.concat().contains("agent start"), "{commands:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_preemption_is_promised_to_a_role_that_never_reclaims() {
     let mut cluster = Cluster::new();
     let patch = RolePatch {
@@ -123,7 +123,7 @@ async fn no_preemption_is_promised_to_a_role_that_never_reclaims() {
     assert!(!reason.starts_with("RECLAIMING"), "{reason}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
     let ticket = "ticket t-1: guarantee (R1) for role b, claim back";
     let mut cluster = Cluster::new();
@@ -169,7 +169,7 @@ async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
     assert!(events.any(|it| matches!(it.event, Some(Event::Status(it)) if it.message == message)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unmatched_constraint_is_named() {
     let mut cluster = Cluster::new();
     let mut terms = ClaimTerms::default();
@@ -185,7 +185,7 @@ async fn an_unmatched_constraint_is_named() {
     assert_eq!(cluster.why(Subject::Claim, "owner/picky").await.0, expected);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_claim_is_checked_against_guarantee_limit_and_max_band() {
     let mut cluster = Cluster::new();
     let patch = RolePatch {
