@@ -335,7 +335,7 @@ impl LeaderTerm {
         let open = state.open_tickets().filter(|it| it.claimant.is_some());
         self.reclaim.awake.extend(open.map(|ticket| ticket.id));
         self.take_back_less(state, now);
-        for cancel in sets::left_alone(state) {
+        for cancel in sets::left_alone(state).chain(trust::cancel_too_small(state)) {
             self.log_reclaim(cancel, state, now);
         }
         let limits = self.limits_passed(state, now);

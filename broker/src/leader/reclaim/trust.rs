@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 
 use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, Span, Timestamp};
-use mete_state::{ClaimRecord, State, Ticket, TicketPhase};
+use mete_state::{ClaimRecord, Command, State, Ticket, TicketPhase};
 
 use super::sets::are_one;
 
 /// Why a ticket is cancelled whose claim gave back what was set aside for it.
 const DECLINED: &str = "the claim declined what was set aside for it";
+
+const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
 /// Nobody is believed less than a thousandth part.
 const MOST_DOUBTS: u32 = 10;
@@ -110,20 +112,34 @@ impl<'a> Trust<'a> {
     }
 }
 
-/// Why a ticket ends whose offer was declined. A gang that has lost its running members meanwhile
-/// cannot use room for fewer tasks than its minimum, and is not to blame.
-pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
-    let claimant = state.ticket(ticket).and_then(|it| it.claimant.as_ref());
+/// Whether a ticket's gang has lost running members, so that its tickets no longer make room for
+/// its minimum.
+fn is_too_small(ticket: &Ticket, state: &State) -> bool {
+    let claimant = ticket.claimant.as_ref();
     let record = claimant.and_then(|it| state.claim(it.framework, &it.claim));
-    let is_too_small = record.is_some_and(|record| {
+    record.is_some_and(|record| {
         let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
         let slots: usize = tickets.map(Ticket::slots).sum();
         u32::try_from(slots).is_ok_and(|slots| slots < state.start_together(record))
-    });
-    if is_too_small {
-        "its gang now needs room for more tasks"
-    } else {
-        DECLINED
+    })
+}
+
+/// Cancels such tickets. They would preempt in vain, and delay the one that the gang needs.
+pub(super) fn cancel_too_small(state: &State) -> impl Iterator<Item = Command> {
+    let small = state.open_tickets().filter(|it| is_too_small(it, state));
+    small.map(|ticket| Command::CancelTicket {
+        ticket: ticket.id,
+        keep: 0,
+        reason: TOO_SMALL.to_owned(),
+        actor: String::new(),
+    })
+}
+
+/// Why a ticket ends whose offer was declined. A gang that cannot use it is not to blame.
+pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
+    match state.ticket(ticket) {
+        Some(ticket) if is_too_small(ticket, state) => TOO_SMALL,
+        Some(_) | None => DECLINED,
     }
 }
 
