@@ -1,4 +1,4 @@
-//! The allocator of the binary, and how long it keeps what is free.
+//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims.
 
 #![expect(
     unsafe_code,
@@ -14,17 +14,17 @@ use mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// What an agent sets for its shims.
+/// The environment variable that an agent sets for its shims.
 const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
 
-/// Found out with the first allocation, and without one.
+/// Evaluated on the first allocation, so it must not allocate.
 // SAFETY: the name ends with NUL, and nothing in this program changes its environment.
 static IS_SMALL: LazyLock<bool> =
     LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
 
-/// Masters and agents allocate on many threads and free on others, which mimalloc does
-/// cheaply. It gives each size pages of its own, which a shim would fault in anew in each
-/// of its copies; so that has the C library's.
+/// Masters and agents allocate on many threads and free on others, which mimalloc does cheaply. But
+/// mimalloc keeps separate pages for each size class, which every forked shim would fault in again,
+/// so shims use the system allocator.
 struct Allocator;
 
 macro_rules! by_either {
@@ -53,7 +53,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// The number of the setting that says after how many milliseconds free memory goes back.
+/// mimalloc's `mi_option_purge_delay`: milliseconds until free memory is returned to the kernel.
 const PURGE_DELAY: c_int = 15;
 
 /// How long free memory is kept, in milliseconds. A busy master frees and reuses the same memory
@@ -63,7 +63,7 @@ const KEPT: c_long = 60_000;
 unsafe extern "C" {
     fn getenv(name: *const c_char) -> *const c_char;
 
-    /// Sets what the environment has not set. For the time before there are threads.
+    /// Sets an option unless the environment has set it. Not thread-safe.
     safe fn mi_option_set_default(option: c_int, value: c_long);
 }
 

@@ -1,6 +1,6 @@
-//! mete: the one binary. [`cli`] is a client, [`daemon`] what runs long and [`settings`] what it is
-//! told, [`mod@bench`] what measures, [`offline`] what needs no cluster, [`plane`] a cluster
-//! of Kubernetes to show and measure things with.
+//! The `mete` binary. [`cli`] is the API client, [`daemon`] runs the long-lived processes and
+//! [`settings`] configures them. [`mod@bench`] holds the benchmarks, [`offline`] the commands that
+//! need no cluster, and [`plane`] a local Kubernetes control plane for demos and benchmarks.
 
 use std::process::ExitCode;
 
@@ -14,14 +14,14 @@ pub mod plane;
 pub mod settings;
 
 fn main() -> ExitCode {
-    // Before anything else: the parent of a run has one thread and needs nothing of the rest.
+    // Dispatched first: a run's shim is single-threaded and needs none of the setup below.
     let mut arguments = std::env::args_os();
     match arguments.nth(1).as_ref().and_then(|word| word.to_str()) {
         Some("__shim") => {
             let code = mete_agent::runtime::shim::main(arguments);
             return ExitCode::from(u8::try_from(code).unwrap_or(cli::support::error::exit::FAILED));
         }
-        // Neither do the processes of benchmarks.
+        // The same holds for the benchmarks' helper processes.
         Some(bench::node::neighbour::WORK) => return bench::node::neighbour::work(arguments),
         Some(bench::readers::clients::READ) => return bench::readers::clients::main(arguments),
         Some(_) | None => {}

@@ -1,4 +1,5 @@
-//! `mete bench allocator`: a full round, a round after one change, and a naive one beside them.
+//! `mete bench allocator`: times a full and an incremental allocation round, and compares them with
+//! a naive allocator.
 
 use std::time::Instant;
 
@@ -7,10 +8,10 @@ use mete_allocator::{Dirty, Limits, Round, View, allocate, reference, targets};
 use super::{Figures, decimal, percentile, resident_mib};
 use crate::cli::support::error::Outcome;
 
-/// Tasks that the naive allocator places; its time for all is worked out from these.
+/// Tasks that the naive allocator places; its total time is extrapolated from these.
 const SAMPLE: usize = 20;
 
-/// The size of the cluster that is imagined.
+/// The size of the simulated cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     /// Agents.
@@ -19,17 +20,17 @@ pub struct Size {
     pub roles: u32,
     /// Frameworks, spread over the roles.
     pub frameworks: u32,
-    /// Rounds measured of each kind; the middle one counts.
+    /// Rounds of each kind; the median is reported.
     pub rounds: u32,
     /// Roles are guaranteed and limited.
     pub quota: bool,
     /// Levels of the role tree.
     pub depth: u32,
-    /// Which cluster of this size.
+    /// Seed for generating the cluster.
     pub seed: u64,
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// A size that is zero.
@@ -111,7 +112,7 @@ fn cluster(size: Size) -> View {
     view
 }
 
-/// The middle time for the targets of all roles, in ten kinds.
+/// The median time to compute the targets of all roles, with ten resource kinds.
 fn time_of_targets(size: Size) -> f64 {
     let view = reference::contested_kinds(size.roles, size.seed);
     let once = |_| {

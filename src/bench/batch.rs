@@ -1,9 +1,8 @@
-//! `mete bench batch`: an array of tasks that do nothing, from its submission to its last end.
+//! `mete bench batch`: throughput of a job array of no-op tasks, from submission to the last exit.
 //!
-//! Master, agent and batch framework are processes of their own, as on any machine, and each task
-//! is a real process. Beside them in the same run: Slurm with the same work, where it is installed,
-//! and xargs, which starts processes and does nothing else. With simulated agents there is nothing
-//! to compare with, and room for a million elements.
+//! The master, the agent and the batch framework are separate processes, and each task is a real
+//! process. The baselines are Slurm, if it is installed, and xargs, which only starts processes.
+//! With simulated agents there is no baseline, and the array may have a million elements.
 
 mod slurm;
 
@@ -24,31 +23,30 @@ use crate::args::bench::Batch;
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Elements at the most.
 const MOST: u32 = 1_000_000;
 
-/// Longest time until a daemon is there.
+/// Timeout for a daemon to become ready.
 const READY: Duration = Duration::from_secs(30);
 
-/// Between two looks.
+/// Interval between status polls.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// An array that does not get on for so long is given up.
+/// The benchmark fails if an array makes no progress for this long.
 pub(super) const STUCK: Duration = Duration::from_secs(60);
 
-/// Tasks for xargs: enough for its rate.
+/// Tasks for xargs, enough to measure its rate.
 const FOR_XARGS: u32 = 10_000;
 
-/// Tasks for Slurm, the same.
+/// Tasks for Slurm, likewise.
 const FOR_SLURM: u32 = 2_000;
 
 /// Grants of the array whose elements reuse them.
 const REUSE: u32 = 32;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(flags: &Batch) -> Outcome<Figures> {
     if flags.tasks == 0 || flags.tasks > MOST {
         return Err(super::usage(format!("--tasks is within 1 to {MOST}")));
@@ -86,9 +84,8 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     }
     let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;
     if flags.agents == 0 {
-        // First, or it would pay for the removal of the other one's directories; and between two
-        // runs of xargs, since a shared machine has another speed some minutes later. The faster
-        // one counts.
+        // This array runs first, or it would pay for removing the other's directories. xargs runs
+        // before and after it because a shared machine's speed drifts; its faster run counts.
         let floor = || xargs(flags.tasks.min(FOR_XARGS));
         let before = floor().await?;
         let (_, rate) = array(&client, flags, REUSE).await?;
@@ -116,7 +113,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     Ok(())
 }
 
-/// Runs one; gives how long its submission took, and its tasks a second.
+/// Runs one array. Returns its submission time and its tasks per second.
 async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration, f64)> {
     // Connected before it is timed.
     let mut batch = client.batch().await?;
@@ -129,7 +126,7 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
     let submitted = begun.elapsed();
     let (mut done, mut moved) = (0, Instant::now());
     while done < flags.tasks {
-        // A look takes from what is measured; the end is seen half a percent late at the most.
+        // Polling costs throughput; this interval sees the end at most 0.5% late.
         tokio::time::sleep(LOOK_AGAIN.max(begun.elapsed() / 200)).await;
         let request = GetRequest {
             job: job.clone(),
@@ -170,7 +167,7 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
             memory_bytes: 4 << 20,
             ..wire::Shape::default()
         }),
-        // Of no length it would run until somebody ends it.
+        // A simulated task with a zero run time would run until it is killed.
         fake: (flags.agents > 0).then(|| wire::FakeTask {
             run_ms: 1,
             ..wire::FakeTask::default()
@@ -183,10 +180,10 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
     }
 }
 
-/// A daemon of ours for these masters, on any port.
+/// The command that starts one of mete's daemons for these masters, on a free port.
 ///
 /// # Errors
-/// The program does not find itself.
+/// The path of this binary is unknown.
 pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
     let program = std::env::current_exe().map_err(|error| failed("the path of mete", &error))?;
     let mut command = Command::new(program);
@@ -195,7 +192,7 @@ pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
     Ok(command)
 }
 
-/// Starts it; it ends when this is dropped.
+/// Spawns a command. The process is killed when the child is dropped.
 ///
 /// # Errors
 /// It cannot be started.

@@ -1,7 +1,7 @@
-//! Months of work in a short time: whether a master's disk and memory stay bounded.
+//! `mete bench churn`: a soak test that shows whether a master's disk and memory use stay bounded.
 //!
-//! Records are written over and over and short tasks come and go, so that the log is trimmed,
-//! snapshots replace each other and the store begins new generations again and again.
+//! It overwrites records and runs short tasks continuously, so that log compaction, snapshots and
+//! store generations cycle many times.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::masters::{Fakes, Masters};
 use super::{Figures, Home, usage};
 use crate::cli::support::error::Outcome;
 
-/// How large the bench is.
+/// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     /// Records written, at least.
@@ -26,19 +26,19 @@ pub struct Size {
     pub masters: u32,
 }
 
-/// Between two looks at disk and memory.
+/// Interval between samples of disk and memory use.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Simulated agents that the short tasks run on.
 const AGENTS: u32 = 100;
 
-/// Blocks of which `st_blocks` counts.
+/// The unit of `st_blocks`.
 const BLOCK: u64 = 512;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
     let odd = size.masters % 2 == 1 && (1..=7).contains(&size.masters);
     if size.writes == 0 || !(1..=4_096).contains(&size.clients) || !odd {
@@ -94,7 +94,7 @@ fn mebibytes(bytes: u64) -> u64 {
     bytes >> 20
 }
 
-/// Bytes that all files below a directory take on the disk. What goes away meanwhile takes none.
+/// Disk usage of a directory tree in bytes. Files that vanish during the scan count as zero.
 fn taken(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else {
         return 0;

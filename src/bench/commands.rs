@@ -1,4 +1,4 @@
-//! Flags as sizes of benches.
+//! Dispatches `mete bench` to the selected benchmark and prints its results.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::cli::support::print::Style;
 /// `mete bench …`.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn bench(bench: Bench, style: &Style) -> Outcome {
     match bench {
         Bench::Launches(flags) => {

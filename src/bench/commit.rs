@@ -1,13 +1,12 @@
-//! `mete bench commit`: small writes, durable on a majority before they are answered, through
-//! three masters, beside etcd in the same run.
+//! `mete bench commit`: throughput and latency of small durable writes to three masters, compared
+//! with etcd in the same run.
 //!
-//! Both are three processes on loopback with fsync; as many clients write 256 bytes to the leader
-//! over the same number of connections, each waiting for its answer before the next. Each side is
-//! used as its makers mean it to be: ours through the SDK, as a framework writes, whose calls share
-//! a stream; etcd by its call `Put`, each on a stream of its own, as its own clients do. Rounds
-//! alternate, and the ratio is that of rounds beside each other. The processor time of a commit,
-//! that of the clients and of all three processes, depends less on what else runs. etcd comes from
-//! the path; without it only our own figures are measured, and the output says so.
+//! Each system is three processes on loopback with fsync. The same number of clients write 256
+//! bytes to the leader over the same number of connections, and each waits for an answer before its
+//! next write. Both are used idiomatically: mete through the SDK, whose calls share a stream, and
+//! etcd through unary `Put` calls. Rounds alternate, and ratios compare adjacent rounds. CPU time
+//! per commit, in the clients and in the three servers, is less sensitive to other load. If etcd is
+//! not on the `PATH`, only mete is measured and the output says so.
 
 mod etcd;
 
@@ -36,7 +35,7 @@ const CONNECTIONS: usize = 16;
 /// Masters, and members of etcd.
 const MEMBERS: usize = 3;
 
-/// How large the bench is.
+/// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     /// Writes that are under way at once.
@@ -55,7 +54,7 @@ pub(super) struct Round {
     latencies: Vec<f64>,
     /// Processor time of this process, in seconds.
     clients_seconds: f64,
-    /// Processor time of all those that were written to, in seconds.
+    /// Processor time of all servers, in seconds.
     masters_seconds: f64,
 }
 
@@ -65,7 +64,7 @@ impl Round {
         u64::try_from(self.latencies.len()).unwrap_or(u64::MAX)
     }
 
-    /// Takes in a round of the same kind.
+    /// Adds another round of the same system.
     fn add(&mut self, mut round: Self) {
         self.per_second += round.per_second;
         self.latencies.append(&mut round.latencies);
@@ -73,16 +72,16 @@ impl Round {
         self.masters_seconds += round.masters_seconds;
     }
 
-    /// Microseconds of each write that `seconds` of processor time are.
+    /// Converts `seconds` of processor time to microseconds per write.
     fn share(&self, seconds: f64) -> Value {
         decimal(seconds * 1e6 / float(self.writes().max(1)))
     }
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
     if !(1..=4_096).contains(&size.clients) || size.rounds == 0 || size.round.is_zero() {
         return Err(usage(
@@ -193,7 +192,7 @@ fn failed(error: &impl std::fmt::Display) -> CliError {
 #[derive(Debug)]
 pub(super) struct Ours {
     stores: Vec<Store>,
-    /// What the frameworks are told; nobody needs it.
+    /// The frameworks' event streams, kept open but unread.
     _events: Vec<Events>,
 }
 
@@ -201,7 +200,7 @@ impl Ours {
     /// Connects as many as the clients need.
     ///
     /// # Errors
-    /// The refusal.
+    /// The master rejected the request.
     pub(super) async fn connect(masters: &Masters, clients: u32) -> Outcome<Self> {
         let (mut stores, mut all_events) = (Vec::new(), Vec::new());
         for number in 0..connections(clients) {

@@ -1,5 +1,5 @@
-//! `mete bench failover`: the leading master is killed with SIGKILL while tasks are launched and
-//! records are written; how long until the new leader has committed the first accept.
+//! `mete bench failover`: kills the leader with SIGKILL while tasks are launched and records
+//! written, and measures how soon the new leader commits an accept.
 //!
 //! Masters are processes of their own with fsync; agents are simulated. A round's time runs from
 //! the kill to the `Running` status of a task whose demand was declared after it. Demand, offer,
@@ -29,7 +29,7 @@ const STANDING: u32 = 200;
 /// How long a task of the load runs.
 const SHORT: Duration = Duration::from_millis(200);
 
-/// How large the bench is.
+/// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     /// Leaders killed.
@@ -40,10 +40,10 @@ pub struct Size {
     pub agents: u32,
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.rounds == 0 || size.agents == 0 || !may_lose_one(size.masters) {
         return Err(usage(
@@ -100,12 +100,12 @@ async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
     Ok(figures)
 }
 
-/// So many masters still decide when one is lost, and none of them is there for nothing.
+/// Whether this is an odd number of masters that keeps a quorum after losing one.
 pub(super) fn may_lose_one(masters: u32) -> bool {
     masters % 2 == 1 && (3..=7).contains(&masters)
 }
 
-/// A framework with so many tasks that run on.
+/// Starts a framework with `tasks` long-running tasks.
 ///
 /// # Errors
 /// Why they do not run.
@@ -129,7 +129,7 @@ pub(super) struct Load {
 /// Launches them until it is stopped.
 ///
 /// # Errors
-/// Why there is no session.
+/// The session cannot be opened.
 pub(super) async fn load(masters: Vec<String>) -> Outcome<Load> {
     let mut subject = Subject::connect(masters, "load").await?;
     let (stop, stopped) = tokio::sync::oneshot::channel();
@@ -156,12 +156,12 @@ pub(super) async fn load(masters: Vec<String>) -> Outcome<Load> {
 }
 
 impl Load {
-    /// Ends it; gives how many were launched.
+    /// Ends it; returns how many were launched.
     ///
     /// # Errors
     /// What it failed with.
     pub(super) async fn stop(self) -> Outcome<u64> {
-        // One that has failed says so when it is joined.
+        // A load that has failed reports its error when it is joined.
         let _ = self.stop.send(());
         joined(self.running.await)
     }

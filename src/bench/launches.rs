@@ -1,15 +1,14 @@
-//! `mete bench launches`: committed launches through Raft with fsync, on simulated agents; and from
-//! an offer to a running process on a real one.
+//! `mete bench launches`: throughput of launches committed through Raft with fsync on simulated
+//! agents, and latency from offer to running process on a real agent.
 //!
-//! A launch counts when its accept is committed and its task's `Running` status has reached the
-//! framework and was acknowledged.
+//! A launch counts when its accept is committed and the framework has received and acknowledged its
+//! `Running` status.
 //!
-//! Each master is a process of its own, and what is said of memory is said of the largest.
-//! Framework and simulated agents share the process of the bench. The real agent is a process of
-//! its own, as on any node: starting a process costs its parent more the more memory it has, and a
-//! node never has the memory of thousands of simulated ones. It joins the same cluster: while
-//! processes start on it the simulated agents are connected, their tasks run and their beacons go
-//! on.
+//! Each master is a separate process, and the reported memory is that of the largest. The framework
+//! and the simulated agents share the benchmark's process. The real agent is a separate process,
+//! because forking gets slower with the parent's memory and no real node holds thousands of
+//! simulated agents. It joins the same cluster, so the simulated agents keep their connections,
+//! tasks and heartbeats while it is measured.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -54,13 +53,13 @@ const DEVICE: &str = "bench/process";
 /// Longest time until the real agent is registered, and until it has ended.
 const AGENT_READY: Duration = Duration::from_secs(15);
 
-/// Between two looks whether it is.
+/// Interval between polls.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// A call of the bench.
 const CALL: Duration = Duration::from_secs(30);
 
-/// How large the bench is.
+/// Parameters of the benchmark.
 #[derive(Clone, Debug)]
 pub struct Size {
     /// Simulated agents.
@@ -73,10 +72,10 @@ pub struct Size {
     pub readers: u32,
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.agents == 0 || size.tasks == 0 || size.tasks > MOST_TASKS {
         return Err(super::usage(format!(
@@ -95,8 +94,8 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     Ok(figures)
 }
 
-/// What is measured on: masters that are processes of their own, so that their memory can be told
-/// from that of the simulated agents.
+/// The cluster under test. The masters are separate processes, so that their memory can be measured
+/// apart from the simulated agents'.
 struct Site {
     masters: Masters,
     /// Simulated here, until they are dropped.
@@ -204,7 +203,7 @@ async fn probe(subject: &mut Subject, times: usize) -> Outcome<Vec<f64>> {
 /// Milliseconds from declaring this claim to its first offer. Nothing is left of it.
 ///
 /// # Errors
-/// `TIMED_OUT`, or why the session is over.
+/// `TIMED_OUT`, or the session has ended.
 pub(super) async fn offer_time(subject: &mut Subject, claim: &str) -> Outcome<f64> {
     let one = Claim::cpu_milli(100).memory_mib(64).count(1);
     time_to_offer(subject, claim, one).await
@@ -339,7 +338,7 @@ impl RealAgent {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok())
             && let Some(pid) = rustix::process::Pid::from_raw(pid)
         {
-            // One that has ended by itself needs no word.
+            // It may have exited already.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
         if tokio::time::timeout(AGENT_READY, self.child.wait())

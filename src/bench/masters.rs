@@ -1,5 +1,5 @@
-//! Masters as processes of their own on loopback, and simulated agents in this one: for benches
-//! that kill masters.
+//! A cluster for benchmarks: masters as separate processes on loopback, which can be killed, and
+//! simulated agents in this process.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -22,13 +22,13 @@ use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::machine;
 
-/// Longest wait for anything.
+/// Timeout for any wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks.
+/// Interval between polls.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// And not less often than this.
+/// The longest interval between polls.
 const LOOK_AT_LEAST: Duration = Duration::from_millis(200);
 
 /// A cluster of masters.
@@ -40,10 +40,10 @@ pub(super) struct Masters {
 }
 
 impl Masters {
-    /// Founds and starts `count` masters below `home`.
+    /// Initializes and starts `count` masters below `home`.
     ///
     /// # Errors
-    /// What the processes say, or that they are late.
+    /// A master fails, or `TIMED_OUT`.
     pub(super) async fn start(home: &Path, count: usize) -> Outcome<Self> {
         let mut addresses = Vec::new();
         let mut held = Vec::new();
@@ -112,7 +112,7 @@ impl Masters {
         Ok(())
     }
 
-    /// Ends one as a power cut would: SIGKILL.
+    /// Kills a master with SIGKILL.
     ///
     /// # Errors
     /// It cannot be killed.
@@ -129,7 +129,7 @@ impl Masters {
         self.children.iter().flatten().filter_map(Child::id)
     }
 
-    /// Resident memory of all masters in MiB.
+    /// Resident memory of the largest master in MiB.
     pub(super) fn resident_mib(&self) -> u64 {
         self.pids().map(super::resident_mib_of).max().unwrap_or(0)
     }
@@ -144,7 +144,7 @@ impl Masters {
         self.pids().map(super::cpu_seconds_of).sum()
     }
 
-    /// What one says of the masters.
+    /// One master's Raft status.
     pub(super) async fn raft(&self, at: usize) -> Option<GetRaftResponse> {
         let address = self.addresses.get(at)?.clone();
         let cluster = Cluster::new(vec![address], Duration::from_secs(1));
@@ -165,7 +165,7 @@ impl Masters {
         None
     }
 
-    /// Waits until one leads and all others answer it; gives the leader.
+    /// Waits until there is a leader and all followers have caught up. Returns the leader.
     ///
     /// # Errors
     /// `TIMED_OUT`.
@@ -188,7 +188,7 @@ impl Masters {
     /// Makes the role that benches run in.
     ///
     /// # Errors
-    /// The refusal.
+    /// The master rejected the request.
     pub(super) async fn make_role(&self) -> Outcome {
         self.make_role_of("dev").await
     }
@@ -196,7 +196,7 @@ impl Masters {
     /// Makes the role of a framework.
     ///
     /// # Errors
-    /// The refusal.
+    /// The master rejected the request.
     pub(super) async fn make_role_of(&self, role: &str) -> Outcome {
         let cluster = Cluster::new(self.addresses.clone(), PATIENCE);
         let request = SetRoleRequest {
@@ -220,7 +220,7 @@ impl Masters {
 #[derive(Debug)]
 pub(super) struct Fakes {
     _running: JoinSet<()>,
-    /// Their own: a framework that is measured beside them does not wait for thousands of agents.
+    /// A separate runtime, so that the measured framework does not wait behind thousands of agents.
     runtime: Option<Runtime>,
 }
 
@@ -232,7 +232,7 @@ impl Drop for Fakes {
     }
 }
 
-/// How long an imagined task usually takes to run.
+/// The default start delay of a simulated task.
 pub(super) const SOON: Duration = Duration::from_millis(5);
 
 impl Fakes {
@@ -244,8 +244,7 @@ impl Fakes {
         Self::start_with(masters, count, (SOON, unsaid), machine::imagined).await
     }
 
-    /// The same on nodes that have what `has` says of their numbers, from 1, and where a task
-    /// takes `start_delay` to run.
+    /// Like [`Self::start`], with a start delay and the inventory `has(n)` for node `n`, from 1.
     ///
     /// # Errors
     /// `TIMED_OUT`.
@@ -284,7 +283,7 @@ impl Fakes {
         Ok(fakes)
     }
 
-    /// Waits until so many are ready; gives how long that took.
+    /// Waits until so many are ready; returns how long that took.
     ///
     /// # Errors
     /// `TIMED_OUT`.
@@ -303,8 +302,8 @@ impl Fakes {
             {
                 return Ok(begun.elapsed());
             }
-            // The master counts all its nodes for an answer: most of its time is for them.
-            // Not more than that, since an answer that waited for an election took longer.
+            // A status call scans all nodes, so leave most of the master's time for registering
+            // them. The pause is capped because a call may have waited for an election.
             let pause = asked.elapsed().saturating_mul(4);
             let pause = pause.clamp(LOOK_AGAIN, LOOK_AT_LEAST);
             tokio::time::sleep(pause).await;

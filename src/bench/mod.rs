@@ -1,7 +1,7 @@
-//! `mete bench`: speed and memory as figures, beside a reference wherever there is one.
+//! `mete bench`: benchmarks of speed and memory, each with a baseline where one exists.
 //!
-//! Every bench prints what it measured and under which conditions; none of them passes or fails by
-//! its numbers.
+//! A benchmark prints its results and the conditions of the run. None passes or fails on its
+//! numbers.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ pub mod sharing;
 pub mod snapshot;
 mod subject;
 
-/// Figures of one bench, in the order they are shown.
+/// The named results of one benchmark.
 #[derive(Clone, Debug, Default)]
 pub struct Figures(Map<String, Value>);
 
@@ -78,7 +78,7 @@ fn shown(value: &Value) -> String {
         .map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// A directory of its own for one bench, gone with it.
+/// A benchmark's temporary directory, removed when dropped.
 #[derive(Debug)]
 struct Home(PathBuf);
 
@@ -105,7 +105,7 @@ impl Drop for Home {
     }
 }
 
-/// A measured number with two decimals: figures of a bench may be decimal.
+/// Rounds a measurement to two decimals.
 #[must_use]
 pub fn decimal(value: f64) -> Value {
     Value::from((value * 100.0).round() / 100.0)
@@ -118,13 +118,13 @@ pub fn float(number: u64) -> f64 {
     number as f64
 }
 
-/// A part of a whole with four decimals; of nothing, nothing.
+/// `part / whole` with four decimals; 0 if both are zero.
 #[must_use]
 pub fn rate(part: f64, whole: f64) -> Value {
     Value::from((part / whole.max(f64::MIN_POSITIVE) * 10_000.0).round() / 10_000.0)
 }
 
-/// The value that `percent` of all are not above; nothing of nothing.
+/// The nearest-rank percentile; 0 for no values.
 #[must_use]
 pub fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
@@ -160,11 +160,11 @@ pub fn peak_mib_of(pid: u32) -> u64 {
 #[must_use]
 pub fn cpu_seconds_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name may have blanks; behind it the 12th and 13th are its own time and the kernel's.
+    // The command name may contain spaces. The 12th and 13th fields after it are utime and stime.
     let behind = stat.rsplit_once(')').map_or("", |(_, behind)| behind);
     let times = behind.split_whitespace().skip(11).take(2);
     let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
-    // Linux counts them in hundredths for everybody, whatever its own clock does.
+    // The unit is `USER_HZ`, which is 100 whatever the kernel's tick rate.
     float(ticks) / 100.0
 }
 
@@ -177,7 +177,7 @@ fn memory_of(pid: u32, what: &str) -> u64 {
     kib / 1024
 }
 
-/// An answer to a wrong argument of a bench.
+/// A usage error for an invalid argument.
 #[must_use]
 pub fn usage(sentence: impl Into<String>) -> CliError {
     CliError::new(Code::Usage, sentence)

@@ -1,11 +1,11 @@
-//! `mete bench node`: what a node takes for a task, beside others that do the same.
+//! `mete bench node`: an agent's task start latency and throughput, compared with a bare fork and
+//! exec and with `runc`.
 //!
-//! Everything is real: checkpoint with fsync, control groups as far as this user may make them,
-//! shim, a view of the task's own, log files. A start is the time from the order to the word that
-//! the command runs. Beside it, by turns in the same run, the same command is started bare, with a
-//! fork and exec, and by hand as an OCI container with `runc`, where that is installed. Then many
-//! at once, until all have ended and are cleared away. A reference that is not there is named in
-//! place of its figure.
+//! Nothing is simulated: the checkpoint with fsync, cgroups as far as this user may create them,
+//! the shim, namespaces and log files. Latency runs from the start request to the event that the
+//! command is running. The three methods alternate in one run. Throughput is that of many tasks
+//! started at once, until all have ended and been cleaned up. If a baseline is unavailable, the
+//! reason is printed in place of its result.
 
 use std::time::Instant;
 
@@ -23,10 +23,10 @@ mod side;
 use self::oci::Oci;
 use self::side::{Side, ms};
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: &Node) -> Outcome<Figures> {
     let fits = |count| (1..=10_000).contains(&count);
     if !fits(size.starts) || !fits(size.at_once) {
@@ -120,7 +120,7 @@ async fn measure_at_once(
     })
 }
 
-/// What the first figures are made of, for whoever makes starts faster.
+/// A breakdown of the headline results, for optimizing the start path.
 fn put_details(figures: &mut Figures, size: &Node, times: &mut Times, at_once: &AtOnce) {
     figures.put("starts", size.starts);
     // What the machine can do, whatever else runs on it.

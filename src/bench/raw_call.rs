@@ -1,4 +1,4 @@
-//! A call with messages of one's own: such as have only the fields that a bench looks at.
+//! Unary gRPC calls with custom message types, which decode only the fields that a benchmark needs.
 
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -12,7 +12,7 @@ const MOST_BYTES: usize = 16 << 20;
 /// Calls what `path` names, `/package.Service/Method`.
 ///
 /// # Errors
-/// What the server says.
+/// The call failed.
 pub(super) async fn raw_call<Q, A>(
     channel: Channel,
     path: &'static str,

@@ -1,11 +1,12 @@
-//! What those who read cost those who launch: offers and the master's loop are timed for a while,
-//! and again while clients list everything once a second, as pages and scripts do.
+//! Measures how much readers slow down scheduling. Offers and the master's event loop are timed
+//! with and without clients that list everything once a second, as dashboards and scripts do.
 //!
-//! Heartbeats leave in turns of the loop, so their jitter is mostly that of its tick. A finer
-//! measure is how soon the loop answers when it is asked, fifty times a second.
+//! Heartbeat jitter mostly reflects the loop's tick, so the loop's response time is also sampled 50
+//! times a second.
 //!
-//! Of several masters the readers ask one that follows. It and they stand for other machines: they
-//! get the last CPU, and everything else the others, with and without readers alike.
+//! With several masters, the readers query a follower. The follower and the readers stand in for
+//! other machines: they are pinned to the last CPU and everything else to the others, in both
+//! phases.
 
 pub mod clients;
 mod heartbeats;
@@ -27,7 +28,8 @@ use super::{Figures, decimal, percentile};
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::Outcome;
 
-/// Times without readers and as many with them, in turns: a machine is not the same all the time.
+/// Number of alternating phases with and without readers, which evens out drift in the machine's
+/// speed.
 const TURNS: usize = 10;
 
 /// How long each of them is measured: the time of two heartbeats.
@@ -36,7 +38,7 @@ const MEASURED: Duration = Duration::from_secs(6);
 /// Between two questions to the loop.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
-/// Between two claims, so that the readers' seconds are met everywhere.
+/// Pause between claims, so that samples cover all parts of the readers' one-second cycle.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A master that follows, on a CPU of its own until this is dropped.
@@ -155,12 +157,12 @@ pub(super) async fn measure(
         if let Some((pid, apart)) = readers.pid().zip(apart.as_ref()) {
             place(pid, &apart.cpus);
         }
-        // Until all are at it.
+        // Wait until all readers are active.
         tokio::time::sleep(READ_EVERY).await;
         measure_into(&mut beside, subject, cluster, &heartbeats).await?;
         read += readers.end().await?;
         reading += began.elapsed();
-        // What they had asked for is answered, or given up.
+        // Let their outstanding requests finish.
         tokio::time::sleep(READ_EVERY).await;
     }
 

@@ -1,5 +1,5 @@
-//! `mete bench reclaim`: a gang takes its room back from borrowers, beside a planner written the
-//! plain way.
+//! `mete bench reclaim`: times the preemption planner for a gang that reclaims its guarantee, and
+//! compares it with a naive planner.
 
 use std::time::Instant;
 
@@ -10,10 +10,10 @@ use super::{Figures, decimal, percentile};
 use crate::args::bench::Reclaim;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Members that the plain planner finds room for; its time for all is worked out from these.
+/// Gang members that the naive planner places; its total time is extrapolated from these.
 const SAMPLE: u32 = 64;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// A size that is zero, or a gang that the cluster cannot hold.

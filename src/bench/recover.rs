@@ -1,5 +1,5 @@
-//! A leader lost with many agents and running tasks: until the next one has heard of them all, and
-//! until somebody new gets an offer.
+//! `mete bench recover`: kills the leader of a large, busy cluster, and measures the time until all
+//! agents have reconnected and until a new claim gets an offer.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use super::subject::Subject;
 use super::{Figures, Home, cpu_seconds_of, decimal, usage};
 use crate::cli::support::error::Outcome;
 
-/// How large the bench is.
+/// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     /// Simulated agents.
@@ -24,10 +24,10 @@ pub struct Size {
     pub masters: u32,
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.agents == 0 || size.tasks == 0 || !may_lose_one(size.masters) {
         return Err(usage(

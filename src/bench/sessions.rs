@@ -1,8 +1,8 @@
-//! `mete bench sessions`: tasks of a second behind a start of two, on a share of the node that
-//! changes: by executors that stay, and by a program for each task.
+//! `mete bench sessions`: runs one-second tasks with a two-second startup cost, on long-lived
+//! executors and as one process per task.
 //!
-//! In the middle an owner comes and takes his half of the node for a while. What counts is how much
-//! of the time for which the node was charged went into tasks.
+//! Partway through, another role reclaims its half of the node for a while. The result is the share
+//! of the charged time that went into tasks.
 
 use std::time::{Duration, Instant};
 
@@ -34,13 +34,13 @@ const LEAVES: &str = "sleep 2; sleep 1";
 /// What a task takes by itself.
 const WORK: Duration = Duration::from_secs(1);
 
-/// Who comes back, and for how long.
+/// The role that reclaims its half, and its command.
 const OWNER: (&str, &str) = ("owner", "sleep 8");
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, or a part that failed.
+/// An argument is out of range, or a component failed.
 pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     if !(1..=10_000).contains(&flags.tasks) {
         return Err(super::usage("--tasks is within 1 to 10000".to_owned()));
@@ -87,7 +87,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     Ok(figures)
 }
 
-/// Half of the node is the owner's, and lent while he does not want it.
+/// Guarantees half of the node to the owner role, which lends it while idle.
 async fn own_half(cluster: &Cluster, total: u64) -> Outcome {
     let guarantee = wire::Amount {
         kind: "cpu".to_owned(),
@@ -186,7 +186,7 @@ impl Site {
         Ok((self.used(&job).await?, took))
     }
 
-    /// Waits for all tasks of a job. After a quarter of them the owner wants his half.
+    /// Waits for all tasks of a job. After a quarter of them, the owner reclaims its half.
     async fn shared(&mut self, job: &str) -> Outcome {
         let (mut done, mut moved, mut has_come) = (0, Instant::now(), false);
         while done < self.tasks {

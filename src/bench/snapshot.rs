@@ -1,7 +1,6 @@
-//! `mete bench snapshot`: how long the loop stands still for a snapshot of a large state: while it
-//! is copied, and at the changes after that, which copy what the snapshot still holds. Beside it,
-//! in the same run, what a copy that shares nothing takes. Then a backup: it is written out on
-//! another thread while tasks end as fast as they can.
+//! `mete bench snapshot`: how long a snapshot of a large state stalls the event loop, both when the
+//! copy-on-write copy is taken and in the commands that follow. A deep copy is the baseline. It
+//! then measures a backup, which another thread writes while tasks end as fast as possible.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -29,10 +28,10 @@ const TASKS_OF_AN_AGENT: u32 = 20;
 /// Every how many-th agent's tasks end before the snapshot, and while it is held.
 const ENDED: (usize, usize) = (100, 7);
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be.
+/// An argument is out of range.
 pub fn run(tasks: u32) -> Outcome<Figures> {
     let agents = tasks / TASKS_OF_AN_AGENT;
     if agents == 0 || tasks > 5_000_000 {
@@ -272,7 +271,7 @@ impl Filled {
         })
     }
 
-    /// Ends the tasks of every `step`th agent; gives the longest of all commands.
+    /// Ends the tasks of every `step`th agent; returns the longest of all commands.
     fn end_some(&mut self, step: usize) -> Outcome<Duration> {
         let mut longest = Duration::ZERO;
         for agent in (0..self.agents).step_by(step) {

@@ -1,4 +1,5 @@
-//! A framework for measurements: it launches what it is offered and notes when.
+//! The framework that benchmarks drive: it launches tasks on the offers it gets and records their
+//! latencies.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use mete_sdk::{
 use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch::from_sdk;
 
-/// Longest wait for anything.
+/// Timeout for any wait.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Statuses taken in one turn.
@@ -34,10 +35,10 @@ pub(super) struct Subject {
 pub(super) struct Start {
     /// From the accept, the offer in hand, to the `Running` status at the framework.
     pub(super) whole: f64,
-    /// From the accept until the agent said that the process runs: sent, judged, logged, flushed,
-    /// told to the agent, recorded there, started. By the wall clock, in whole milliseconds.
+    /// From the accept until the agent reported the process as running, which includes the commit
+    /// and the agent's checkpoint. Measured by the wall clock, in whole milliseconds.
     pub(super) started: f64,
-    /// From there to the framework: sent, logged, flushed, told.
+    /// From then until the committed status reached the framework.
     pub(super) told: f64,
 }
 
@@ -45,7 +46,7 @@ impl Subject {
     /// Connects a framework named `name` in role `dev`.
     ///
     /// # Errors
-    /// Why there is no session.
+    /// The session cannot be opened.
     pub(super) async fn connect(masters: Vec<String>, name: &str) -> Outcome<Self> {
         let config = SessionConfig::new(masters, name, "dev");
         let (session, events) = Session::open(config).map_err(|error| from_sdk(&error))?;
@@ -66,7 +67,7 @@ impl Subject {
     /// Asks for tasks.
     ///
     /// # Errors
-    /// The refusal.
+    /// The master rejected the request.
     pub(super) async fn want(&self, claim: &str, wanted: Claim) -> Outcome {
         self.session
             .want(claim, wanted)
@@ -77,7 +78,7 @@ impl Subject {
     /// Takes a claim back.
     ///
     /// # Errors
-    /// The refusal.
+    /// The master rejected the request.
     pub(super) async fn withdraw(&self, claim: &str) -> Outcome {
         self.session
             .withdraw([claim])
@@ -113,7 +114,7 @@ impl Subject {
     /// Launches on every slot for a claim, and gives the rest back.
     ///
     /// # Errors
-    /// Why the session is over.
+    /// The session has ended.
     pub(super) async fn launch(
         &mut self,
         offers: Vec<Offer>,
@@ -141,11 +142,11 @@ impl Subject {
         Ok(())
     }
 
-    /// Launches until so many tasks run and are acknowledged; gives each run's milliseconds from
+    /// Launches until so many tasks run and are acknowledged; returns each run's milliseconds from
     /// its accept to its `Running` status.
     ///
     /// # Errors
-    /// `TIMED_OUT`, or why the session is over.
+    /// `TIMED_OUT`, or the session has ended.
     pub(super) async fn run_all(
         &mut self,
         claim: &str,
@@ -187,7 +188,7 @@ impl Subject {
     /// Launches one task on the first offer for a claim, and says where its time went.
     ///
     /// # Errors
-    /// `TIMED_OUT`, or why the session is over.
+    /// `TIMED_OUT`, or the session has ended.
     pub(super) async fn start_one(&mut self, claim: &str, spec: &TaskSpec) -> Outcome<Start> {
         let offers = self.first_offer(claim).await?;
         let (began, began_at) = (Instant::now(), wall_ms());
@@ -220,7 +221,7 @@ impl Subject {
     /// Ends the framework and all its tasks.
     ///
     /// # Errors
-    /// Why the session is over.
+    /// The session has ended.
     pub(super) async fn teardown(self) -> Outcome {
         self.session
             .teardown()

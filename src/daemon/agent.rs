@@ -1,4 +1,4 @@
-//! `mete agent`: one node.
+//! `mete agent start`: runs the node daemon.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 use crate::settings::agent::Agent;
 
-/// Runs an agent until it is told to stop; its tasks go on.
+/// Runs an agent until SIGINT or SIGTERM. Its tasks keep running.
 ///
 /// # Errors
-/// Why it cannot start: code, facts, what to do.
+/// The agent cannot start.
 pub async fn start(settings: &Agent) -> Outcome {
     let mut config = settings.config()?;
     let listener = bind(&settings.listen, settings.insecure).await?;
@@ -54,7 +54,7 @@ pub async fn start(settings: &Agent) -> Outcome {
     announced(&address, text, running).await
 }
 
-/// How a task reaches the cluster that it runs on, with this very program.
+/// The environment variables that let a task run this binary against its own cluster.
 #[must_use]
 pub fn variables(masters: &[String]) -> BTreeMap<String, String> {
     let program = std::env::current_exe().unwrap_or_default();
@@ -67,7 +67,7 @@ pub fn variables(masters: &[String]) -> BTreeMap<String, String> {
     all.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// An agent's refusal to start, in the command line's shape.
+/// Converts an agent's startup error to a command-line error.
 #[must_use]
 pub fn from_start(error: &StartError) -> CliError {
     let text = error.to_string();

@@ -1,4 +1,4 @@
-//! Backups without a cluster: looked at, and made the beginning of a new one.
+//! Offline operations on a backup file: inspect it, or restore it as a new cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,22 +18,22 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::words;
 
-/// How long a master of the old cluster may take to say that it is still there.
+/// Timeout for probing whether a master of the old cluster is still running.
 const STILL_THERE: Duration = Duration::from_secs(3);
 
-/// The checksum of a backup's bytes up to here: of those before, and these.
+/// Extends the running checksum `before` with `bytes`.
 #[must_use]
 pub fn sum(before: u32, bytes: &[u8]) -> u32 {
     backup::checksum(before, bytes)
 }
 
-/// A checksum as it is shown.
+/// Formats a checksum.
 #[must_use]
 pub fn checksum(sum: u32) -> String {
     format!("crc32c:{sum:08x}")
 }
 
-/// The state's digest as it is shown.
+/// Formats a state digest.
 #[must_use]
 pub fn digest(digest: u64) -> String {
     format!("{digest:016x}")
@@ -89,7 +89,7 @@ impl Counts {
     }
 }
 
-/// Checks a backup and says what it holds.
+/// Verifies a backup and prints a summary of its contents.
 ///
 /// # Errors
 /// `SNAPSHOT_DAMAGED`, `SNAPSHOT_FOREIGN`, `FILE`.
@@ -161,11 +161,11 @@ fn or_none(list: &[String]) -> String {
     }
 }
 
-/// Founds a cluster of one master with what a backup holds.
+/// Bootstraps a single-master cluster from a backup.
 ///
 /// # Errors
-/// As [`inspect`]; `IN_USE` while the old cluster answers, `STATE_DIRECTORY` when something is
-/// there.
+/// As [`inspect`]; `IN_USE` while the old cluster answers; `STATE_DIRECTORY` if the directory is
+/// not empty.
 pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     let backup = read(&flags.file)?;
     let old = Uuid::from_bytes(backup.head.cluster);
@@ -217,8 +217,8 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     Ok(())
 }
 
-/// Refuses while any master of the backup's cluster answers: two clusters would pull at the same
-/// agents.
+/// Fails while any master of the backup's cluster answers, because two clusters would compete for
+/// the same agents.
 async fn alone(backup: &Backup, old: Uuid) -> Outcome {
     let old = old.to_string();
     let mut asking = tokio::task::JoinSet::new();
@@ -227,7 +227,7 @@ async fn alone(backup: &Backup, old: Uuid) -> Outcome {
         asking.spawn(async move {
             let cluster = Cluster::new(vec![address.clone()], STILL_THERE);
             let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-            // Nobody there, or something else: that is what is hoped for.
+            // No answer, or one from another service, is the expected case.
             let answer = cluster.read(call).await.ok()?;
             Some((node, address, answer.cluster_id))
         });

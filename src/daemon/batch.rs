@@ -1,4 +1,4 @@
-//! `mete batch start`: the batch framework.
+//! `mete batch start`: runs the batch framework.
 
 use tokio::net::TcpListener;
 
@@ -7,10 +7,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 use crate::settings::batch::Batch;
 
-/// Runs the batch framework until it is told to stop; its tasks go on.
+/// Runs the batch framework until SIGINT or SIGTERM. Its tasks keep running.
 ///
 /// # Errors
-/// Why its session is over.
+/// The listener cannot be bound, or the framework's session ended.
 pub async fn start(settings: &Batch) -> Outcome {
     let listener = bind(&settings.listen, settings.insecure).await?;
     let address = listener
@@ -21,7 +21,7 @@ pub async fn start(settings: &Batch) -> Outcome {
     announced(&address, format!("batch listens on {address}"), running).await
 }
 
-/// Serves; begins anew, with nothing of before in memory, when the cluster was restored.
+/// Runs the framework, and restarts it with empty memory after the cluster is restored.
 async fn serve(settings: &Batch, listener: TcpListener, address: &str) -> Outcome {
     let mut listener = listener;
     loop {
@@ -33,7 +33,7 @@ async fn serve(settings: &Batch, listener: TcpListener, address: &str) -> Outcom
     }
 }
 
-/// Whether a framework has ended because its cluster was restored from a backup; says so.
+/// Returns whether a framework ended because its cluster was restored, and reports it if so.
 pub fn is_restored(ended: &Result<(), mete_sdk::Error>) -> bool {
     let restored = matches!(ended, Err(mete_sdk::Error::Restored));
     if restored {
@@ -42,7 +42,7 @@ pub fn is_restored(ended: &Result<(), mete_sdk::Error>) -> bool {
     restored
 }
 
-/// An error of the SDK, in the command line's shape.
+/// Converts an SDK error to a command-line error.
 #[must_use]
 pub fn from_sdk(error: &mete_sdk::Error) -> CliError {
     let code = error.code().unwrap_or(mete_model::Code::Internal);

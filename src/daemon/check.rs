@@ -1,4 +1,5 @@
-//! `mete agent check`: would an agent start here, and would it find its masters?
+//! `mete agent check`: preflight checks of the host, the listen address, the masters, the clock and
+//! the node name.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,16 +24,16 @@ use crate::settings::sources::{load, tell};
 /// How long a master may take to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// A clock that is further off misleads people who compare times of tasks.
+/// The largest clock skew that passes. More makes task timestamps misleading.
 const MOST_OFF: Span = Span(500);
 
-/// Tries everything an agent needs: exit 0 when one would start here.
+/// Runs all checks. The exit code is 0 if an agent would start here.
 ///
 /// # Errors
 /// Bad settings, or stdout cannot be written.
 pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outcome<u8> {
     let told = match load(flags, globals) {
-        // That no master is known is one of the things to be said.
+        // A missing master address is reported as a failed check.
         Err(error) if error.is(Code::NoContext) => tell(flags)?,
         told => told?,
     };
@@ -77,7 +78,7 @@ async fn listener(settings: &Agent) -> Check {
     }
 }
 
-/// What a master says, and how far its clock is ahead of ours, in milliseconds.
+/// A master's answer, and how far its clock is ahead of the local one, in milliseconds.
 struct Answer {
     raft: GetRaftResponse,
     took: Duration,
@@ -107,7 +108,7 @@ async fn ask(address: String) -> Result<Answer, String> {
             .map_err(|status| status.message().to_owned())?
             .into_inner();
         let (after, took) = (clock(), begun.elapsed());
-        // Its clock was read somewhere between the two: half of the way is the best guess.
+        // Assume that the master read its clock halfway through the round trip.
         let here = before.saturating_add(after.saturating_sub(before) / 2);
         let there = i64::try_from(raft.clock_ms).unwrap_or(i64::MAX);
         let ahead = there.saturating_sub(here);
@@ -160,7 +161,7 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
             Check::new(name, Found::Ok, fact, "")
         }
         Err(why) => {
-            // One that is reached is enough to find the others.
+            // One reachable master is enough to discover the others.
             let found = if reached { Found::Warn } else { Found::Fail };
             let fix = "see that it runs (mete master start), and that no firewall is between";
             Check::new(name, found, why.clone(), fix)
@@ -168,21 +169,21 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
     }
 }
 
-/// Who has a node's name, as the cluster knows it; `None` if nobody says so.
+/// Looks up the node that has this name. The outer `None` means that the cluster did not answer.
 async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
     if masters.is_empty() {
         return None;
     }
     let cluster = Cluster::new(masters.to_vec(), PATIENCE);
     match cluster.get(Kind::Node, name).await {
-        // A beginning of a name finds a node too.
+        // The lookup also matches prefixes.
         Ok((_, object)) => Some(node::of(object).filter(|node| node.name == name)),
         Err(error) if error.is(Code::NotFound) || error.is(Code::Ambiguous) => Some(None),
         Err(_not_told) => None,
     }
 }
 
-/// Whether the cluster takes a node of this name: one that was registered under it, or the first.
+/// Checks that the node name is free or already belongs to this agent.
 fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Check {
     let free = || {
         Check::new(
@@ -215,7 +216,7 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
                 format!("{name} is unreachable as agent {id}: this one would take its place");
             Check::new("name", Found::Warn, fact, fix)
         }
-        // One that was registered before goes on and asks again; a new one ends.
+        // A previously registered agent keeps retrying; a new one exits.
         (_, registered) => {
             let found = if registered.is_some() {
                 Found::Warn
@@ -228,7 +229,7 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
     }
 }
 
-/// The clock against the leader's, wherever that is; else against that of any master.
+/// Compares the local clock with the leader's or, failing that, with any master's.
 async fn clock_row(answers: Vec<Answer>) -> Option<Check> {
     let leads = answers.iter().position(Answer::leads);
     let asked = match leads.and_then(|at| answers.get(at)) {

@@ -1,4 +1,5 @@
-//! Flags as settings: one function for each long-running command.
+//! Entry points of `mete dev`, `demo`, `master` and `kube`: each converts its flags to settings and
+//! runs the command.
 
 use mete_model::Code;
 
@@ -13,7 +14,7 @@ use crate::settings::sources::{load, tell};
 /// `mete dev`.
 ///
 /// # Errors
-/// Why a part could not start.
+/// A component could not start.
 pub async fn dev(flags: flags::Dev) -> Outcome {
     if let Some(size) = &flags.fake_size {
         super::machine::check_gpus(size, flags.fake)?;
@@ -34,7 +35,7 @@ pub async fn dev(flags: flags::Dev) -> Outcome {
 /// `mete demo`.
 ///
 /// # Errors
-/// A part that failed, or a promise that was not kept.
+/// A component or one of the demo's checks failed.
 pub async fn demo(flags: flags::Demo) -> Outcome {
     if flags.kubernetes {
         return Box::pin(demo::kubernetes::run(flags.nodes.unwrap_or(2))).await;
@@ -44,7 +45,7 @@ pub async fn demo(flags: flags::Demo) -> Outcome {
         seconds: flags.seconds.unwrap_or(0),
         state_directory: flags.state_dir,
     };
-    // A whole cluster in one future: too much for the caller's.
+    // Boxed because the future holds a whole cluster.
     Box::pin(demo::run(story)).await
 }
 
@@ -81,7 +82,7 @@ fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
 /// `mete master …`.
 ///
 /// # Errors
-/// Why it cannot start.
+/// The master cannot be initialized or started.
 pub async fn master(flags: flags::Master, style: &Style) -> Outcome {
     match flags {
         flags::Master::Init(flags) => {
@@ -98,7 +99,7 @@ pub async fn master(flags: flags::Master, style: &Style) -> Outcome {
 /// `mete kube …`.
 ///
 /// # Errors
-/// Why it cannot start, or be looked at.
+/// The framework cannot start, or the check cannot run.
 pub async fn kube(flags: flags::Kube, globals: &Globals, style: &Style) -> Outcome<u8> {
     match flags {
         flags::Kube::Start(flags) => {

@@ -1,4 +1,5 @@
-//! `mete demo`: a dev cluster and two frameworks that share it; tells the story, checks it, ends.
+//! `mete demo`: starts a dev cluster, runs the batch and service frameworks on it, narrates each
+//! step and checks the results.
 
 pub mod kubernetes;
 mod lending;
@@ -23,33 +24,33 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{note, out};
 use crate::cli::support::words;
 
-/// Long-running tasks of the service framework, at first and after it grows.
+/// The service's task count before and after it scales up.
 const SERVICES: (u32, u32) = (3, 5);
 
 /// Elements of the batch array.
 const ELEMENTS: u32 = 12;
 
-/// Longest time of the whole story.
+/// Timeout for the whole demo.
 const LONGEST: Duration = Duration::from_secs(120);
 
-/// A call of the demo.
+/// Timeout for one API call.
 const CALL: Duration = Duration::from_secs(20);
 
-/// How the demo is played.
+/// Options of the demo.
 #[derive(Clone, Debug)]
 pub struct Story {
-    /// Real agents.
+    /// Number of real agents.
     pub nodes: u32,
-    /// How long both go on side by side before the end is told; 0 = no longer than needed.
+    /// Extra seconds for which both frameworks run before the demo continues.
     pub seconds: u64,
-    /// Keeps the state.
+    /// Where to keep the cluster's state, if anywhere.
     pub state_directory: Option<PathBuf>,
 }
 
-/// Plays the story.
+/// Runs the demo.
 ///
 /// # Errors
-/// A part that failed, or a promise that was not kept: exit 1.
+/// A component or one of the demo's checks failed.
 pub async fn run(story: Story) -> Outcome {
     let settings = Settings {
         nodes: story.nodes,
@@ -188,7 +189,7 @@ async fn running(cluster: &Cluster, role: &str) -> Outcome<Vec<Task>> {
     Ok(tasks)
 }
 
-/// Looks again and again, with the story's own limit around it.
+/// Polls until the closure returns a value. The demo's overall timeout bounds the wait.
 async fn until<T, F>(mut look: impl FnMut() -> F) -> Outcome<T>
 where
     F: Future<Output = Outcome<Option<T>>>,

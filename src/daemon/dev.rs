@@ -1,6 +1,7 @@
-//! `mete dev`: a whole cluster in one process: master, agents (real and simulated), batch.
+//! `mete dev`: a whole cluster in one process, with a master, real and simulated agents and the
+//! batch framework.
 //!
-//! Rootless, loopback only. Also the ground that `mete demo` and the benches stand on.
+//! It needs no root and listens on loopback by default. `mete demo` and the benchmarks build on it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,17 +33,17 @@ use crate::cli::support::context::{ClientConfig, Context, config_path};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{note, out};
 
-/// Longest time until everything stands.
+/// Timeout for the cluster to become ready.
 const READY: Duration = Duration::from_secs(30);
 
-/// Between two looks whether it stands.
+/// Bounds of the interval between readiness polls.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
-/// A call while it stops.
+/// Timeout for one API call during shutdown.
 const CALL: Duration = Duration::from_secs(5);
 
-/// How a simulated agent plays a task that says nothing about being simulated.
+/// Default behaviour of a task on a simulated agent.
 const PRETENDED: FakeTask = FakeTask {
     run: Span::seconds(2),
     exit_code: 0,
@@ -57,17 +58,17 @@ pub struct Settings {
     pub fake: u32,
     /// The size of each; `None` = the default mix.
     pub fake_size: Option<FakeSize>,
-    /// Keeps the state; `None` = lost when this stops.
+    /// Where to keep the state; `None` discards it at shutdown.
     pub state_directory: Option<PathBuf>,
     /// Where the master listens.
     pub listen: String,
     /// Permits an address that is not loopback.
     pub insecure: bool,
-    /// Roles made beside `batch`, `service` and `dev`.
+    /// Roles to create in addition to `batch`, `service` and `dev`.
     pub roles: Vec<String>,
-    /// With the batch framework.
+    /// Whether to run the batch framework.
     pub batch: bool,
-    /// What runs tasks that are containers.
+    /// The container runtime's socket.
     pub containers: Socket,
 }
 
@@ -90,7 +91,7 @@ impl Default for Settings {
 /// Roles that every dev cluster has.
 const ROLES: [&str; 3] = ["batch", "service", "dev"];
 
-/// How far the stopping has come.
+/// Which components have been told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stop {
     None,
@@ -98,26 +99,26 @@ enum Stop {
     All,
 }
 
-/// A cluster that stands.
+/// A running dev cluster.
 #[derive(Debug)]
 pub struct DevCluster {
     /// The master's `host:port`.
     pub address: String,
-    /// From the beginning until everything stood.
+    /// Time from start until the cluster was ready.
     pub ready_in: Duration,
-    /// What the master said then.
+    /// The master's status at that moment.
     pub status: GetStatusResponse,
     parts: JoinSet<Outcome>,
     stop: watch::Sender<Stop>,
-    /// Removed when the cluster stops, if it was made for it; its lock says that the cluster lives.
+    /// The temporary directory, if there is no state directory. It is removed at shutdown.
     temporary: Option<Home>,
 }
 
 impl DevCluster {
-    /// Starts everything and waits until it stands.
+    /// Starts all components and waits until they are ready.
     ///
     /// # Errors
-    /// Whatever kept a part from starting, or `TIMED_OUT`.
+    /// A component could not start, or `TIMED_OUT`.
     pub async fn start(settings: &Settings) -> Outcome<Self> {
         let began = Instant::now();
         let listener = bind(&settings.listen, settings.insecure).await?;
@@ -159,15 +160,15 @@ impl DevCluster {
         Ok(cluster)
     }
 
-    /// How to ask this cluster.
+    /// An admin client for this cluster.
     #[must_use]
     pub fn client(&self, timeout: Duration) -> Cluster {
         Cluster::new(vec![self.address.clone()], timeout)
     }
 
-    /// Stops everything: frameworks first, so that nothing is launched any more. A cluster that
-    /// keeps its state leaves its tasks alone; one that keeps none ends them, since nobody could
-    /// find them again.
+    /// Stops all components, frameworks first so that they launch nothing more. A cluster with a
+    /// state directory leaves its tasks running. One without kills them, since no later cluster
+    /// could find them.
     pub async fn stop(mut self) -> Outcome {
         self.stop.send_replace(Stop::Frameworks);
         if self.temporary.is_some() {
@@ -185,13 +186,13 @@ impl DevCluster {
         };
         let ended = tokio::time::timeout(Duration::from_secs(10), ending).await;
         if let Some(home) = &self.temporary {
-            // What is left of it is in temporary directories.
+            // Anything left behind is in temporary directories.
             let _ = home.remove();
         }
         ended.unwrap_or(Ok(()))
     }
 
-    /// Waits until a part ends by itself: with an error, or not at all.
+    /// Waits until a component exits, and returns that as an error.
     pub async fn failed(&mut self) -> CliError {
         match self.parts.join_next().await {
             Some(Ok(Err(error))) => error,
@@ -202,7 +203,7 @@ impl DevCluster {
         }
     }
 
-    /// Ends when the cluster has come so far in its stopping.
+    /// Resolves when shutdown reaches the stage `at`.
     fn stopped(&self, at: Stop) -> impl Future<Output = ()> + Send + use<> {
         let mut stop = self.stop.subscribe();
         async move {
@@ -234,7 +235,7 @@ impl DevCluster {
 
     async fn spawn_agents(&mut self, settings: &Settings, home: &Path) -> Outcome {
         let parts = machine::divide(home, settings.nodes)?;
-        // Of its own, so that several dev clusters on one machine do not count each other.
+        // A separate directory, so that dev clusters on one machine do not count each other's runs.
         let run_directory = runtime_directory_of(home).map_err(|error| {
             let run = home.join("run");
             let sentence = format!("the directory {} cannot be used: {error}", run.display());
@@ -314,7 +315,7 @@ impl DevCluster {
                 return Ok(());
             };
             if error.code() == Some(Code::StaleIncarnation) {
-                // Somebody started another one for this cluster: that is no end of the cluster.
+                // Another batch framework has taken over; the cluster keeps running.
                 note("another batch framework has taken over from the one of this cluster");
                 leaving.await;
                 return Ok(());
@@ -324,7 +325,7 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Asks for the status until it is as wanted; a part that fails meanwhile is the answer.
+    /// Polls the status until `wanted` accepts it. Fails if a component exits meanwhile.
     async fn wait_for(
         &mut self,
         what: &str,
@@ -352,7 +353,8 @@ impl DevCluster {
                 return Err(CliError::new(Code::TimedOut, sentence)
                     .next("mete dev -v", "see what the parts say"));
             }
-            // The master counts all its nodes for an answer: most of its time is for them.
+            // A status call scans all nodes, so leave most of the master's time for registering
+            // them.
             let pause = began.elapsed().saturating_mul(4).min(LONGEST_PAUSE);
             tokio::time::sleep(pause.max(SHORTEST_PAUSE)).await;
         }
@@ -373,8 +375,8 @@ fn home(settings: &Settings) -> Outcome<(PathBuf, Option<Home>)> {
     }
 }
 
-/// Says whether a dev cluster may keep its state here: its master is here already, and knows its
-/// own directory, or nothing is here that a cluster would not have made.
+/// Checks that a directory can hold a dev cluster's state: it has a `master` subdirectory, which
+/// the master validates itself, or only entries that a dev cluster creates.
 fn check_home(directory: &Path) -> Outcome {
     let shown = directory.display();
     let unreadable = |error: std::io::Error| {
@@ -442,7 +444,7 @@ async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {
 /// Runs a dev cluster until Ctrl-C.
 ///
 /// # Errors
-/// Why a part could not start.
+/// A component could not start.
 pub async fn run(settings: Settings, headless: bool, ready_json: bool) -> Outcome {
     if let Some(cleared) = leftovers::clear().await
         && !headless
@@ -514,7 +516,7 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
     Ok(())
 }
 
-/// A first command that fits a node: one CPU, or as much as a node has where that is less.
+/// Suggests a first command that fits a node: it requests one CPU, or all of a smaller node.
 async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcome<Option<String>> {
     use mete_proto::admin::v1::object::Object as Row;
     if settings.nodes == 0 || !settings.batch {
@@ -532,7 +534,7 @@ async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcom
     )))
 }
 
-/// The address of another dev cluster that the context `dev` means, if somebody answers there.
+/// The address of another running dev cluster that the context `dev` points to, if any.
 fn other_dev(config: &ClientConfig, address: &str) -> Option<String> {
     let known = config.contexts.get("dev")?.masters.first()?;
     let socket = known.parse().ok().filter(|_| known != address)?;
@@ -540,8 +542,8 @@ fn other_dev(config: &ClientConfig, address: &str) -> Option<String> {
     answers.is_ok().then(|| known.clone())
 }
 
-/// Writes the context `dev`; it becomes the current one only when there is no other. Gives that in
-/// words, and the flag that commands need to reach this cluster.
+/// Writes the context `dev`, and makes it current only if no other context exists. Returns a
+/// description for the banner and the flag that commands need to reach this cluster.
 fn remember(address: &str) -> Outcome<(String, String)> {
     let by_address = format!(" --master {address}");
     let path = config_path();
@@ -577,7 +579,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
     let flag = if is_current { "" } else { " --context dev" };
     Ok(match config.save(&path) {
         Ok(()) => (text, flag.to_owned()),
-        // A home that cannot be written must not keep a cluster from standing.
+        // A read-only home directory must not stop the cluster.
         Err(error) => {
             let text = format!("not written ({}); say{by_address}", error.sentence);
             (text, by_address)

@@ -1,4 +1,5 @@
-//! `mete kube …`: the Kubernetes framework, and what a cluster has to be told for it.
+//! `mete kube`: runs the Kubernetes framework, prints the manifests that it needs, and checks that
+//! they are applied.
 
 use mete_kubernetes::{check, manifests};
 use mete_model::Code;
@@ -11,10 +12,10 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::{Style, note, print_one};
 use crate::settings::kube::Kube;
 
-/// Runs the Kubernetes framework until it is told to stop; its pods go on.
+/// Runs the Kubernetes framework until SIGINT or SIGTERM. Its pods keep running.
 ///
 /// # Errors
-/// No way to the API server, or why its session is over.
+/// The API server is unreachable, or the framework's session ended.
 pub async fn start(settings: &Kube) -> Outcome {
     let config = settings.config();
     let mut listen = settings.listen.clone();
@@ -42,8 +43,8 @@ pub async fn start(settings: &Kube) -> Outcome {
     }
 }
 
-/// The listener, once this process is to work. A standby has none: so one address can lead the
-/// scheduler to whichever process works, on one machine or behind a balancer.
+/// Waits until this process is the active one, then binds the listener. A standby does not listen,
+/// so a single address, local or behind a load balancer, always reaches the active process.
 async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener> {
     let failed = |error| advised(&error, &settings.role);
     loop {
@@ -57,7 +58,8 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
             Err(error) if settings.standby && error.is(Code::AddressInUse) => {}
             bound => return bound,
         }
-        // The one before hangs. Until it is gone nothing new is scheduled; all else goes on.
+        // The previous process hangs and still holds the address. Until it exits, no new pods are
+        // scheduled, but everything else works.
         let aside = bind("127.0.0.1:0", false).await?;
         let ready = || {
             note(&format!(
@@ -100,7 +102,7 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
     }
 }
 
-/// Prints what the cluster is told.
+/// Prints the Kubernetes manifests or the kube-scheduler's configuration.
 ///
 /// # Errors
 /// Stdout cannot be written.
@@ -126,7 +128,7 @@ pub fn manifests(flags: &KubeManifests, style: &Style) -> Outcome {
     )
 }
 
-/// Looks whether the cluster was told: exit 0 when the framework can work there.
+/// Checks the Kubernetes cluster's setup. The exit code is 0 if the framework can work there.
 ///
 /// # Errors
 /// The API server cannot be reached, or stdout cannot be written.

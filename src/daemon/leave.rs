@@ -1,7 +1,7 @@
-//! How a cluster leaves that nobody can find again: no process of a task stays behind.
+//! Teardown of a temporary cluster: removes its frameworks and kills their tasks.
 //!
-//! Called when `dev` or `demo` stops without a state directory. A cluster that keeps its state
-//! leaves its tasks alone: the next start finds them.
+//! It runs when `dev` or `demo` stops without a state directory. A cluster that keeps its state
+//! leaves its tasks running, because the next start adopts them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,15 @@ use mete_proto::types::v1::RunRef;
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::Outcome;
 
-/// Longest time for all of it.
+/// Timeout for the whole teardown.
 const LONGEST: Duration = Duration::from_secs(8);
 
 /// From SIGTERM to SIGKILL.
 const GRACE_MS: u64 = 500;
 
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Tears every framework down and waits until no real task is left, not for ever.
+/// Removes every framework and waits, with a timeout, until no task is left on a real node.
 pub async fn leave_nothing(cluster: &Cluster) {
     match tokio::time::timeout(LONGEST, leave(cluster)).await {
         Ok(Ok(())) => {}

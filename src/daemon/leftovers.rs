@@ -1,8 +1,8 @@
-//! What a dev cluster has left behind that was killed: found by the next one, ended and removed.
+//! Cleans up the tasks and directories of dev clusters that were killed.
 //!
-//! A dev cluster without a state directory lives in a temporary directory of its own and holds the
-//! lock in it for as long as it lives. A directory of this user whose lock is free is therefore
-//! proven to be dead. Its tasks are ended by their shims, as their agent would have done it.
+//! A dev cluster without a state directory uses a temporary directory and holds a lock in it for
+//! its whole life. If such a directory belongs to this user and its lock is free, its cluster is
+//! dead. The next dev cluster stops its tasks through their shims, as their agent would have.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,19 +22,19 @@ use uuid::Uuid;
 
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Beginning of the name of every such directory.
+/// Name prefix of the temporary directories.
 const NAME: &str = "mete-dev-";
 
-/// What holds the lock is called.
+/// The lock holder's name.
 const HOLDER: &str = "mete dev";
 
-/// Longest time that the tasks of one directory are waited for.
+/// Timeout for stopping the tasks of one agent.
 const LONGEST: Duration = Duration::from_secs(10);
 
 /// From SIGTERM to SIGKILL, in ms.
 const GRACE_MS: u64 = 500;
 
-/// A temporary directory that says by its lock that its cluster lives.
+/// A dev cluster's temporary directory, locked for as long as the cluster runs.
 #[derive(Debug)]
 pub struct Home {
     /// Where it is.
@@ -43,7 +43,7 @@ pub struct Home {
 }
 
 impl Home {
-    /// Makes one. It gets its name once the lock is held: nobody ever finds it without an owner.
+    /// Creates and locks a directory, then renames it into place so that it is never seen unlocked.
     ///
     /// # Errors
     /// `STATE_DIRECTORY`.
@@ -64,18 +64,18 @@ impl Home {
         Ok(Self { path, _lock: lock })
     }
 
-    /// Removes it, and what belongs to it elsewhere.
+    /// Removes the directory and its runtime directory.
     ///
     /// # Errors
     /// Something in it cannot be removed.
     pub fn remove(&self) -> std::io::Result<()> {
-        // First what is found from it alone.
+        // The runtime directory first, since it can only be found through this one.
         remove_runtime_directory_of(&self.path)?;
         mete_agent::removal::remove_all(&self.path)
     }
 }
 
-/// Ends and removes what dead dev clusters of this user have left; says what was done, if anything.
+/// Cleans up after this user's dead dev clusters. Returns a summary if there were any.
 pub async fn clear() -> Option<String> {
     let mut cleared = Vec::new();
     let mut ended: usize = 0;
@@ -101,7 +101,7 @@ pub async fn clear() -> Option<String> {
     ))
 }
 
-/// Directories of this user whose lock is there and free. The lock is held from now on.
+/// Finds and locks this user's directories whose lock file exists and is free.
 fn dead(folder: &Path) -> Vec<Home> {
     let user = rustix::process::geteuid().as_raw();
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
@@ -110,7 +110,7 @@ fn dead(folder: &Path) -> Vec<Home> {
             .file_name()
             .to_str()
             .is_some_and(|name| name.starts_with(NAME));
-        // Of the entry itself: a link of somebody else's leads anywhere.
+        // Do not follow symlinks: another user's link could point anywhere.
         let own = entry
             .metadata()
             .is_ok_and(|found| found.is_dir() && found.uid() == user);
@@ -143,10 +143,10 @@ async fn clear_one(home: &Home) -> Result<usize, String> {
     Ok(ended)
 }
 
-/// Ends all tasks that one agent had; gives how many there were.
+/// Stops all tasks of one agent and returns how many there were.
 async fn end_tasks(home: &Path, runs: &Path) -> Result<usize, String> {
     let machine = discover(&Roots::default(), home).map_err(|error| error.to_string())?;
-    // It works on the groups of these runs alone.
+    // Touches only the cgroups of these runs.
     let isolation = Isolation::detached();
     let config = ProcessConfig::new(runs.to_owned(), machine.boot_id);
     let handle = tokio::runtime::Handle::current();
@@ -175,7 +175,7 @@ async fn end_tasks(home: &Path, runs: &Path) -> Result<usize, String> {
             }
         }
     };
-    // What does not end in time keeps its directory, and is tried again by the next one.
+    // After a timeout the directory stays, so the next dev cluster retries.
     let in_time = tokio::time::timeout(LONGEST, ending).await.is_ok();
     if !in_time {
         return Err(format!("{left} tasks did not end in time"));

@@ -1,4 +1,5 @@
-//! This machine among several agents, and machines that are only imagined.
+//! Node inventories for a dev cluster: divides this machine among real agents and describes
+//! simulated nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,13 +14,13 @@ use mete_model::{
 use crate::args::fake_size::FakeSize;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Memory kept back for the host at the most.
+/// The most memory that is reserved for the host.
 const RESERVED: u64 = 1 << 30;
 
 /// GPUs of a simulated cluster. Each takes memory in its agent and in the master.
 const MAX_FAKE_GPUS: usize = 1_000_000;
 
-/// Divides this machine among so many agents: whole cores where there are enough, else equal
+/// Divides this machine among `nodes` agents: whole cores if there are enough, otherwise equal
 /// shares.
 ///
 /// # Errors
@@ -98,7 +99,7 @@ pub fn sized(size: &FakeSize) -> Inventory {
     inventory
 }
 
-/// Checks that so many nodes of this size can be simulated.
+/// Checks that `nodes` nodes of this size can be simulated.
 ///
 /// # Errors
 /// `USAGE` if they have too many GPUs in total.
@@ -137,7 +138,7 @@ pub fn node(cpu: MilliCpu, memory: Bytes, devices: Vec<Device>) -> Inventory {
     }
 }
 
-/// What differs from production here, in words.
+/// Describes how a dev cluster differs from production.
 #[must_use]
 pub fn differences() -> &'static str {
     if rustix::process::geteuid().is_root() {

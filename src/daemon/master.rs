@@ -1,4 +1,4 @@
-//! `mete master`: one master process, and how its directory comes to be.
+//! `mete master`: initializes a master's state directory and runs the master.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,47 +17,47 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, note, print_one};
 use crate::settings::master::Master;
 
-/// How long a cluster is asked to take a master in.
+/// Timeout for the request to join a cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a master's directory comes to be.
+/// How a master's state directory is initialized.
 #[derive(Clone, Debug)]
 pub enum Beginning {
-    /// A cluster of one.
+    /// Bootstrap a single-master cluster.
     Alone,
-    /// One of several that found a cluster together.
+    /// Bootstrap a cluster together with other masters.
     Founder {
-        /// Where all of them will listen, in the order of their numbers.
+        /// The addresses of all initial masters, ordered by id.
         masters: Vec<String>,
         /// Which of them this one is, counted from 1.
         node: u64,
-        /// The cluster's id, if another one has made it already.
+        /// The cluster's id, if another master has already generated it.
         cluster: Option<Uuid>,
     },
-    /// One that was taken in before.
+    /// Join a cluster that has already added this master.
     TakenIn {
-        /// The number it was given.
+        /// The id that the cluster assigned.
         node: u64,
         /// The cluster's id.
         cluster: Uuid,
     },
-    /// One that asks to be taken in.
+    /// Ask a running cluster to add this master.
     Joins {
         /// A master of the cluster.
         at: String,
         /// Where the others will dial this one.
         advertise: String,
-        /// Without a vote.
+        /// Join as a non-voting member.
         learner: bool,
-        /// A master whose place it takes.
+        /// The master that this one replaces.
         replaces: Option<u64>,
     },
 }
 
-/// Founds a cluster in an empty directory, or prepares the directory of a master that joins one.
+/// Bootstraps a cluster in an empty directory, or prepares the directory of a joining master.
 ///
 /// # Errors
-/// `STATE_DIRECTORY` when something is there already; what the cluster says to one that joins.
+/// `STATE_DIRECTORY` if the directory is not empty, or the cluster's error for a rejected join.
 pub async fn init(directory: &Path, beginning: Beginning, style: &Style) -> Outcome {
     super::make_directory(directory)?;
     let shown = directory.display().to_string();
@@ -159,7 +159,7 @@ fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
     mete_broker::server::join(directory, cluster, node).map_err(|error| from_run(&error))
 }
 
-/// Asks a running cluster to take this master in; gives its number and the cluster's id.
+/// Asks a running cluster to add this master. Returns the master's id and the cluster's.
 async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
     let cluster = Cluster::new(vec![at.to_owned()], JOIN_TIMEOUT);
     let call = |channel| {
@@ -174,10 +174,10 @@ async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
     Ok((answer.id, id))
 }
 
-/// Runs a master until it is told to stop.
+/// Runs a master until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// Why it cannot start: code, facts, what to do.
+/// The master cannot start.
 pub async fn start(settings: &Master) -> Outcome {
     let listener = bind(&settings.listen, settings.broker.insecure).await?;
     let address = listener
@@ -195,7 +195,7 @@ pub async fn start(settings: &Master) -> Outcome {
     announced(&address, format!("master listens on {address}"), running).await
 }
 
-/// A master that was founded before, or joins: its store says who it is.
+/// The default configuration for a directory. The master's identity comes from its store.
 fn config_of(directory: &Path) -> Config {
     let settings = Master {
         state_directory: directory.to_owned(),
@@ -204,7 +204,7 @@ fn config_of(directory: &Path) -> Config {
     settings.config()
 }
 
-/// A broker's refusal to start, in the command line's shape.
+/// Converts a master's startup error to a command-line error.
 #[must_use]
 pub fn from_run(error: &RunError) -> CliError {
     let mut shown = CliError::new(error.code, error.detail.clone());

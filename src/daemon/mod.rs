@@ -1,4 +1,5 @@
-//! Long-running commands: configuration to library `run`, signals, readiness. No decisions.
+//! Long-running commands. Each passes its settings to a library's `run`, handles signals and
+//! reports readiness; scheduling logic stays in the libraries.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,7 +28,7 @@ pub mod service;
 
 pub use logging::start_log;
 
-/// An address to listen on, loopback only unless told otherwise.
+/// Parses a listen address, which must be loopback unless `insecure` is set.
 ///
 /// # Errors
 /// `USAGE` or `NOT_LOOPBACK`, with what to do.
@@ -54,7 +55,7 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
     Ok(address)
 }
 
-/// Binds a listener, loopback only unless told otherwise.
+/// Binds a listener, which must be on loopback unless `insecure` is set.
 ///
 /// # Errors
 /// `USAGE`, `NOT_LOOPBACK`, or `ADDRESS_IN_USE` with what to do.
@@ -74,8 +75,7 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
     })
 }
 
-/// Runs a daemon, and says what it serves once it does: when the standard health service on its
-/// own address answers, and not before.
+/// Runs a daemon and prints `text` once the gRPC health service at `address` reports it as serving.
 ///
 /// # Errors
 /// Those of the daemon.
@@ -95,7 +95,7 @@ pub async fn announced(
     }
 }
 
-/// Waits until the health service there says that it serves.
+/// Waits until the health service at `address` reports `SERVING`.
 async fn serves(address: &str) {
     use mete_proto::dial::{Dial, TcpDial};
     use tonic_health::pb::health_check_response::ServingStatus;
@@ -103,7 +103,7 @@ async fn serves(address: &str) {
     loop {
         if let Ok(channel) = TcpDial::default().dial(address).await {
             let request = tonic_health::pb::HealthCheckRequest::default();
-            // An answer that is long in coming comes when the daemon is ready.
+            // No timeout: a delayed answer arrives once the daemon is ready.
             let answer = HealthClient::new(channel).check(request).await;
             let serving = |status: i32| status == i32::from(ServingStatus::Serving);
             if answer.is_ok_and(|answer| serving(answer.into_inner().status)) {
@@ -128,14 +128,14 @@ pub async fn stop_signal() {
     }
 }
 
-/// Whether a panic of this thread is caught and answered, as one of the engine is that opens
-/// a damaged store: then it is no defect, and nothing is said of it beside the answer.
+/// Whether this thread's panics are caught and turned into errors, as when sled opens a damaged
+/// store. The panic hook must not report those as bugs.
 #[must_use]
 pub fn answers_panics() -> bool {
     mete_broker::guard::thread_is_guarded()
 }
 
-/// Makes a directory, or says why not.
+/// Creates a state directory and its parents.
 ///
 /// # Errors
 /// `STATE_DIRECTORY`.

@@ -1,4 +1,4 @@
-//! `mete service start`: the service framework.
+//! `mete service start`: runs the service framework.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::settings::service::Service;
 /// The framework starts without the check of its band if no leader answers in this time.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the service framework until it is told to stop; its tasks go on.
+/// Runs the service framework until SIGINT or SIGTERM. Its tasks keep running.
 ///
 /// # Errors
-/// Why its session is over.
+/// The command is missing, the band is not allowed, or the framework's session ended.
 pub async fn start(settings: &Service) -> Outcome {
     if settings.command.is_empty() {
         let sentence = "missing: the command of the tasks";
@@ -48,7 +48,7 @@ pub async fn start(settings: &Service) -> Outcome {
     }
 }
 
-/// Refuses a band that the role may not use, which the pool would lower without a word.
+/// Rejects a band that the role may not use, which the pool would lower silently.
 async fn check_band(settings: &Service) -> Outcome {
     let claim = Claim {
         id: "service".to_owned(),
@@ -69,7 +69,7 @@ async fn check_band(settings: &Service) -> Outcome {
     preflight::check_claim(&cluster, &claim).await
 }
 
-/// A role that is not there is the first thing that is missing in a new cluster.
+/// Adds a hint to `DENIED`, which in a new cluster usually means that the role does not exist.
 fn advised(error: CliError, role: &str) -> CliError {
     if error.is(Code::Denied) {
         return error.next(

@@ -1,5 +1,5 @@
-//! Machines that are looked at without a cluster: this one, a directory with the files of one, or a
-//! capture; and how captures are made.
+//! Hardware discovery without a cluster: captures this machine's `/sys` and `/proc` files in a tar
+//! archive, and reads an inventory from such an archive or a directory.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,10 +20,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::whole_file::Target;
 
-/// A file of the kernel that tells of hardware is a few bytes long.
+/// Size limit per file. The kernel's hardware files are only a few bytes long.
 const MOST_BYTES: u64 = 1 << 20;
 
-/// Files of one machine; the largest have some tens of thousands.
+/// Limit on files per archive. The largest machines have tens of thousands.
 const MOST_FILES: usize = 1_000_000;
 
 /// Writes what an agent reads of this machine's hardware.
@@ -56,7 +56,7 @@ pub fn capture(file: &Path, force: bool, globals: &Globals) -> Outcome {
 fn archive(files: &Captured) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in files {
-        // Neither time nor owner: the same machine gives the same file.
+        // No timestamp or owner, so that captures are reproducible.
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o644);
         header.set_size(u64::try_from(text.len()).map_err(io::Error::other)?);
@@ -65,12 +65,12 @@ fn archive(files: &Captured) -> io::Result<Vec<u8>> {
     archive.into_inner()
 }
 
-/// The files of an archive. What is before `sys` or `proc` in a name is left out, so that archives
-/// of other tools can be read as well.
+/// Reads an archive. Path components before `sys` or `proc` are dropped, so archives from other
+/// tools work too.
 fn unpack(archive: impl Read) -> io::Result<Captured> {
     let mut files = Captured::new();
     for entry in tar::Archive::new(archive).entries()? {
-        // What the library says quotes the bytes that it has found.
+        // The library's error would quote raw bytes from the file.
         let entry = entry.map_err(|_bytes| io::Error::other("it is no whole tar archive"))?;
         if !entry.header().entry_type().is_file() || entry.size() > MOST_BYTES {
             continue;
@@ -94,11 +94,11 @@ fn unpack(archive: impl Read) -> io::Result<Captured> {
     Ok(files)
 }
 
-/// What an agent would offer of the machine with these files, its accelerators as `gpu` and its
-/// network interfaces as `nic`.
+/// The inventory that an agent would offer on the machine with these files. Accelerators get the
+/// class `gpu` and network interfaces `nic`.
 ///
 /// # Errors
-/// `FILE` for what is no machine, `USAGE` for CPUs that it cannot keep back.
+/// `FILE` if the files describe no machine, `USAGE` if the CPUs cannot be reserved.
 pub fn read(sysroot: &Path, reserved: Option<&CpuSet>) -> Outcome<Inventory> {
     let files = if sysroot.is_file() {
         let unpacked = File::open(sysroot).and_then(unpack);

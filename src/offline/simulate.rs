@@ -1,4 +1,4 @@
-//! `mete simulate`: clusters on virtual time, seed after seed.
+//! `mete simulate`: runs the deterministic cluster simulator over a range of seeds.
 
 use std::time::Instant;
 
@@ -10,13 +10,13 @@ use crate::bench::{Figures, decimal};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, Style, note, out};
 
-/// Failures that are told in full.
+/// How many further failed seeds the error lists.
 const TOLD: usize = 5;
 
 /// `mete simulate`.
 ///
 /// # Errors
-/// `INTERNAL` with the first violation when a seed went wrong.
+/// `INTERNAL` with the first violation if a seed failed.
 pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
     let (from, count) = match flags.seed {
         Some(seed) => (seed, 1),
@@ -28,7 +28,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
     };
     let began = Instant::now();
     let mut sums = Sums::default();
-    // For programs it is a part of what is printed.
+    // In structured output the trace is a field of the result.
     let mut trace = Vec::new();
     for seed in from..from.saturating_add(count) {
         let mut report = run(seed, &options);
@@ -40,7 +40,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
         } else {
             trace = lines;
         }
-        // At once: the rest may take hours.
+        // Report it immediately, since the remaining seeds may take hours.
         if let Some(first) = report.violations.first() {
             note(&format!(
                 "seed {seed} went wrong: {first}; {}",

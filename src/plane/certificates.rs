@@ -1,5 +1,5 @@
-//! An authority that nobody else trusts, and whom it vouches for: the API server and one
-//! administrator, which all parts are.
+//! Generates a throwaway CA and its certificates: one for the API server, and an administrator's
+//! that all other components use.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! A containerd with its own socket, files and network, and an image that is packed on the spot:
-//! nothing is fetched, and the containers of this machine are left alone.
+//! A private containerd with its own socket, files and network, and a busybox image that is built
+//! locally. Nothing is downloaded, and the machine's other containers are untouched.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use crate::cli::support::error::{CliError, Outcome};
 /// The image that is there: a shell and small tools.
 pub const IMAGE: &str = "mete.local/busybox:1";
 
-/// What holds a sandbox open.
+/// The sandbox (pause) image.
 const PAUSE: &str = "mete.local/pause:1";
 
-/// Where containers are whose runtime is asked through the Container Runtime Interface.
+/// The containerd namespace that CRI uses.
 const NAMESPACE: &str = "k8s.io";
 
-/// To answer after its start.
+/// Timeout for containerd to become ready.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Programs, and the packages of Debian that they are in.
@@ -57,7 +57,7 @@ fn missing(what: &str, package: &str) -> CliError {
         .next(install, "install it, or what your system calls it")
 }
 
-/// Looks whether this machine can run containers of one's own.
+/// Checks that this machine can run a private containerd.
 ///
 /// # Errors
 /// What is missing, with what to do.
@@ -130,7 +130,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Where it is called.
+    /// Its socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.directory.join("containerd.sock")
@@ -154,7 +154,7 @@ impl Containers {
         }
     }
 
-    /// What is imported is marked by the part that runs containers once it knows of it.
+    /// The CRI plugin labels an imported image once it has noticed it.
     fn has_image(&self) -> bool {
         let listed = self.ctr(&["images", "list"]).map(|done| done.stdout);
         let listed = String::from_utf8_lossy(&listed.unwrap_or_default()).into_owned();
@@ -167,7 +167,8 @@ impl Containers {
 }
 
 impl Drop for Containers {
-    /// Whatever is left goes with it: processes, networks, mounts; its owner removes the files.
+    /// Removes the remaining processes, networks and mounts. The directory's owner removes the
+    /// files.
     fn drop(&mut self) {
         drop(self.process.take());
         let own = self.directory.to_string_lossy().into_owned();
@@ -198,7 +199,7 @@ impl Drop for Containers {
     }
 }
 
-/// The network that was made for the sandbox of a task: a file that holds it.
+/// The file that holds the network namespace of a task's sandbox.
 fn network_of(task: &Path) -> Option<PathBuf> {
     let config = std::fs::read(task.join("config.json")).ok()?;
     let config: Value = serde_json::from_slice(&config).ok()?;
@@ -258,8 +259,7 @@ conf_dir = "{at}/cni"
     write(&directory.join("cni/mete.conflist"), &network.to_string())
 }
 
-/// Packs busybox as two images in one archive, as `docker save` writes them: with a shell, and as
-/// what waits for ever.
+/// Builds a `docker save` archive with two busybox images: a shell and a pause image.
 fn pack(directory: &Path) -> Outcome<PathBuf> {
     let (layer, packed) = (directory.join("layer.tar"), directory.join("images.tar"));
     let failed = |error: std::io::Error| CliError::file("write", &packed, &error);

@@ -1,4 +1,5 @@
-//! A control plane: store, API server, controllers and scheduler on loopback, and kubectl for it.
+//! A Kubernetes control plane on loopback (etcd, API server, controller manager and scheduler),
+//! with helpers that run kubectl against it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::cli::support::error::{CliError, Outcome};
 /// For everything to be ready.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// What the API server is told, whoever starts it.
+/// The API server's fixed flags.
 const SERVER: [(&str, &str); 17] = [
     ("bind-address", "127.0.0.1"),
     ("advertise-address", "127.0.0.1"),
@@ -39,7 +40,7 @@ const SERVER: [(&str, &str); 17] = [
     ("profiling", "false"),
 ];
 
-/// What the controllers are told; nodes that are silent are noticed as usual.
+/// The controller manager's flags. Node monitoring keeps its defaults.
 const CONTROLLERS: [(&str, &str); 9] = [
     // With the usual 20 calls a second, a thousand new nodes keep their taints for minutes.
     ("kube-api-qps", "200"),
@@ -56,7 +57,7 @@ const CONTROLLERS: [(&str, &str); 9] = [
 /// A running control plane.
 #[derive(Debug)]
 pub struct ControlPlane {
-    /// The first to end stands last: each needs those before it.
+    /// In start order. They stop in reverse, since each needs the earlier ones.
     parts: Vec<Part>,
     programs: Programs,
     directory: PathBuf,
@@ -105,7 +106,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// A scheduler that is there until it is dropped; without an extender it asks nobody.
+    /// Starts a scheduler, with or without an extender, that runs until it is dropped.
     ///
     /// # Errors
     /// It cannot be started.
@@ -183,7 +184,7 @@ impl ControlPlane {
         self.directory.join("admin.kubeconfig")
     }
 
-    /// Whom everything here believes.
+    /// The CA certificate file.
     #[must_use]
     pub fn authority(&self) -> PathBuf {
         self.directory.join("ca.crt")
@@ -212,10 +213,10 @@ impl ControlPlane {
         command
     }
 
-    /// What kubectl prints when it is fed this.
+    /// Runs kubectl with `input` on stdin and returns its output.
     ///
     /// # Errors
-    /// What it says when it fails.
+    /// kubectl failed.
     pub async fn fed(&self, arguments: &[&str], input: &str) -> Outcome<String> {
         let failed = |why: String| {
             let sentence = format!("kubectl {}: {}", arguments.join(" "), why.trim());
@@ -238,7 +239,7 @@ impl ControlPlane {
     /// What kubectl prints.
     ///
     /// # Errors
-    /// What it says when it fails.
+    /// kubectl failed.
     pub async fn kubectl(&self, arguments: &[&str]) -> Outcome<String> {
         self.fed(arguments, "").await
     }
@@ -252,7 +253,7 @@ impl ControlPlane {
         self.fed(&["apply", "-f", "-"], &objects).await.map(drop)
     }
 
-    /// Repeats a call of kubectl until it is served.
+    /// Repeats a kubectl command until it succeeds.
     ///
     /// # Errors
     /// A part has ended, or `TIMED_OUT`.

@@ -1,5 +1,4 @@
-//! Kubernetes' own node, beside the same control plane: what ours is measured against. It is no
-//! part of mete, and never runs outside of a bench.
+//! Runs a real kubelet under the local control plane, as the baseline of `mete bench kubernetes`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,7 +21,7 @@ const GROUPS: &str = "kubepods";
 pub struct Kubelet {
     process: Option<Part>,
     directory: PathBuf,
-    /// Another one runs on this machine, or has.
+    /// The `kubepods` cgroups existed before, so they belong to another kubelet.
     is_guest: bool,
 }
 
@@ -88,7 +87,7 @@ impl Kubelet {
 }
 
 impl Drop for Kubelet {
-    /// It leaves the groups that it has made; those that still have a process stay.
+    /// Removes the cgroups that the kubelet leaves behind, except those that still have processes.
     fn drop(&mut self) {
         drop(self.process.take());
         // Its own directory too, so that mounts of its pods are passed on.

@@ -1,15 +1,6 @@
-//! A cluster of Kubernetes of one's own on this machine, for `mete bench kubernetes` and
-//! `mete demo --kubernetes`: the real programs as processes, certificates that nobody else trusts,
-//! a container runtime with its own files, and nothing left afterwards.
-//!
-//! | room | what |
-//! |---|---|
-//! | `programs` | where the programs are |
-//! | `part` | one process with its log |
-//! | `certificates` | who is believed there |
-//! | `control` | store, API server, controllers, scheduler; kubectl |
-//! | `containers` | a containerd with an image that is packed on the spot |
-//! | `kubelet` | Kubernetes' own node, to be measured beside ours |
+//! A throwaway Kubernetes cluster on this machine, for `mete bench kubernetes` and `mete demo
+//! --kubernetes`. It runs the real binaries as child processes, with a private CA and a private
+//! containerd, and removes everything afterwards.
 
 mod certificates;
 pub mod containers;
@@ -74,7 +65,7 @@ pub fn free_port() -> Outcome<u16> {
         .ok_or_else(|| CliError::new(Code::File, "no loopback port is free from 30000 to 31999"))
 }
 
-/// An address of this machine that is not loopback: the API server passes nobody on to that.
+/// A non-loopback address of this machine, since the API server refuses to proxy to loopback.
 #[must_use]
 pub fn own_address() -> IpAddr {
     let asked = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
@@ -85,7 +76,7 @@ pub fn own_address() -> IpAddr {
     asked.map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
 }
 
-/// Takes away whatever is mounted there or below.
+/// Unmounts everything at or below `directory`.
 fn unmount_below(directory: &Path) {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));

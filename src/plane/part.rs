@@ -1,4 +1,4 @@
-//! One process with its log; it ends with its owner.
+//! A child process that logs to a file and is killed when its handle is dropped.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::support::error::{CliError, Outcome};
 
-/// For a process that clears up after itself.
+/// From SIGTERM to SIGKILL, for a process that cleans up after itself.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Lines of a log that are shown.
 const LAST_WORDS: usize = 5;
 
-/// See the module.
+/// A child process and its log file.
 #[derive(Debug)]
 pub struct Part {
     name: String,
@@ -50,17 +50,17 @@ impl Part {
         })
     }
 
-    /// It is asked to end, and killed only when it does not.
+    /// On drop, sends SIGTERM first and kills the process only if it does not exit.
     #[must_use]
     pub fn gentle(mut self) -> Self {
         self.is_gentle = true;
         self
     }
 
-    /// Says whether it still runs.
+    /// Checks that the process is still running.
     ///
     /// # Errors
-    /// It has ended; with its last words.
+    /// It has exited. The error includes the end of its log.
     pub fn check(&mut self) -> Outcome {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -82,13 +82,13 @@ impl Part {
         last.iter().fold(error, |error, line| error.fact(*line))
     }
 
-    /// What it has said so far.
+    /// Its log so far.
     #[must_use]
     pub fn said(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Its number.
+    /// Its process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()

@@ -1,4 +1,5 @@
-//! Where the programs of Kubernetes are: `cargo xtask setup` builds them into the user's cache.
+//! Locates the Kubernetes and etcd binaries, which `cargo xtask setup` builds into the user's
+//! cache.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -7,7 +8,7 @@ use mete_model::Code;
 
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Names another folder with them.
+/// The environment variable that names another directory with the binaries.
 pub const FOLDER: &str = "METE_KUBERNETES_BIN";
 
 /// What a control plane is made of.

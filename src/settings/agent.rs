@@ -1,4 +1,4 @@
-//! What an agent is told.
+//! The agent's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,19 +30,19 @@ pub struct Agent {
     pub insecure: bool,
     /// Only this part of the machine.
     pub share: Option<Share>,
-    /// Only these CPUs of the machine…
+    /// Restricts the agent to these CPUs.
     pub cpus: Option<BTreeSet<u32>>,
-    /// …with this memory.
+    /// The memory that goes with `cpus`.
     pub memory: Option<Bytes>,
-    /// Devices that are simply there, as class and id.
+    /// Statically declared devices, as class and id.
     pub devices: Vec<(String, String)>,
-    /// What tasks get with them.
+    /// Paths and CDI names that a task receives with each device.
     pub device_parts: Vec<(DeviceId, DevicePart)>,
-    /// Counters that they draw on, with what each has.
+    /// Counters that devices share, with their capacities.
     pub device_counters: Vec<(CountedName, u64)>,
-    /// What each of them draws.
+    /// How much of a counter each device consumes.
     pub device_draws: Vec<(DeviceId, CountedName, u64)>,
-    /// Classes of plugins' resources.
+    /// Device class for each device plugin resource name.
     pub device_classes: BTreeMap<String, String>,
     /// Programs that clean devices up, by class.
     pub device_clean_up: BTreeMap<String, String>,
@@ -75,10 +75,10 @@ impl Default for Agent {
 }
 
 impl Agent {
-    /// As the agent takes it.
+    /// Builds the agent's configuration.
     ///
     /// # Errors
-    /// `USAGE` for devices that cannot be.
+    /// `USAGE` for invalid device settings.
     pub fn config(&self) -> Outcome<Config> {
         Ok(Config {
             part: self.part(),
@@ -108,7 +108,7 @@ impl Agent {
         }
     }
 
-    /// What is said of devices, or the setting that is wrong.
+    /// Builds the device settings, or returns the invalid key and its error.
     fn device_settings(&self) -> Result<device::Settings, (&'static str, String)> {
         let class = |text: &String| ClassPath::new(text).map_err(|bad| bad.to_string());
         let mut classes = BTreeMap::new();
@@ -154,7 +154,7 @@ impl Agent {
             .ok_or_else(|| format!("node.devices names no '{id}'"))
     }
 
-    /// What devices have in common, or the setting that is wrong.
+    /// Builds the shared counters, or returns the invalid key and its error.
     fn counters(&self) -> Result<Counters, (&'static str, String)> {
         let mut there: BTreeMap<&CountedName, u64> = BTreeMap::new();
         for (counter, amount) in &self.device_counters {
@@ -349,7 +349,7 @@ fn node() -> Vec<Setting> {
     ]
 }
 
-/// What is kept back of a whole machine.
+/// Resources reserved for the host when the agent manages the whole machine.
 fn reserved() -> Vec<Setting> {
     vec![
         Setting::maybe(

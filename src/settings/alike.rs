@@ -1,9 +1,9 @@
-//! Settings that several daemons have, said alike in each.
+//! Settings that several daemons share.
 
 use super::Setting;
 use super::kinds::ADDRESS;
 
-/// Where masters are.
+/// The `masters` setting.
 pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting<S> {
     Setting::many(
         "masters",
@@ -14,7 +14,7 @@ pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting
     )
 }
 
-/// Whether it may listen to everybody.
+/// The `insecure` setting.
 pub(super) fn insecure<S: 'static>(at: fn(&mut S) -> &mut bool) -> Setting<S> {
     let about = "Permit addresses that are not loopback, although nothing is encrypted yet";
     Setting::switch("insecure", about, at).flag("insecure", "")

@@ -1,4 +1,4 @@
-//! What the batch framework is told.
+//! The batch framework's settings.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 use super::kinds::{DURATION, FRAMEWORK, Kind, LISTENER, ROLE, TIME};
 use super::{Daemon, alike};
 
-/// How long the tasks of a framework may live without it.
+/// The permitted range of a framework's failover timeout.
 pub(super) const WITHOUT_FRAMEWORK: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 86_400));
 
@@ -58,7 +58,7 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// As the framework takes it.
+    /// Builds the framework's configuration.
     #[must_use]
     pub fn config(&self) -> mete_batch::Config {
         let mut config = mete_batch::Config::new(self.masters.clone(), self.roles.clone());
@@ -70,7 +70,7 @@ impl Batch {
     }
 }
 
-/// What an SDK's own check has found, by the keys of the file.
+/// Converts the SDK's validation errors to pairs of settings key and message.
 pub(super) fn faults_of(
     checked: mete_sdk::Result<()>,
     key_of: fn(&str) -> &'static str,

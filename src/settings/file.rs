@@ -1,4 +1,5 @@
-//! Settings as a file: read with all mistakes at once, and written with everything explained.
+//! Settings files in TOML: a parser that reports all errors at once, and a generator for the
+//! commented default file.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,7 +13,7 @@ use crate::daemon::listener_at;
 /// Keys that a file has set, each with its line.
 pub type Lines = BTreeMap<&'static str, usize>;
 
-/// Takes over what a file says, and goes on after each mistake.
+/// Applies a file to `settings`, continuing after errors. Returns the keys set and the errors.
 pub fn read<S: Daemon>(text: &str, settings: &mut S) -> (Lines, Vec<String>) {
     let mut mistakes = Mistakes::new(text);
     let document = mistakes.document();
@@ -28,7 +29,7 @@ pub fn read<S: Daemon>(text: &str, settings: &mut S) -> (Lines, Vec<String>) {
     (reader.lines, reader.mistakes.all())
 }
 
-/// All mistakes of a file, also those between settings that are good each by itself.
+/// Returns all errors in a file, including conflicts between individually valid settings.
 pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
     let mut settings = S::default();
     let (lines, wrong) = read(text, &mut settings);
@@ -84,13 +85,13 @@ impl<S: Daemon> Reader<'_, S> {
         }
     }
 
-    /// Every key that one may look for.
+    /// All known keys, including the fixed ones.
     fn names(&self) -> impl Iterator<Item = &'static str> {
         let known = self.known.iter().map(|setting| setting.key);
         known.chain(self.fixed.iter().map(|(key, _)| *key))
     }
 
-    /// A key that is no setting: one that cannot be one, or a slip.
+    /// Reports a key that is fixed or unknown.
     fn stranger(&mut self, at: usize, above: &str, key: &str) {
         if let Some((_, why)) = self.fixed.iter().find(|(fixed, _)| *fixed == key) {
             return self
@@ -106,7 +107,7 @@ impl<S: Daemon> Reader<'_, S> {
     }
 }
 
-/// A value of the file as texts, for the reader of the setting.
+/// Converts a TOML value to the strings that a setting parses.
 pub(super) fn given(form: Form, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     match (form, value) {
         (Form::Many, DeValue::Array(list)) => list.iter().map(|one| plain(one.get_ref())).collect(),
@@ -153,7 +154,7 @@ pub fn default<S: Daemon>() -> String {
     text
 }
 
-/// A text as comment, in lines that fit an editor.
+/// Wraps text as a TOML comment.
 fn commented(text: &str) -> String {
     let mut lines = String::new();
     let mut line = String::from("#");
@@ -167,7 +168,7 @@ fn commented(text: &str) -> String {
     lines + &line + "\n"
 }
 
-/// What a setting is, what is permitted, and what says it too.
+/// A setting's description, with its range and flag.
 fn explained<S>(setting: &Setting<S>, has_default: bool) -> String {
     let mut about = setting.about.to_owned();
     if let Some((least, most)) = &setting.range {
@@ -182,7 +183,7 @@ fn explained<S>(setting: &Setting<S>, has_default: bool) -> String {
     }
 }
 
-/// A value as the file has it.
+/// Formats a value as TOML.
 pub(super) fn written(form: Form, value: &[String]) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     match (form, value) {

@@ -1,4 +1,4 @@
-//! Settings as flags: the command line of a daemon comes from its table.
+//! Generates a daemon's command-line flags from its table of settings.
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use super::{Daemon, Form, Setting, Spoken};
 use crate::args::values;
 
-/// The name of the flag that names the file, and its place among the arguments.
+/// The name and clap id of the `--config` flag.
 const FILE: &str = "config";
 
-/// What the command line says of a daemon's settings.
+/// The settings given on a daemon's command line.
 #[derive(Clone, Debug)]
 pub struct Flags<S> {
     /// The file to read instead of the usual one.
@@ -28,7 +28,7 @@ impl<S> Default for Flags<S> {
 }
 
 impl<S> Flags<S> {
-    /// Nothing but perhaps a file.
+    /// No flags except, optionally, `--config`.
     #[must_use]
     pub fn with_file(file: Option<PathBuf>) -> Self {
         Self {

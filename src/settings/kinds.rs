@@ -1,4 +1,4 @@
-//! Kinds of values: how each is read, and how it is written so that it reads the same.
+//! Value types of settings. Each has a parser and a formatter that round-trip.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::args::values::{self, Share};
 /// How values of a type are read and written.
 #[derive(Debug)]
 pub struct Kind<T: 'static> {
-    /// Reads one, or says what is permitted.
+    /// Parses a value; the error says what was expected.
     pub read: fn(&str) -> Result<T, String>,
     /// Writes one.
     pub show: fn(&T) -> String,
@@ -63,7 +63,7 @@ pub const NODE: Kind<String> = Kind {
     show: Clone::clone,
 };
 
-/// The name of a framework that is one of ours: people and its tasks' names repeat it.
+/// The name of a built-in framework, which also appears in its tasks' names.
 pub const FRAMEWORK: Kind<String> = Kind {
     read: |text| match is_printable(text, LONGEST_FRAMEWORK) {
         true => Ok(text.to_owned()),
@@ -104,13 +104,13 @@ pub const ROLE: Kind<String> = Kind {
     show: Clone::clone,
 };
 
-/// A directory, absolute from the beginning.
+/// A path, made absolute when it is parsed.
 pub const DIRECTORY: Kind<PathBuf> = Kind {
     read: values::directory,
     show: |path| path.display().to_string(),
 };
 
-/// Yes or no.
+/// A boolean.
 pub const SWITCH: Kind<bool> = Kind {
     read: |text| match text {
         "true" => Ok(true),
@@ -126,7 +126,7 @@ pub const TIME: Kind<Span> = Kind {
     show: |span| time(span.0),
 };
 
-/// The same, where the daemon's package counts in the standard library's type.
+/// A length of time as a [`Duration`].
 pub const DURATION: Kind<Duration> = Kind {
     read: |text| read::<Span>(text).map(Duration::from),
     show: |span| time(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
@@ -148,13 +148,13 @@ pub const BYTES: Kind<Bytes> = Kind {
     show: |bytes| size(bytes.0),
 };
 
-/// The same as a bare number.
+/// A byte size as a `u64`.
 pub const SIZE: Kind<u64> = Kind {
     read: |text| values::bytes(text).map(|bytes| bytes.0),
     show: |bytes| size(*bytes),
 };
 
-/// The same of something in memory.
+/// A byte size as a `usize`.
 pub const ROOM: Kind<usize> = Kind {
     read: |text| {
         let Bytes(bytes) = values::bytes(text)?;
@@ -168,7 +168,7 @@ fn size(bytes: u64) -> String {
     exact(bytes, &units, "B")
 }
 
-/// In the largest unit of which it is a whole number: nothing is rounded.
+/// Formats an amount in the largest unit that divides it, so that nothing is rounded.
 fn exact(amount: u64, units: &[(&str, u64)], smallest: &str) -> String {
     let whole = |unit: &&(&str, u64)| amount.is_multiple_of(unit.1);
     match units.iter().find(whole) {
@@ -182,25 +182,25 @@ fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| "it is a whole number".to_owned())
 }
 
-/// How many.
+/// A count as a `u64`.
 pub const COUNT: Kind<u64> = Kind {
     read: whole,
     show: ToString::to_string,
 };
 
-/// How many, of something in memory.
+/// A count as a `usize`.
 pub const LENGTH: Kind<usize> = Kind {
     read: whole,
     show: ToString::to_string,
 };
 
-/// How many, of something small.
+/// A count as a `u32`.
 pub const FEW: Kind<u32> = Kind {
     read: whole,
     show: ToString::to_string,
 };
 
-/// CPUs, more than none.
+/// A positive amount of CPU.
 pub const CPUS: Kind<MilliCpu> = Kind {
     read: values::some_cpus,
     show: ToString::to_string,
@@ -254,7 +254,7 @@ pub const CLASS_RULE: Kind<ClassRule> = Kind {
     show: ToString::to_string,
 };
 
-/// `COUNTER=AMOUNT` of what devices have in common.
+/// `COUNTER=AMOUNT`: a counter that devices share.
 pub const COUNTER: Kind<(CountedName, u64)> = Kind {
     read: |text| counted(text, '='),
     show: |(counter, amount)| format!("{}={amount}", counter.as_str()),
@@ -304,14 +304,14 @@ pub const PLUGINS: Kind<Plugins> = Kind {
     },
 };
 
-/// Where nodes of Kubernetes have their own interface.
+/// Where Kubernetes nodes serve the kubelet API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Door {
-    /// Found out.
+    /// On the local address from which the API server is reached.
     Auto,
     /// Nowhere.
     Off,
-    /// Here; the port is that of the first one.
+    /// On this address; the port is the first node's.
     At(std::net::SocketAddr),
 }
 
@@ -357,7 +357,7 @@ pub const PAGES: Kind<(Bytes, u64)> = Kind {
     show: |(bytes, count)| format!("{}={count}", size(bytes.0)),
 };
 
-/// Which of two runs stays.
+/// Which run to keep when a replaced one returns.
 pub const KEEP: Kind<mete_model::Keep> = Kind {
     read,
     show: |keep| keep.word().to_owned(),

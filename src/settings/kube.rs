@@ -1,4 +1,4 @@
-//! What the Kubernetes framework is told.
+//! The Kubernetes framework's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ type Setting = super::Setting<Kube>;
 pub struct Kube {
     /// `host:port` of the masters.
     pub masters: Vec<String>,
-    /// Where the kube-scheduler asks.
+    /// Listen address of the scheduler extender.
     pub listen: String,
     /// Permits addresses that are not loopback.
     pub insecure: bool,
@@ -30,7 +30,7 @@ pub struct Kube {
     pub namespaces: BTreeMap<String, String>,
     /// Bands of PriorityClasses.
     pub bands: BTreeMap<String, String>,
-    /// It works only while no other process of its name does.
+    /// Stay passive while another process with the same name is active.
     pub standby: bool,
     /// How long pods live without it.
     pub failover_timeout: Duration,
@@ -40,17 +40,17 @@ pub struct Kube {
     pub context: Option<String>,
     /// The most pods on one node.
     pub pods: u32,
-    /// Whom pods ask for names.
+    /// DNS servers for pods.
     pub dns: Vec<String>,
-    /// What names of the cluster end with.
+    /// The cluster's DNS domain.
     pub domain: String,
-    /// Where nodes serve logs and sessions.
+    /// Where nodes serve the kubelet API.
     pub door: Door,
-    /// File with the certificate that is shown there.
+    /// The kubelet API's certificate file.
     pub certificate: Option<PathBuf>,
     /// File with its key.
     pub key: Option<PathBuf>,
-    /// File with the authority of those who may come.
+    /// The CA file for verifying the kubelet API's clients.
     pub client_authority: Option<PathBuf>,
 }
 
@@ -80,7 +80,7 @@ impl Default for Kube {
 }
 
 impl Kube {
-    /// As the framework takes it.
+    /// Builds the framework's configuration.
     #[must_use]
     pub fn config(&self) -> Config {
         let mut config = Config::new(self.masters.clone(), &self.role);

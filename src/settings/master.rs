@@ -1,4 +1,4 @@
-//! What a master is told.
+//! The master's settings.
 
 use std::path::PathBuf;
 
@@ -17,9 +17,9 @@ pub struct Master {
     pub state_directory: PathBuf,
     /// Where it listens.
     pub listen: String,
-    /// What clients are told to dial, if that is another address.
+    /// The address that clients should dial, if it differs from `listen`.
     pub advertise: Option<String>,
-    /// Everything else. Who it is, its store says; where that is, [`Master::config`] says.
+    /// All other settings. [`Master::config`] adds the storage, which holds the master's identity.
     pub broker: Config,
 }
 
@@ -37,7 +37,7 @@ impl Default for Master {
 }
 
 impl Master {
-    /// As the broker takes it.
+    /// Builds the broker's configuration.
     #[must_use]
     pub fn config(&self) -> Config {
         Config {
@@ -291,7 +291,7 @@ fn elections() -> Vec<Setting> {
     ]
 }
 
-/// How much of the log is kept, and where.
+/// Log size and compaction.
 fn log() -> Vec<Setting> {
     vec![
         Setting::within(

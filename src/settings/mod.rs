@@ -1,10 +1,10 @@
-//! What daemons are told: one table of settings for each of them.
+//! Layered configuration for the daemons, driven by one table of settings per daemon.
 //!
-//! Flags, variables of the environment, the keys of a file, the printed file with all defaults and
-//! `mete config show` come from these tables alone, so what is explained is what is read.
-//! [`sources`] puts together what several places say; [`mod@file`] reads and writes TOML; [`flags`]
-//! is the command line. A value goes where its accessor points, mostly into the configuration of
-//! the daemon's own package: the default is what stands there.
+//! Flags, environment variables, file keys, the commented default file and `mete config show` are
+//! all generated from these tables, so documentation and parsing cannot diverge. [`sources`] merges
+//! the layers, [`mod@file`] reads and writes TOML, and [`flags`] builds the command line. Each
+//! setting has an accessor to its field, usually in the configuration type of the daemon's crate,
+//! which also supplies the default.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -30,30 +30,30 @@ pub mod sources;
 #[cfg(test)]
 mod tests;
 
-/// A daemon, by what it can be told. Its default is what it does when nobody says anything.
+/// A daemon's settings. `Default` gives the values that apply when nothing is configured.
 pub trait Daemon: Clone + Debug + Default + Send + Sync + 'static {
     /// `master`: the name of its file, and what `mete config` calls it.
     const NAME: &'static str;
 
-    /// Every setting. Those of one table of the file stand together, those of none first.
+    /// Every setting, grouped by TOML table, with top-level keys first.
     fn settings() -> Vec<Setting<Self>>;
 
-    /// Keys that one may look for and that are no settings, each with the reason.
+    /// Keys that users may expect but cannot configure, each with the reason.
     fn fixed() -> Vec<(&'static str, String)> {
         Vec::new()
     }
 
-    /// What is wrong with settings that are good each by itself: the key, and what it must be.
+    /// Conflicts between individually valid settings, as key and message.
     fn faults(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
 
-    /// Where it listens, and whether that may be any address, if it listens at all.
+    /// The listen address, if any, and whether it may be other than loopback.
     fn listens(&self) -> Option<(&str, bool)> {
         None
     }
 
-    /// Where it looks for masters, if it does.
+    /// The masters' addresses, for a daemon that connects to them.
     fn masters(&mut self) -> Option<&mut Vec<String>> {
         None
     }
@@ -72,7 +72,7 @@ pub enum Form {
     Pairs,
 }
 
-/// How it is said on the command line.
+/// How a setting appears on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spoken {
     /// Not at all.
@@ -91,15 +91,15 @@ type Show<S> = Arc<dyn Fn(&mut S) -> Option<Vec<String>> + Send + Sync>;
 pub struct Setting<S> {
     /// Its name in the file, with a dot between table and key.
     pub key: &'static str,
-    /// What it is, for people.
+    /// The help text.
     pub about: &'static str,
     /// How it is written.
     pub form: Form,
-    /// How it is said on the command line.
+    /// How it appears on the command line.
     pub spoken: Spoken,
-    /// The least and the greatest value, if there are such.
+    /// The minimum and maximum, if it has bounds.
     pub range: Option<(String, String)>,
-    /// A value that it may have where there is no default.
+    /// An example value, shown if there is no default.
     pub example: Vec<String>,
     take: Take<S>,
     show: Show<S>,
@@ -138,7 +138,7 @@ impl<S: 'static> Setting<S> {
         }
     }
 
-    /// One value that always stands.
+    /// A single value with a default.
     pub fn one<T: 'static>(
         key: &'static str,
         about: &'static str,
@@ -153,7 +153,7 @@ impl<S: 'static> Setting<S> {
         Self::of(key, about, Form::One, Arc::new(take), Arc::new(show))
     }
 
-    /// The same within bounds.
+    /// A single value within `range`.
     pub fn within<T: PartialOrd + Send + Sync + 'static>(
         key: &'static str,
         about: &'static str,
@@ -178,7 +178,7 @@ impl<S: 'static> Setting<S> {
         }
     }
 
-    /// Yes or no.
+    /// A boolean.
     pub fn switch(key: &'static str, about: &'static str, at: fn(&mut S) -> &mut bool) -> Self {
         Self {
             form: Form::Switch,
@@ -247,14 +247,14 @@ impl<S: 'static> Setting<S> {
         setting.such_as(example)
     }
 
-    /// A flag says it too.
+    /// Adds a command-line flag.
     #[must_use]
     pub fn flag(self, name: &'static str, value: &'static str) -> Self {
         let spoken = Spoken::Flag(name, value);
         Self { spoken, ..self }
     }
 
-    /// What comes after `--` says it too.
+    /// Also accepts the value as the arguments after `--`.
     #[must_use]
     pub fn words(self, value: &'static str) -> Self {
         let spoken = Spoken::Words(value);
@@ -266,20 +266,20 @@ impl<S: 'static> Setting<S> {
         Self { example, ..self }
     }
 
-    /// Takes a value, or says what is permitted and changes nothing.
+    /// Parses and stores a value.
     ///
     /// # Errors
-    /// What is permitted.
+    /// A message that says what was expected. The settings are then unchanged.
     pub fn take(&self, settings: &mut S, given: &[String]) -> Result<(), String> {
         (self.take)(settings, given)
     }
 
-    /// What stands there now.
+    /// The current value, formatted.
     pub fn shown(&self, settings: &mut S) -> Option<Vec<String>> {
         (self.show)(settings)
     }
 
-    /// The variable that says it: `METE_RAFT__TICK` for `raft.tick`.
+    /// The environment variable: `METE_RAFT__TICK` for `raft.tick`.
     #[must_use]
     pub fn variable(&self) -> String {
         format!("METE_{}", self.key.to_uppercase().replace('.', "__"))
@@ -289,16 +289,16 @@ impl<S: 'static> Setting<S> {
 /// Key, value and origin of each setting, as texts.
 pub type Shown = Vec<[String; 3]>;
 
-/// What can be done with the settings of any daemon, by its name.
+/// Type-erased operations on one daemon's settings, for `mete config`.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
     /// `master`.
     pub name: &'static str,
-    /// Its file with every key explained.
+    /// Generates the commented default file.
     pub default: fn() -> String,
-    /// All mistakes of a file, each with its line.
+    /// Returns all errors in a file, each with its line.
     pub mistakes: fn(&str) -> Vec<String>,
-    /// What it would be told by this file, or the usual one, and everything else.
+    /// Returns the effective settings, given this file or the default one.
     pub show: fn(Option<PathBuf>, &Globals) -> Outcome<Shown>,
     variables: fn() -> Vec<String>,
 }
@@ -324,7 +324,7 @@ pub const DAEMONS: [Known; 5] = [
     Known::of::<kube::Kube>(),
 ];
 
-/// Variables that are settings of some daemon: several may share one environment.
+/// The environment variables of all daemons, since several may share one environment.
 fn variables() -> Vec<String> {
     let all = DAEMONS.iter().flat_map(|daemon| (daemon.variables)());
     all.collect()

@@ -1,4 +1,4 @@
-//! What the service framework is told.
+//! The service framework's settings.
 
 use mete_model::quota::Band;
 use mete_model::{Bytes, MilliCpu, Partition, Span};
@@ -32,7 +32,7 @@ pub struct Service {
     pub band: Band,
     /// argv of each.
     pub command: Vec<String>,
-    /// What happens to each while its node is not heard from.
+    /// What happens to a task while its node is unreachable.
     pub partition: Partition,
 }
 
@@ -54,7 +54,7 @@ impl Default for Service {
 }
 
 impl Service {
-    /// As the framework takes it.
+    /// Builds the framework's configuration.
     #[must_use]
     pub fn config(&self) -> Config {
         let mut task = TaskSpec::command(&self.name, &self.command);

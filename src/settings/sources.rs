@@ -1,4 +1,5 @@
-//! Who says what a setting is: a flag, else a variable, else the file, else nobody.
+//! Merges a daemon's settings from flags, the environment, the file and the defaults, in that order
+//! of precedence, and records where each value came from.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,14 +19,14 @@ use crate::cli::support::text_file::{self, refusal};
 /// Where the files of all daemons are.
 const DIRECTORY: &str = "/etc/mete";
 
-/// Who has said what a setting is.
+/// Where a setting's value came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A flag, by its name, or a word of the command line.
+    /// A flag, by name. The name is empty for the arguments after `--`.
     Flag(&'static str),
     /// A variable of the environment.
     Variable(String),
-    /// What names the cluster: a flag, a variable, or the user's own configuration.
+    /// Whatever selected the cluster: a flag, a variable or the user's client configuration.
     Cluster(String),
     /// A line of a file.
     File(PathBuf, usize),
@@ -43,7 +44,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Settings, and who has said them; for what is not named here the default stands.
+/// Merged settings with their origins. A key without an origin has its default.
 #[derive(Clone, Debug)]
 pub struct Told<S> {
     /// The settings.
@@ -53,10 +54,10 @@ pub struct Told<S> {
 }
 
 impl<S: Daemon> Told<S> {
-    /// Puts together what a file, the environment and flags say.
+    /// Merges a file, environment variables and flags.
     ///
     /// # Errors
-    /// All mistakes, each with its place.
+    /// All errors, each with its origin.
     pub fn gather(
         file: Option<(&Path, &str)>,
         variables: &BTreeMap<String, String>,
@@ -113,7 +114,7 @@ impl<S: Daemon> Told<S> {
     }
 }
 
-/// A variable's text as the reader of the setting takes it: lists with commas, or as in a file.
+/// Splits a variable's value for its setting. Lists are comma-separated or in TOML syntax.
 fn of_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, String> {
     match setting.form {
         Form::One | Form::Switch => Ok(vec![text.to_owned()]),
@@ -128,7 +129,7 @@ fn of_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, Strin
     }
 }
 
-/// Variables of this process that begin as ours do.
+/// This process's environment variables that start with `METE_`.
 fn variables() -> BTreeMap<String, String> {
     let all = std::env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
@@ -138,7 +139,7 @@ fn variables() -> BTreeMap<String, String> {
     all.collect()
 }
 
-/// Variables that look like settings and are none of any daemon: a slip that would be ignored.
+/// Reports variables that look like settings but belong to no daemon, which are probably typos.
 fn strangers(variables: &BTreeMap<String, String>, known: &[String]) -> Vec<String> {
     let known: Vec<&str> = known.iter().map(String::as_str).collect();
     let strange = variables
@@ -167,10 +168,10 @@ fn file_of<S: Daemon>(named: Option<&PathBuf>) -> Outcome<Option<(PathBuf, Strin
     Ok(Some((path, text)))
 }
 
-/// Everything that this process says to a daemon, except which cluster is meant.
+/// Loads a daemon's settings without applying `--master`, `--context` or the current context.
 ///
 /// # Errors
-/// `USAGE` with all mistakes, or `FILE`.
+/// `USAGE` with all errors, or `FILE`.
 pub fn tell<S: Daemon>(flags: &Flags<S>) -> Outcome<Told<S>> {
     let file = file_of::<S>(flags.file.as_ref())?;
     let file = file
@@ -192,8 +193,8 @@ pub fn tell<S: Daemon>(flags: &Flags<S>) -> Outcome<Told<S>> {
     }
 }
 
-/// The same with the cluster: one that is named goes before the file, the one that is current for
-/// this user does not.
+/// Loads a daemon's settings, including its masters. An explicitly selected cluster overrides the
+/// file; the user's current context does not.
 ///
 /// # Errors
 /// As [`tell`], and `NO_CONTEXT` when a daemon that needs masters knows none.

@@ -1,4 +1,5 @@
-//! Each table against the file that is printed from it, and against what a daemon reads.
+//! Tests that each settings table round-trips through its default file, that the layers have the
+//! right precedence, and that errors name their origin.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +12,7 @@ use super::service::Service;
 use super::sources::{Origin, Told};
 use super::{DAEMONS, Daemon, Form, Setting, file};
 
-/// The printed file with its keys taken in; those that have no default only where wanted.
+/// The default file with its keys uncommented; keys without a default only if `also_unset`.
 fn taken_in<S: Daemon>(also_unset: bool) -> String {
     let mut defaults = S::default();
     let settings = S::settings();
@@ -116,7 +117,7 @@ fn the_printed_file_of_a_daemon_means_its_defaults_and_every_key_of_it_is_read()
 
 #[test]
 fn no_setting_has_a_variable_that_means_something_else_already() {
-    // What tasks are told, and what this program reads beside settings.
+    // Variables that are set for tasks, or that this binary reads for other purposes.
     let others = [
         "RUN",
         "TASK",

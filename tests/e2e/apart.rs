@@ -1,8 +1,8 @@
-//! A node that is not heard from: its tasks end themselves or are replaced, as they asked for, and
-//! one of two stays when it is back.
+//! Tasks on an unreachable node stop themselves or are replaced according to their policy, and only
+//! one of two copies survives when the node returns.
 //!
-//! Separate processes, as in production. The agent is killed and stays away for half a minute,
-//! since that is how long a cluster needs to call a node unreachable and more.
+//! The daemons are separate processes. The agent is killed and stays down for half a minute, which
+//! is longer than the heartbeat timeout.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,5 @@
-//! People at running tasks, as they type it: commands beside a task, a terminal, files, ports.
+//! Interactive access to running tasks from the command line: exec, terminals, files and port
+//! forwarding.
 
 #![expect(
     clippy::indexing_slicing,

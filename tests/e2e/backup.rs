@@ -1,5 +1,5 @@
-//! A backup of a running cluster, the loss of its masters with their directories, and the cluster
-//! that begins with the backup: it takes over what still runs.
+//! Backup and restore: after all masters and their directories are lost, a cluster restored from a
+//! backup adopts the tasks that still run.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,5 +1,5 @@
-//! A cluster of Kubernetes with one node, for whoever brings a command: `cargo xtask conformance`
-//! brings the end-to-end suite of Kubernetes itself.
+//! Starts a one-node Kubernetes cluster and runs a given command against it. `cargo xtask
+//! conformance` uses this to run Kubernetes' own end-to-end suite.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,5 +1,5 @@
-//! Jobs in containers as their users ask for them: from the command line and from a job file, on a
-//! cluster of which one node has a container runtime.
+//! Container jobs, submitted from the command line and from job files, on a cluster where one node
+//! has a container runtime.
 
 #![expect(
     clippy::indexing_slicing,

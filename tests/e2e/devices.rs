@@ -1,6 +1,5 @@
-//! Devices from end to end: a device plugin of Kubernetes, as it is published, registers with a
-//! real agent, and real tasks get its devices. Monitoring agents hear from us what a kubelet would
-//! say.
+//! Devices end to end: an unmodified Kubernetes device plugin registers with a real agent, and real
+//! tasks get its devices. Monitoring tools get the same answers as from a kubelet.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,8 +1,8 @@
-//! The master is killed with SIGKILL at random moments under load: what it acknowledged is there.
+//! Kills the master with SIGKILL at random moments under load and checks that no acknowledged
+//! change is lost.
 //!
-//! 20 times, or 100 with METE_LONG=1. Jobs are submitted and records are written without a pause;
-//! an answer that came is an acknowledgement, and whatever it named must be there after the
-//! restart, as it was.
+//! Jobs are submitted and records written continuously, and each one that was acknowledged must be
+//! intact after the restart. There are 20 kills, or 100 with `METE_LONG=1`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Every gRPC server of a cluster, as a tool meets it that knows nothing of mete.
+//! Every gRPC server supports reflection and health checks, so that generic tools work with it.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! Every example runs as its README says, and prints what stands there.
+//! Runs every example as its README describes and compares the output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! The first minutes with mete: a cluster in one command, a command on it, a look around.
+//! A new user's first steps: `mete dev`, `mete run`, listings, help and `mete demo`.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,5 @@
-//! Jobs as people know them who come from Slurm: scripts, dependencies, signals, files.
+//! Batch features familiar from Slurm (scripts, dependencies, signals, output files and backfill),
+//! and sessions with reused executors.
 
 #![expect(
     clippy::indexing_slicing,

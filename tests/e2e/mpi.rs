@@ -1,5 +1,5 @@
-//! A real MPI on places that we gave it: its daemons start through `mete batch remote`, so every
-//! rank runs in the groups of its own element.
+//! Runs Open MPI and MPICH on a job's nodes. Their daemons start through `mete batch remote`, so
+//! every rank runs in its own element's cgroups.
 
 use std::path::Path;
 use std::process::Command;

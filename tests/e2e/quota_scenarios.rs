@@ -1,6 +1,6 @@
-//! The worked numbers of the quota, as the files that people begin with.
+//! Runs the example quota scenarios, and tests the scenario file format.
 //!
-//! Each file says what it expects, and `mete quota simulate` fails where it is not so.
+//! Each file states its expectations, and `mete quota simulate` fails if one is not met.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! A Deployment is updated again and again, and each time somebody who carries its pods is killed:
-//! the framework, the agent, the container runtime, the leading master, or two of them. The update
-//! is completed, each pod runs once, and nothing is left of those that are gone.
+//! Repeats a rolling update of a Deployment and each time kills the framework, the agent, the
+//! container runtime, the leader, or two of them. The update must complete, each pod must run once,
+//! and deleted pods must leave nothing behind.
 //!
-//! METE_UPDATE_ROUNDS says how many rounds, METE_SEED which ones.
+//! `METE_UPDATE_ROUNDS` sets the number of rounds and `METE_SEED` selects them.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,5 @@
-//! Daemons that are told by files and variables, and what one master says by itself.
+//! Daemon settings from files and the environment, `mete agent check`, and local reads from one
+//! master.
 
 #![expect(
     clippy::indexing_slicing,

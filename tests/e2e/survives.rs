@@ -1,7 +1,8 @@
-//! What is killed with SIGKILL and started again: nothing is lost, nothing runs twice.
+//! Crash recovery: after SIGKILL and a restart of any daemon, nothing is lost and nothing runs
+//! twice.
 //!
-//! Separate processes, as in production: a master, an agent, the batch framework. An array of 1 000
-//! real processes goes through the death of each of them; long-running tasks keep their processes.
+//! The master, the agent and the batch framework are separate processes. An array of 1,000 real
+//! processes survives a crash of each, and long-running tasks keep their processes.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,5 +1,5 @@
-//! Machines of other shapes, seen through the command line: from files, and as nodes of a cluster
-//! while they change.
+//! Hardware topologies through the command line, both from captured files and on live nodes whose
+//! hardware changes.
 
 #![expect(
     clippy::indexing_slicing,

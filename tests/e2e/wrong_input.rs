@@ -1,4 +1,4 @@
-//! Wrong input as a user meets it: a clear error with what to do, never a panic, nothing lost.
+//! Invalid input gives a clear error with a next step, and never a panic or data loss.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,5 +1,5 @@
-//! Slurm as the reference: one machine, no accounting, no control groups, and a scheduler that
-//! looks as often as it can, so that nothing but its own way of starting tasks is timed.
+//! The Slurm baseline: one node, no accounting, no cgroups and the shortest scheduling interval, so
+//! that only Slurm's launch path is timed.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,10 +13,10 @@ use super::failed;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::plane::free_port;
 
-/// Longest time until its node is there, and until a task ends.
+/// Timeout for the node to become idle, and for the next task to end.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks. Each starts a program, and takes that much from Slurm.
+/// Each poll starts a process, which takes CPU time from Slurm.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
 const SCRIPT: &str = "#!/bin/sh\ntrue\n";
@@ -24,7 +24,7 @@ const SCRIPT: &str = "#!/bin/sh\ntrue\n";
 /// Tasks per second; `None` where Slurm is not installed.
 ///
 /// # Errors
-/// It is there, and does not run.
+/// Slurm is installed but does not work.
 pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
     let found = Command::new("slurmctld").arg("-V").output().await;
     if found.is_err() {
@@ -94,7 +94,7 @@ impl Slurm {
             _daemons: daemons,
         };
         let begun = Instant::now();
-        // Until its controller listens it refuses.
+        // sinfo fails until the controller listens.
         while !slurm
             .ask("sinfo", &["-h", "-o", "%T"])
             .await

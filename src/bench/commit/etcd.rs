@@ -1,4 +1,5 @@
-//! etcd as the reference: three members as processes, and the two calls that are needed of its API.
+//! The etcd baseline: starts the members as processes and implements the two API calls that the
+//! benchmark needs.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,10 +17,10 @@ use crate::cli::support::error::{CliError, Outcome};
 /// Longest time until the members have a leader.
 const READY: Duration = Duration::from_secs(60);
 
-/// Between two looks.
+/// Interval between polls.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The part of its messages that is used. Tags as published with its API.
+/// The fields of etcd's messages that are used, with the tags of its published API.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -51,7 +52,7 @@ struct ResponseHeader {
 /// Writes one key; answered when it is on the disks of a majority.
 ///
 /// # Errors
-/// What etcd says.
+/// etcd rejected the call.
 pub(super) async fn put(channel: Channel, key: Vec<u8>, value: Vec<u8>) -> Result<(), Status> {
     let request = PutRequest { key, value };
     let answered: PutResponse = raw_call(channel, "/etcdserverpb.KV/Put", request).await?;

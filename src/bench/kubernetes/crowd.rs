@@ -1,9 +1,11 @@
-//! Many nodes: what the scheduler loses by asking us, and whether the lease of every node is kept.
+//! `mete bench kubernetes --fake-nodes`: measures what mete's extender costs the kube-scheduler on
+//! a large cluster, and whether every node's lease is renewed in time.
 //!
-//! The control plane is real, and so are the master and the framework; the agents are imagined. All
-//! pods of a turn are there before a scheduler is, so that its own rate is measured: from the first
-//! pod that it binds to the last. With our extender and without it, by turns, on the same nodes.
-//! A turn is over when each of its pods has a grant and a status: nothing falls into the next one.
+//! The control plane, the master and the framework are real; the agents are simulated. Pods come in
+//! batches. Each batch is created before a scheduler starts, so the time from the first binding to
+//! the last measures the scheduler alone. Batches with and without the extender alternate on the
+//! same nodes. A batch ends when each of its pods has a grant and a status, so no work spills into
+//! the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -32,29 +34,30 @@ use crate::plane::part::Part;
 use crate::plane::programs::Programs;
 use crate::plane::{Home, free_port};
 
-/// A scheduler that asks nobody sends all its bindings at once. With many more than these a small
-/// API server answers none in time, and never recovers.
+/// A scheduler without an extender sends all its bindings at once. With many more than these, a
+/// small API server times out on all of them and never recovers.
 const PODS_OF_A_TURN: u32 = 1_000;
 
 /// The most pods of one round.
 const MOST_PODS: u32 = 50_000;
 
-/// For all nodes to be there, and for all pods of a turn to be bound and granted.
+/// Timeout for all nodes to be ready, and for all pods of a batch to be bound and granted.
 const PATIENCE: Duration = Duration::from_secs(1_800);
 
-/// Between two looks.
+/// Interval between polls.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Pods of one call.
 const PODS_OF_A_CALL: u32 = 250;
 
-/// No pod comes to run: a node takes seconds for that, which are none of the scheduler's.
+/// Start delay of the simulated agents. No pod reaches `Running`, since that work is not the
+/// scheduler's.
 const NEVER: Duration = Duration::from_hours(24);
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, something is missing here, or a part that failed or was late.
+/// An argument is out of range, a prerequisite is missing, or a component failed or timed out.
 pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
     if !(1..=MOST_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
         let sentence = format!("--pods is within 1 to {MOST_PODS}, --rounds within 1 to 100");
@@ -68,7 +71,7 @@ pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
     }
 }
 
-/// An agent that says it has a container runtime.
+/// A simulated node that advertises a container runtime.
 fn node(number: u32) -> Inventory {
     let mut inventory = machine::imagined(number);
     let runtime = (container::RUNTIME.to_owned(), "imagined".to_owned());
@@ -164,7 +167,7 @@ impl Site<'_> {
         self.until("all nodes to be ready", are_ready).await
     }
 
-    /// Pods a second that a scheduler binds which asks us, and one which asks nobody.
+    /// Pods bound per second, with and without the extender.
     async fn rates(&mut self, count: u32) -> Outcome<[f64; 2]> {
         let (mut took, mut left) = ([Duration::ZERO; 2], count);
         while left > 0 {
@@ -181,7 +184,7 @@ impl Site<'_> {
         Ok(took.map(|took| float(count.into()) / took.as_secs_f64().max(f64::MIN_POSITIVE)))
     }
 
-    /// How long a scheduler takes for so many pods.
+    /// How long a scheduler takes to bind `count` pods.
     async fn turn(&mut self, count: u32, asks: bool) -> Outcome<Duration> {
         let mark = Uuid::new_v4().simple().to_string();
         for from in (0..count).step_by(usize::try_from(PODS_OF_A_CALL).unwrap_or(1)) {
@@ -190,7 +193,7 @@ impl Site<'_> {
             self.plane.fed(&["create", "-f", "-"], &pods).await?;
         }
         let mut pods = Turn::of(self.plane, &mark, count);
-        // Its list takes a while, and is through before the first pod is bound.
+        // Finish the watch's initial list before the first pod is bound.
         pods.until_all(Step::Made).await?;
         let scheduler = self.plane.scheduler(asks.then_some(self.extender))?;
         let took = pods
@@ -214,7 +217,7 @@ enum Step {
     Taken,
 }
 
-/// The pods of a turn, as a watch tells of them.
+/// The progress of one batch of pods, from a watch.
 struct Turn<'a> {
     plane: &'a ControlPlane,
     label: String,
@@ -234,7 +237,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// From the first pod that has come so far to the last.
+    /// Waits until all pods reach `step`. Returns the time from the first to the last.
     async fn until_all(&mut self, step: Step) -> Outcome<Duration> {
         let (until, mut first) = (Instant::now() + PATIENCE, None);
         while self.past.get(&step).map_or(0, BTreeSet::len) < self.count {
@@ -252,8 +255,8 @@ impl<'a> Turn<'a> {
     }
 
     async fn hear(&mut self) -> Outcome {
-        // The API server ends the watch of whoever reads too slowly; the next one begins with what
-        // there is.
+        // The API server closes the watch of a slow reader; a new watch starts with the current
+        // state.
         if let Some(watch) = &mut self.watch
             && let Some(line) = watch.next().await
         {
@@ -277,12 +280,12 @@ impl<'a> Turn<'a> {
 struct Leases {
     /// When each runs out, in Unix seconds.
     until: BTreeMap<String, i64>,
-    /// Those that did before their renewal was heard of.
+    /// Leases that expired before their renewal was seen.
     late: BTreeSet<String>,
 }
 
 impl Leases {
-    /// On one connection: an API server that has no time makes no new ones. What is not heard
+    /// Uses one connection, because an overloaded API server accepts no new ones. An unseen renewal
     /// counts as late.
     async fn watch(&mut self, plane: &ControlPlane) -> Outcome<Infallible> {
         let columns = "N:.metadata.name,R:.spec.renewTime,D:.spec.leaseDurationSeconds";
@@ -329,10 +332,10 @@ impl Watch {
     }
 }
 
-/// Tells these columns of each object, and again whenever one changes.
+/// Starts a watch that prints these columns of each object, and again on every change.
 fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Watch> {
     let columns = format!("custom-columns={columns}");
-    // A list in pieces cannot be watched.
+    // A paginated list cannot be watched.
     let watch = [
         "get",
         "--watch",

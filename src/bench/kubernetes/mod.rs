@@ -1,13 +1,12 @@
-//! `mete bench kubernetes`: pods on a node of ours beside the same pods on a kubelet, both on this
-//! machine and for the same control plane, by turns.
+//! `mete bench kubernetes`: compares pod start latency and throughput on a mete node with a
+//! kubelet. Both run on this machine under one control plane and are measured alternately.
 //!
-//! Everything is real. Each side has a container runtime of its own with the image in it, and its
-//! daemons idle while the other one is measured. A start is the time from the moment when the API
-//! server says where a pod is to the moment when it says that the pod runs; a rate is that of many
-//! pods made at once, from the first that is there until the last one runs. Beside them is what the
-//! container runtime does when it is asked by hand.
+//! Nothing is simulated. Each side has its own container runtime with the image preloaded, and
+//! idles while the other is measured. Latency runs from the API server reporting a pod's binding to
+//! its reporting `Running`. Throughput is that of many pods created at once, from the first
+//! creation until the last one runs. Calling the container runtime directly is a further baseline.
 //!
-//! With `--fake-nodes`, the scheduler of a large cluster instead ([`crowd`]).
+//! `--fake-nodes` benchmarks the scheduler on a large cluster instead ([`crowd`]).
 
 use std::path::Path;
 
@@ -35,16 +34,16 @@ use self::pods::{Load, Measured};
 /// The nodes.
 const NODES: [&str; 2] = ["kubelet", "mete"];
 
-/// A node of either side takes 110 as usual.
+/// Below the limit of 110 pods per node on both sides.
 const MOST_PODS: u32 = 100;
 
-/// So many containers at once by hand: more are no faster.
+/// Containers that `crictl` starts at once; more are no faster.
 const BY_HAND: u32 = 16;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// Sizes that cannot be, something is missing here, or a part that failed.
+/// An argument is out of range, a prerequisite is missing, or a component failed.
 pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
     if let Some(nodes) = size.fake_nodes {
         return crowd::run(nodes, size).await;
@@ -62,7 +61,7 @@ pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
     }
 }
 
-/// What is on the machine while it is measured; the last goes first.
+/// All processes of the benchmark, in the order in which they are dropped.
 struct Sides {
     kubelet: Kubelet,
     ours: Ours,
@@ -86,7 +85,7 @@ impl Sides {
             let node = format!("node/{node}");
             let what = format!("{node} to be ready");
             let waited = plane.until(&what, &[&ready[..], &[&node]].concat()).await;
-            // One that has ended says more.
+            // If a process has exited, its error is the more useful one.
             ours.check()?;
             kubelet.check()?;
             waited?;
@@ -105,12 +104,12 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
     let mut starts = [Vec::new(), Vec::new()];
     let mut rates = [Vec::new(), Vec::new()];
     let mut by_hand = Vec::new();
-    // A kubelet ends what it does not know.
+    // Use mete's runtime, because a kubelet kills containers that it does not know.
     let [_, own] = &sides.containers;
     let hand = ByHand::new(home, &own.socket(), IMAGE, true);
     for round in 0..=size.rounds {
         for (side, node) in NODES.into_iter().enumerate() {
-            // What is done for the first time on a node is not what it takes.
+            // The first round is a warm-up.
             let is_first = round == 0;
             let alone = Load { node, count: 1 }.measure(&sides.plane).await?;
             if !is_first {

@@ -1,4 +1,5 @@
-//! Master, agent and framework as an operator starts them, each a process.
+//! The mete side of the Kubernetes benchmark: a master, an agent and the framework as separate
+//! processes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,10 +13,10 @@ use crate::plane::control::ControlPlane;
 use crate::plane::own_address;
 use crate::plane::part::Part;
 
-/// Whom pods are charged to.
+/// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
-/// See the module. What needs the others goes first.
+/// The processes, in the order in which they are dropped.
 #[derive(Debug)]
 pub(super) struct Ours {
     framework: Part,
@@ -24,7 +25,7 @@ pub(super) struct Ours {
     _masters: Masters,
 }
 
-/// Records of runs lie in memory, as usual.
+/// Removes the in-memory directory of run records when dropped.
 #[derive(Debug)]
 struct Records(PathBuf);
 
@@ -34,8 +35,8 @@ impl Drop for Records {
     }
 }
 
-/// Starts the framework, which listens for the scheduler at `extender`; with `are_served`, every
-/// node has an interface of its own.
+/// Starts the framework with its extender at `extender`. With `are_served`, every node serves the
+/// kubelet API.
 ///
 /// # Errors
 /// It cannot be started.

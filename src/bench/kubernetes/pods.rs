@@ -1,4 +1,4 @@
-//! Pods on one node, and when the API server has said what of them.
+//! Creates pods on one node and times their binding and start, as the API server reports them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,12 +25,12 @@ const COLUMNS: &str = "custom-columns=N:.metadata.name,S:.spec.nodeName,P:.statu
 /// Pods that are made at once.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load<'a> {
-    /// Where they have to be.
+    /// The node that they must run on.
     pub(super) node: &'a str,
     pub(super) count: u32,
 }
 
-/// What came of them.
+/// The result of one load.
 #[derive(Clone, Debug)]
 pub(super) struct Measured {
     /// Milliseconds from a pod's binding to its running.
@@ -39,7 +39,7 @@ pub(super) struct Measured {
     pub(super) rate: f64,
 }
 
-/// What is known of a pod, and since when.
+/// When a pod was first seen created, bound and running.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     made: Instant,
@@ -139,7 +139,7 @@ impl Load<'_> {
     }
 }
 
-/// Small pods of these numbers, which `mark` tells from others; each as `also` has it.
+/// A list of small pods labelled with `mark`. `also` may modify each.
 pub(super) fn list_of(mark: &str, numbers: Range<u32>, also: impl Fn(&mut Value)) -> Value {
     let pods = numbers.map(|number| {
         let mut pod = json!({

@@ -1,4 +1,4 @@
-//! The command that is started, and how long it takes without anybody's help.
+//! The benchmark's command, and the baseline of starting it with a bare fork and exec.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -8,8 +8,8 @@ use mete_model::Code;
 use super::side::ms;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Its first word comes when it runs, and it ends at once. Of one file where there is such a
-/// program, so that a container needs nothing else.
+/// A command that prints one word and exits. It uses busybox if available, so that a container
+/// needs only that file.
 pub(super) fn command() -> Vec<String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&path).map(|folder| folder.join("busybox"));
@@ -44,7 +44,7 @@ pub(super) async fn start(command: &[String], count: u32) -> Outcome<f64> {
     .await
 }
 
-/// Does it on a thread that may wait.
+/// Runs `work` on a blocking thread.
 ///
 /// # Errors
 /// What it failed with.

@@ -1,5 +1,6 @@
-//! How long a node's share of a task is looked for on large machines: eight NUMA nodes, and 34 of
-//! which most are memory of GPUs. Cores, memory, two sizes of huge pages and a GPU in one place.
+//! Times topology-aware placement on two large simulated machines: one with 8 NUMA nodes, and one
+//! with 34 of which most are GPU memory. The task needs cores, memory, two sizes of huge pages and
+//! a GPU, aligned.
 
 use std::time::Instant;
 
@@ -64,7 +65,7 @@ const MACHINES: [Machine; 2] = [
     },
 ];
 
-/// Microseconds of the placement that takes longest, in the median of many.
+/// The median time of the slowest placement, in microseconds.
 ///
 /// # Errors
 /// A task that must fit does not.
@@ -72,7 +73,7 @@ pub(super) fn slowest_us() -> Outcome<f64> {
     let mut slowest = 0.0_f64;
     for machine in &MACHINES {
         let (free, topology) = machine.made().map_err(internal)?;
-        // In one place, in one if that can be, and more than any place has.
+        // Required alignment, preferred alignment, and a request too large for any one cache.
         for (align, times, fits) in [("numa", 1, true), ("numa?", 3, true), ("cache", 9, false)] {
             let shape = shape(machine.wants * times, align).map_err(internal)?;
             let mut took = Vec::new();

@@ -1,8 +1,8 @@
-//! `mete bench neighbour`: what a task with cores of its own feels of one that burns all others.
+//! `mete bench neighbour`: measures how much a noisy neighbour slows a task with exclusive cores.
 //!
-//! The pinned task does the same piece of work over and over and notes each time. Phases alternate
-//! in one run: alone, and beside a shared task with as many busy threads as the machine has CPUs.
-//! Both tasks are real ones, with everything that an agent has in force for them.
+//! The pinned task repeats a fixed piece of work and records each duration. Phases alternate
+//! between running it alone and next to a shared task with one busy thread per CPU. Both are real
+//! tasks with the isolation that an agent applies.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -19,7 +19,7 @@ use crate::args::bench::Neighbour;
 use crate::bench::{Figures, decimal, percentile, usage};
 use crate::cli::support::error::{CliError, Outcome};
 
-/// What this program is told first when it is one of the two tasks.
+/// The first argument that makes this binary run as one of the two tasks.
 pub const WORK: &str = "__work";
 
 /// How long one phase lasts.
@@ -32,7 +32,7 @@ const TIMES: &str = "times";
 /// Steps of one piece of work: a millisecond or a few.
 const STEPS: u32 = 1_000_000;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// There is one core only, or a part that failed.
@@ -43,7 +43,7 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
     }
     let machine = discover(&Roots::default(), &std::env::temp_dir());
     let machine = machine.map_err(|error| CliError::new(Code::File, error.to_string()))?;
-    // The last one: whatever a machine does for itself it does on the first.
+    // Take the last core, since the host's own work tends to run on the first.
     let own = machine.cores.last().map(|core| core.siblings.clone());
     let own = own.unwrap_or_default();
     let others = machine.cores.len().saturating_sub(own.len());
@@ -59,9 +59,9 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
 /// Time that a task which was ready to run did not run.
 #[derive(Clone, Copy, Debug, Default)]
 struct Lost {
-    /// Others had its core, nanoseconds. This is what an agent answers for.
+    /// Run queue wait in nanoseconds, which is what the agent's isolation should prevent.
     waited_ns: u64,
-    /// Below a virtual machine others had it, hundredths of a second.
+    /// Hypervisor steal time in hundredths of a second.
     stolen: u64,
 }
 
@@ -150,7 +150,7 @@ async fn pinned(side: &mut Side, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, 
     Ok((times, lost))
 }
 
-/// Starts the task that burns what it gets.
+/// Starts the noisy neighbour.
 async fn burn(side: &mut Side, name: &str, threads: usize) -> Outcome<Launch> {
     let launch = launch(side, name, &["burn", &threads.to_string()])?;
     side.runtime.prepare(launch.clone());
@@ -226,7 +226,7 @@ fn times() -> String {
     while Instant::now() < until {
         let begun = Instant::now();
         piece();
-        // A text takes everything.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(times, "{}", begun.elapsed().as_nanos());
     }
     let after = lost();

@@ -1,6 +1,6 @@
-//! The reference for starts: the same command as an OCI container, which `runc` makes, runs and
-//! removes by hand, without a daemon. Like a task of ours it has processes, mounts and named memory
-//! of its own, control groups with a limit of memory, and no device nodes but the common ones.
+//! The `runc` baseline: runs the same command as an OCI container, without a daemon. Like a mete
+//! task it gets PID, mount and IPC namespaces, a cgroup with a memory limit, and only the standard
+//! device nodes.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ use super::bare::blocking;
 use super::side::{MEMORY, ms};
 use crate::cli::support::error::Outcome;
 
-/// The longest reason in a table.
+/// Maximum length of a reason in the results.
 const LONGEST: usize = 120;
 
-/// A bundle, and where its containers are noted.
+/// An OCI bundle and `runc`'s state directory.
 #[derive(Debug)]
 pub(super) struct Oci(Arc<Bundle>);
 
 #[derive(Debug)]
 struct Bundle {
-    /// Unlike any other on this machine.
+    /// Unique on this machine.
     name: String,
     bundle: PathBuf,
     records: PathBuf,
@@ -51,11 +51,10 @@ impl Oci {
         made.map(|bundle| Self(Arc::new(bundle)))
     }
 
-    /// Milliseconds until the command in a container says its first word; the container is gone
-    /// afterwards.
+    /// Milliseconds until the container's first output. The container is removed afterwards.
     ///
     /// # Errors
-    /// What `runc` says.
+    /// `runc` failed.
     pub(super) async fn start(&self) -> Outcome<f64> {
         let bundle = Arc::clone(&self.0);
         blocking(move || bundle.start()).await
@@ -64,7 +63,7 @@ impl Oci {
     /// Containers a second: so many at once, until the last is gone.
     ///
     /// # Errors
-    /// What `runc` says.
+    /// `runc` failed.
     pub(super) async fn rate(&self, count: u32) -> Outcome<f64> {
         let bundle = Arc::clone(&self.0);
         blocking(move || {

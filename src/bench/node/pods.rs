@@ -1,5 +1,5 @@
-//! Containers a second: those of an agent beside the same ones that `crictl` makes by hand, with
-//! the same containerd. A container counts when it runs; it is cleared away outside of the time.
+//! Container start throughput of an agent, compared with `crictl` on the same containerd. A
+//! container counts when it runs; its removal is not timed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -20,13 +20,13 @@ use super::side::{Side, ms};
 use crate::bench::{Figures, decimal};
 use crate::cli::support::error::{CliError, Outcome};
 
-/// So many begin at once, one number after the other.
+/// The levels of concurrency that are measured.
 const AT_ONCE: [u32; 3] = [1, 4, 16];
 
 /// Runs until it is ended.
 const COMMAND: [&str; 2] = ["sleep", "1000"];
 
-/// Adds both rates for each number, and why there is none.
+/// Adds both rates for each level of concurrency, or the reason why one was not measured.
 ///
 /// # Errors
 /// A container that does not start, or does not end.
@@ -186,7 +186,7 @@ impl ByHand {
     /// Containers a second, so many at once.
     ///
     /// # Errors
-    /// What `crictl` says.
+    /// `crictl` failed.
     pub(in crate::bench) async fn rate(&self, count: u32) -> Outcome<f64> {
         let by_hand = self.clone();
         blocking(move || {
@@ -214,7 +214,7 @@ impl ByHand {
         .await
     }
 
-    /// Writes what a sandbox and its container are to be.
+    /// Writes the configuration files of a sandbox and its container.
     fn describe(&self, count: u32, at: u32) -> std::io::Result<(String, String)> {
         let name = format!("{}-{count}-{at}", self.label);
         let write = |what: &str, value: serde_json::Value| {

@@ -1,5 +1,5 @@
-//! An agent's node side without a master, for benches: everything that a task's start goes through
-//! on its node.
+//! The agent's task start path without a master, for benchmarks: checkpoint, isolation and process
+//! runtime.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::bench::{Figures, Home};
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Longest wait for anything.
+/// Timeout for any wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Limit of each task's memory, bytes.
@@ -38,7 +38,7 @@ pub(super) struct Side {
 /// How long a number of starts took, in milliseconds since the order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Took {
-    /// Until the last one was told as running.
+    /// Until the last one was reported as running.
     pub(super) started: f64,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-/// Measures with a node of its own, adds its conditions to the figures, and clears it away.
+/// Runs `measure` on a temporary node and adds the node's conditions to the results.
 ///
 /// # Errors
 /// It cannot be made, or what the measuring failed with.
@@ -86,7 +86,7 @@ impl Side {
         let (checkpoint, _fresh) = Checkpoint::open(home, Uuid::nil(), Uuid::new_v4())
             .map_err(|error| failed("open a checkpoint in", home, &error))?;
         let mut config = ProcessConfig::new(records.to_owned(), Uuid::nil().to_string());
-        // As an agent has it that nobody has told otherwise.
+        // The agent's default.
         config.own_view = view::enforcement(View::Own).level == EnforcementLevel::Enforced;
         let handle = tokio::runtime::Handle::current();
         let (runtime, events) = ProcessRuntime::new(config, Arc::clone(&isolation), handle)
@@ -152,7 +152,7 @@ impl Side {
     /// Starts all of them; returns when all have ended well and nothing of them is left.
     ///
     /// # Errors
-    /// One that failed, or that is not heard of.
+    /// A task failed or timed out.
     pub(super) async fn start(&mut self, launches: Vec<Launch>) -> Outcome<Took> {
         let (mut to_start, mut to_end) = (launches.len(), launches.len());
         let begun = Instant::now();
@@ -184,10 +184,10 @@ impl Side {
         Ok(took)
     }
 
-    /// The next word of any task.
+    /// The next runtime event.
     ///
     /// # Errors
-    /// None comes.
+    /// `TIMED_OUT`.
     pub(super) async fn event(&mut self) -> Outcome<RuntimeEvent> {
         let late = || {
             let sentence = format!("waited {}s for a task of this node", PATIENCE.as_secs());
@@ -198,7 +198,7 @@ impl Side {
     }
 }
 
-/// Says how a task ended that did not do what it was to do.
+/// Fails unless the task exited with code 0.
 pub(super) fn ended_well(ended: &Ended) -> Outcome {
     if ended.ending == Ending::Code(0) {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Clients that list everything once a second. They are a process of their own that gives way to
-//! all others: as threads they would share the locks of their memory with whoever holds the clock.
+//! Clients that list everything once a second. They run in a separate low-priority process, because
+//! as threads they would contend for allocator locks with the measuring code.
 
 use std::ffi::OsString;
 use std::io::{Read as _, Write as _};
@@ -39,8 +39,7 @@ const LIST: &str = "/mete.admin.v1.AdminService/List";
 /// Between two readings of everything.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// A page, read no further than to know how long it is and how it goes on. What it costs to read
-/// every field is the reader's, who has a machine of his own.
+/// A page whose rows stay undecoded. A real reader would decode them on its own machine.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Page {
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -71,7 +70,7 @@ impl Readers {
         self.0.id()
     }
 
-    /// Ends them; gives the rows that they have read.
+    /// Ends them; returns the rows that they have read.
     pub(super) async fn end(self) -> Outcome<u64> {
         let said = self
             .0
@@ -84,7 +83,7 @@ impl Readers {
     }
 }
 
-/// Is that process: reads until its input ends, and prints how many rows that were.
+/// Entry point of the readers' process: reads until stdin closes, then prints the row count.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mut words = arguments.filter_map(|word| word.into_string().ok());
     let master = words.next();

@@ -1,4 +1,4 @@
-//! How evenly heartbeats come, as frameworks hear them that do nothing else.
+//! Measures the jitter of the master's heartbeats as idle frameworks receive them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tonic::Streaming;
 use crate::cli::support::client::Cluster;
 use crate::cli::support::error::Outcome;
 
-/// So many frameworks, begun so far apart, are sent fifty heartbeats a second.
+/// This many frameworks, started at this interval, receive 50 heartbeats a second in total.
 const FRAMEWORKS: u32 = 150;
 const APART: Duration = Duration::from_millis(20);
 

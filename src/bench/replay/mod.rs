@@ -1,9 +1,9 @@
-//! `mete bench replay`: a real GPU cluster in virtual time, through the real master, allocator and
-//! SDK; the ledger's invariants are checked after every step.
+//! `mete bench replay`: replays the trace of a real GPU cluster in virtual time through the real
+//! master, allocator and SDK, and checks the state's invariants after every step.
 //!
-//! `fill`: all pods in file order, none ends; how much of the cluster is granted in the end, and
-//! how broken up the rest is, beside first fit and best fit.
-//! `live`: pods come and go, on a sample of the nodes, with time compressed.
+//! - `fill` submits all pods in file order and ends none. It compares the final allocation and
+//!   fragmentation with first fit and best fit.
+//! - `live` starts and ends pods on a sample of the nodes, with time compressed.
 
 mod plain;
 mod player;
@@ -29,7 +29,7 @@ use crate::cli::support::error::{CliError, Outcome};
 /// Pods declared together in `fill`: one step.
 const STEP: usize = 16;
 
-/// GPUs of the sample in `live`, when not said.
+/// Default number of GPUs in the sample for `live`.
 const SAMPLE: u32 = 80;
 
 /// In `live` so many seconds of the trace are one millisecond of virtual time.
@@ -38,13 +38,13 @@ const SECONDS_PER_MS: u64 = 10;
 /// In `live` no gap between two pods is longer than this.
 const LONGEST_GAP: Duration = Duration::from_secs(5);
 
-/// Looks at the cluster until it is still, at the most; each is 10 ms of virtual time.
+/// Maximum number of polls for the cluster to settle, each 10 ms of virtual time.
 const MOST_LOOKS: u32 = 3_000;
 
 /// Runs a replay on a thread and a clock of its own.
 ///
 /// # Errors
-/// A file that cannot be read, or a promise that was not kept.
+/// A file cannot be read, or a check failed.
 pub fn run(flags: &Replay) -> Outcome<Figures> {
     let flags = flags.clone();
     let played = std::thread::spawn(move || {

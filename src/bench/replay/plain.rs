@@ -1,4 +1,4 @@
-//! The same tasks placed the plain way, and how broken up the free GPUs are then.
+//! First-fit and best-fit baselines for the replay, and its measure of GPU fragmentation.
 
 use serde_json::{Value, json};
 
@@ -72,7 +72,7 @@ impl Room {
     }
 }
 
-/// Places all tasks in their order; gives how many found room.
+/// Places all tasks in their order; returns how many found room.
 pub(super) fn fill(rooms: &mut [Room], pods: &[Pod], policy: Policy) -> usize {
     let mut placed = 0;
     for pod in pods {
@@ -93,8 +93,8 @@ pub(super) fn fill(rooms: &mut [Room], pods: &[Pod], policy: Policy) -> usize {
     placed
 }
 
-/// The part of the free GPUs that a task of these, any one of those with GPUs, cannot use: the node
-/// has too little of something else, or the GPU too little left.
+/// The share of free GPU capacity that a GPU task cannot use, averaged over these tasks, because
+/// the node lacks another resource or the GPU has too little left.
 pub(super) fn fragmentation(rooms: &[Room], pods: &[Pod]) -> Value {
     let free: u64 = rooms.iter().map(Room::free_gpus).sum();
     let (mut lost, mut tasks) = (0, 0);
@@ -105,7 +105,7 @@ pub(super) fn fragmentation(rooms: &[Room], pods: &[Pod]) -> Value {
     rate(float(lost), float(free * tasks))
 }
 
-/// What a plain policy makes of the empty cluster, beside the GPUs that were granted here.
+/// The results of a baseline policy on the empty cluster, compared with mete's `granted` GPUs.
 pub(super) fn told(nodes: &[Node], pods: &[Pod], policy: Policy, granted: u64) -> Value {
     let mut rooms: Vec<Room> = nodes.iter().map(Room::of).collect();
     let free = |rooms: &[Room]| rooms.iter().map(Room::free_gpus).sum::<u64>();

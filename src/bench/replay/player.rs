@@ -1,4 +1,4 @@
-//! One framework of the replay: declares pods as claims, launches what it is offered.
+//! A framework for the replay: declares a claim for each pod and launches it when offered.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! The two files of the trace, read strictly: a line that is not understood is named.
+//! Strict parser for the trace's two CSV files, nodes and pods. Errors name the line.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub(super) struct Node {
 impl Node {
     /// As a node of the test broker.
     pub(super) fn describe(&self, built: NodeBuilder) -> NodeBuilder {
-        // No time at all: a task whose pod says nothing runs until it is killed.
+        // A zero run time makes a task without its own run time run until it is killed.
         let built = built
             .cpus(self.cpus)
             .memory(self.memory)

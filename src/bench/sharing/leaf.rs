@@ -1,4 +1,5 @@
-//! The framework of one role: asks for each of its jobs at its time, and says when it has run.
+//! The framework of one role in the sharing benchmark: submits each job on schedule and reports
+//! when it ran.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ pub(super) struct Leaf {
     role: usize,
     with_racks: bool,
     jobs: Vec<Open>,
-    /// Those before it were asked for.
+    /// Index of the next job to submit.
     next: usize,
     began: Arc<OnceLock<Instant>>,
     tell: Sender<Done>,
@@ -135,7 +136,7 @@ impl Framework for Leaf {
             let ended = now;
             let ran = Some(Ran { started, ended }).filter(|_| !open.is_evicted);
             let role = self.role;
-            // Nobody listens any more when the bench has given up.
+            // The receiver is gone if the benchmark has timed out.
             let _ = self.tell.send(Done { role, number, ran }).await;
         }
         Ok(())

@@ -1,9 +1,9 @@
-//! The load by which Kueue guards its own speed, in real time: 30 roles under five parents, each
-//! with a framework of its own that asks for 500 tasks of three sizes within a minute.
+//! Kueue's performance-test workload, in real time: 30 roles under five parents, each with a
+//! framework that submits 500 tasks of three sizes within a minute.
 //!
-//! A parent has 120 CPUs and lends nothing to the others; each of its six roles owns 20 of them and
-//! lends what it does not use. All work takes all CPUs 66 s. The plain schedulers beside it have no
-//! delays at all: they are what the same load takes at best.
+//! A parent has 120 CPUs and lends nothing to other parents. Each of its six roles is guaranteed 20
+//! and lends what it does not use. The work needs all CPUs for 66 s. The baseline schedulers have
+//! no latency, so they show the best possible times.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -48,7 +48,7 @@ const RACK: u32 = 64;
 /// Between two looks whether tasks are to be asked for.
 const TICK: Duration = Duration::from_millis(10);
 
-/// When nothing has ended for so long, what is left never will.
+/// The benchmark gives up when no job has ended for this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Tasks of one size; the size's number is their priority.
@@ -140,10 +140,10 @@ pub(super) fn claim(number: usize, job: &Job, with_racks: bool) -> Claim {
     claim.together(members).in_one(rack)
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A part that failed.
+/// A component failed.
 pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     let home = Home::make()?;
     let masters = Masters::start(&home.0, 1).await?;
@@ -244,8 +244,7 @@ fn in_a_rack(number: u32) -> Inventory {
     node
 }
 
-/// Lets all frameworks ask for their tasks and run them; gives when each ran, role by role, and how
-/// many did not end by themselves.
+/// Runs all frameworks. Returns when each job ran, role by role, and how many were evicted.
 async fn play(
     masters: &Masters,
     jobs: &[Vec<Job>],

@@ -1,7 +1,8 @@
-//! Many roles that share one cluster under quota, beside the same work under plain schedulers.
+//! Benchmarks of many roles that share a cluster under quota, compared with simple baseline
+//! schedulers.
 //!
-//! Usually a made-up load in real time, through the real master and the SDK; with `--trace` the
-//! jobs of a real cluster in virtual time.
+//! By default a synthetic load runs in real time through the real master and the SDK. With
+//! `--trace`, the jobs of a real cluster run in virtual time.
 
 mod leaf;
 mod load;
@@ -14,7 +15,7 @@ use super::Figures;
 use crate::args::bench::Sharing;
 use crate::cli::support::error::Outcome;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// A trace that cannot be read, or a part that failed.

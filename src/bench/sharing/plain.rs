@@ -1,5 +1,5 @@
-//! The same jobs under schedulers written the plain way, and what a schedule was like: what roles
-//! are compared with.
+//! Baseline schedulers (static partitions, FIFO, first fit and fair share) as a discrete-event
+//! simulation, and the metrics by which schedules are compared.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -17,7 +17,7 @@ pub(super) struct Job {
     pub(super) width: u64,
     /// For how long, in milliseconds.
     pub(super) runs: u64,
-    /// For how long it says, in milliseconds.
+    /// Its declared run time, in milliseconds.
     pub(super) expected: u64,
     /// Higher first.
     pub(super) priority: i32,
@@ -37,7 +37,7 @@ pub(super) struct Ran {
 pub(super) enum Policy {
     /// Each role has what it owns, and nothing else.
     Partitions,
-    /// One queue; who does not fit holds up all others.
+    /// One queue, in which a job that does not fit blocks all later ones.
     Fifo,
     /// One queue; the first that fits starts.
     FirstFit,
@@ -125,14 +125,13 @@ pub(super) struct Summary {
     pub(super) useful: f64,
     /// How much longer than it runs a job took, in the mean: waiting, and work that was lost.
     pub(super) wait: f64,
-    /// From asking to the start, of jobs that fit into what their role owns and does not use:
-    /// in the mean, and what 99 of 100 stay below.
+    /// Wait of the jobs that fit their role's unused guarantee: mean and 99th percentile.
     pub(super) owned_wait: (f64, f64),
     /// Jobs that did not run to their end.
     pub(super) never_ran: usize,
 }
 
-/// Looks at a schedule.
+/// Computes a schedule's metrics.
 pub(super) fn summary(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Summary {
     let done = || {
         jobs.iter()
@@ -168,8 +167,8 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / float(values.len() as u64).max(1.0)
 }
 
-/// A job is owned if it fits, when it is asked for, beside all that its role has asked for before
-/// and that is not done yet. One that never ran is not told here.
+/// Waits of the jobs that, at submission, fit their role's guarantee together with its earlier
+/// unfinished jobs. Jobs that never ran are omitted.
 fn owned_waits(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..jobs.len()).collect();
     order.sort_by_key(|job| jobs[*job].at);

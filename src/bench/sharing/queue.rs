@@ -1,7 +1,7 @@
-//! One queue on one cluster, as batch systems are usually compared: the jobs of a real cluster
-//! through the real master in virtual time, beside first come first served and EASY backfill.
+//! `mete bench swf`: runs a real cluster's job trace through the real master in virtual time, and
+//! compares it with first come, first served and EASY backfill.
 //!
-//! All jobs are of one role, so that nothing but order and holes makes a difference.
+//! All jobs belong to one role, so only ordering and backfill affect the result.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,14 +20,13 @@ use crate::cli::support::print::{Listing, Row};
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;
 
-/// Shorter jobs count as this long where waiting is compared with running, in seconds.
+/// The minimum run time for bounded slowdown, in seconds.
 const BOUND: f64 = 10.0;
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A file that is not understood, jobs that are all too wide, or a master that does not come to
-/// rest.
+/// The file is invalid, no job fits the cluster, or the master does not settle.
 pub fn run(path: &Path, processors: u64) -> Outcome<Listing> {
     let mut trace = swf::read(path, SPEED)?;
     let all = trace.jobs.len();
@@ -75,7 +74,7 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Listing> {
 
 /// The same jobs through the real master.
 fn own(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Ran>>> {
-    // What is not done long after the slowest of the others is told as never run.
+    // A job that is unfinished long after the slowest baseline counts as never run.
     let until = Span(last.saturating_add(last / 4));
     let mut seen = Seen::new(trace.jobs.len());
     let scenario = scenario(trace, processors, &[processors], until, Some(Span::ZERO));
@@ -114,7 +113,7 @@ impl Machine<'_> {
         }
     }
 
-    /// When there is surely room for so many, and what is left beside them then.
+    /// The time by which `width` processors are certainly free, and how many more are free then.
     fn room_for(&self, width: u64) -> (u64, u64) {
         let mut room = self.free;
         for (at, job) in &self.promised {
@@ -127,8 +126,8 @@ impl Machine<'_> {
     }
 }
 
-/// EASY: who came first has a time at which he surely starts; whoever can start before and does not
-/// put that off does.
+/// EASY backfill: the first waiting job gets a reservation, and later jobs may start early if they
+/// do not delay it.
 fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Ran>> {
     let mut machine = Machine {
         jobs,
@@ -286,7 +285,7 @@ mod tests {
             .iter()
             .map(|row| row.facts["wait_mean_s"].as_f64().expect("a number"))
             .collect();
-        // A look of the master at its clock is a minute of the trace.
+        // One timer check of the master spans a minute of the trace.
         assert!((waits[0] - waits[1]).abs() < 180.0, "{waits:?}");
         assert!(waits[1] < waits[2], "{waits:?}");
     }

@@ -1,5 +1,4 @@
-//! Jobs of a real cluster in the Standard Workload Format, read strictly: a line that is not
-//! understood is named.
+//! Strict parser for job traces in the Standard Workload Format. Errors name the line.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,7 +43,7 @@ impl Trace {
         let (mut sum, mut given) = (0, 0);
         let parts = work.into_iter().map(|work| {
             sum += work;
-            // Of sums, so that all parts together are the whole whatever is rounded.
+            // Round the running sum, so that the parts add up to the whole.
             let upto = sum * u128::from(processors) / whole;
             let upto = u64::try_from(upto).unwrap_or(processors);
             upto - std::mem::replace(&mut given, upto)

@@ -1,8 +1,8 @@
-//! Jobs of a real cluster through the real master in virtual time, beside plain schedulers.
+//! Runs a real cluster's job trace through the real master in virtual time, and compares it with
+//! the baseline schedulers.
 //!
-//! The cluster is as large as the widest job. Each user is a role that owns a part of it in
-//! proportion to the work that it asks for in all; it borrows the rest, and gives it back. A job
-//! that was taken back begins again from nothing.
+//! The cluster is as large as the widest job. Each user is a role whose guarantee is proportional
+//! to its total work and that may borrow the rest. A preempted job restarts from the beginning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,10 +24,10 @@ const SPEED: u64 = 60;
 /// Processors of a node.
 const NODE: u64 = 8;
 
-/// Notice before somebody has to give back: ten minutes of the trace.
+/// The preemption grace period: ten minutes of the trace.
 const GRACE: Span = Span::seconds(10);
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// A file that is not understood, or a master that did not come to rest.
@@ -41,7 +41,7 @@ pub(super) fn run(path: &Path) -> Outcome<Figures> {
         until = until.max(last_end(&ran));
         (name, summary(&trace.jobs, &owned, &ran))
     });
-    // What is not done long after the slowest of them is told as never run.
+    // A job that is unfinished long after the slowest baseline counts as never run.
     let until = Span(until.saturating_add(until / 4));
     let mut seen = Seen::new(trace.jobs.len());
     let scenario = scenario(&trace, processors, &owned, until, None);
@@ -68,7 +68,7 @@ pub(super) fn last_end(ran: &[Option<Ran>]) -> u64 {
     ends.max().unwrap_or(0)
 }
 
-/// In minutes of the trace; of another schedule also how many times longer one waited there.
+/// A schedule's metrics in minutes of the trace. A baseline also gets its waits relative to mete's.
 fn told(summary: &Summary, own: Option<&Summary>) -> Value {
     let minutes = |virtual_ms: f64| decimal(virtual_ms / 60_000.0 * super::super::float(SPEED));
     let (owned, owned_p99) = summary.owned_wait;
@@ -86,7 +86,7 @@ fn told(summary: &Summary, own: Option<&Summary>) -> Value {
     told
 }
 
-/// The cluster, its roles, and all jobs at their times. Room is kept for a job that has waited for
+/// Builds the cluster, its roles and all jobs. A job gets a backfill reservation after waiting for
 /// `reserve`.
 pub(super) fn scenario(
     trace: &Trace,
@@ -164,7 +164,7 @@ fn work(number: usize, job: &Job, role: &str, reserve: Option<Span>) -> Option<W
 /// What was seen of each job.
 pub(super) struct Seen {
     jobs: Vec<Fate>,
-    /// Jobs that had to make room, by what for.
+    /// Preempted jobs, by ticket.
     evicted: BTreeSet<(TicketId, ClaimId)>,
 }
 

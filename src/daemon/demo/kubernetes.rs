@@ -1,8 +1,8 @@
-//! `mete demo --kubernetes`: pods of a real control plane and batch jobs on the same agents. What
-//! one side does not use the other works with, and it comes back when its owner asks.
+//! `mete demo --kubernetes`: pods from a real control plane and batch jobs share the same agents.
+//! Pods borrow batch's idle guarantee and are preempted when batch needs it.
 //!
-//! Every line is said when it has happened, and not otherwise. What people would type is carried
-//! out as they would: by kubectl and by this very program.
+//! Each line is printed only after the event that it describes. The commands that list nodes, pods
+//! and usage really run, through kubectl or this binary.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -31,22 +31,22 @@ use crate::plane::control::ControlPlane;
 use crate::plane::programs::Programs;
 use crate::plane::{Home, own_address};
 
-/// Who is charged for pods.
+/// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
-/// Longest time of the whole story.
+/// Timeout for the whole demo.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// What a pod that is asked to leave may take beyond the grace: its own end, and the next start.
+/// Time allowed beyond the grace period for a pod to stop and the next task to start.
 const HEADROOM: Duration = Duration::from_secs(20);
 
-/// The network of its pods, `10.N.0.0/16`.
+/// `N` in the pod network `10.N.0.0/16`.
 const NETWORK: u8 = 203;
 
-/// Plays the story on so many agents.
+/// Runs the demo with `nodes` agents.
 ///
 /// # Errors
-/// Something is missing here, a part that failed, or a promise that was not kept.
+/// A prerequisite is missing, or a component or one of the demo's checks failed.
 pub async fn run(nodes: u32) -> Outcome {
     containers::check()?;
     let programs = Programs::find(&[])?;
@@ -105,7 +105,7 @@ fn config(master: &str, kubeconfig: &Path) -> Config {
     config
 }
 
-/// What people see when they type this.
+/// Runs a `mete` command and prints it with its output.
 async fn mete(address: &str, arguments: &[&str]) -> Outcome {
     let failed = |error: std::io::Error| CliError::new(Code::ExecFailed, error.to_string());
     let own = std::env::current_exe().map_err(failed)?;
@@ -139,7 +139,7 @@ async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
     plane.kubectl(&scale).await.map(drop)
 }
 
-/// A Deployment of pods that each want one part of the cluster.
+/// Creates a Deployment whose pods each request one slot.
 async fn deploy(plane: &ControlPlane, parts: Parts, count: u32) -> Outcome {
     let asks = json!({ "cpu": format!("{}m", parts.milli), "memory": "16Mi" });
     let labels = json!({ "app": "web" });
@@ -181,7 +181,7 @@ async fn submit(cluster: &Cluster, parts: Parts, count: u32) -> Outcome<String> 
     Ok(answer.into_inner().job)
 }
 
-/// The name of a pod that waits.
+/// The name of a pending pod, if there is one.
 async fn waiting(plane: &ControlPlane) -> Outcome<Option<String>> {
     let asked = [
         "get",
@@ -197,7 +197,7 @@ async fn waiting(plane: &ControlPlane) -> Outcome<Option<String>> {
 }
 
 async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome {
-    // A pod takes more of a start than a process: fewer of them, each twice as large.
+    // Pods start more slowly than processes, so use half as many at twice the size.
     let all = parts(cluster).await?;
     let parts = Parts {
         all: all.all / 2,

@@ -1,7 +1,7 @@
-//! The part of the demo about quota: what one role does not use another works with, and it comes
-//! back when its owner asks.
+//! The quota part of the demo: one role borrows another's idle guarantee and is preempted when the
+//! owner needs it.
 //!
-//! Every line is said when it has happened, and not otherwise.
+//! Each line is printed only after the event that it describes.
 
 use std::time::Duration;
 
@@ -19,30 +19,30 @@ use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch;
 
-/// A node is told about in so many equal parts, whatever its size.
+/// The smallest node is divided into this many equal slots, whatever its size.
 const PARTS: u64 = 10;
 
-/// How long a borrower may work on.
+/// Grace period of a preempted task.
 pub(super) const GRACE: Span = Span::seconds(2);
 
-/// Nothing more may happen for so long when everybody has what he owns.
+/// How long usage must stay unchanged once each role has its guarantee.
 const STILL: Duration = Duration::from_millis(1_500);
 
-/// The cluster in equal parts.
+/// The cluster's CPUs, divided into equal slots of one task each.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parts {
-    /// How many tasks of one part there is room for.
+    /// Number of slots in the cluster.
     pub(super) all: u32,
-    /// Of which each role owns so many.
+    /// Number of slots guaranteed to each role.
     pub(super) owned: u32,
-    /// One of them in milli-CPU.
+    /// Size of a slot in milli-CPU.
     pub(super) milli: u64,
 }
 
-/// Plays it.
+/// Runs this part of the demo.
 ///
 /// # Errors
-/// What was not as it was promised.
+/// A call or a check failed.
 pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     let parts = parts(cluster).await?;
     let Parts { all, owned, .. } = parts;
@@ -180,7 +180,7 @@ pub(super) async fn cancel(cluster: &Cluster, job: String) -> Outcome {
     Ok(())
 }
 
-/// The CPUs of a role.
+/// A role's CPU quota and usage.
 pub(super) async fn numbers(cluster: &Cluster, role: &str) -> Outcome<RoleNumbers> {
     let (_, objects) = cluster.list(Kind::Role, Filter::default()).await?;
     let mut roles = objects
@@ -214,7 +214,7 @@ pub(super) async fn open_ticket(cluster: &Cluster) -> Outcome<Option<Ticket>> {
     Ok(tickets.into_iter().find(|ticket| ticket.ended_ms == 0))
 }
 
-/// What has become of each task that a ticket asked to make room, and did not let go again.
+/// The outcome of each victim of a ticket, except those that were spared.
 pub(super) fn ends(ticket: &Ticket) -> Vec<&str> {
     let victims = ticket.places.iter().flat_map(|place| &place.victims);
     let ends = victims.map(|victim| victim.end.as_str());

@@ -1,7 +1,8 @@
-//! The scenario file: TOML, read whole, every mistake named with its line and column.
+//! Parser for scenario files and role files in TOML. It reports every error with its line and
+//! column.
 //!
-//! The top of the file is the cluster as it begins; each `[[then]]` is what happens later. Amounts,
-//! times and properties of roles are written as on the command line, and read by the same readers.
+//! The top level of a scenario describes the initial cluster, and each `[[then]]` a later step.
+//! Amounts, times and role properties use the command line's syntax and parsers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +21,13 @@ use crate::cli::support::text_file::{Mistakes, plain};
 /// The only schema there is.
 const SCHEMA: &str = "mete.scenario/v1";
 
-/// The longest history.
+/// The maximum length of a scenario.
 const LONGEST: Span = Span::days(7);
 
-/// How long a scenario is watched after its last moment, when it does not say.
+/// How long a scenario runs after its last step if `until` is not set.
 const USUAL_REST: Span = Span::minutes(2);
 
-/// What a moment may hold, the first one and those later on.
+/// Keys of the top level and of a `[[then]]` step.
 const MOMENT: [&str; 16] = [
     "schema", "about", "until", "then", "at", "nodes", "roles", "root", "claims", "finish",
     "withdraw", "stop", "lose", "return", "remove", "expect",
@@ -54,10 +55,10 @@ const ROLE: [&str; 16] = [
 /// A value with its place in the file.
 pub(super) type Value<'a> = Spanned<DeValue<'a>>;
 
-/// What a file says.
+/// A parsed scenario file.
 #[derive(Debug, Default)]
 pub(super) struct File {
-    /// What it shows, for people.
+    /// The description.
     pub about: String,
     /// The cluster and its history.
     pub scenario: Scenario,
@@ -68,7 +69,7 @@ pub(super) struct File {
 /// Reads a file.
 ///
 /// # Errors
-/// All that is wrong, each with its line and column, and what would be right.
+/// All errors, each with its line and column.
 pub(super) fn read(text: &str) -> Result<File, Vec<String>> {
     let mut reader = Reader::of(text);
     let document = reader.mistakes.document();
@@ -110,7 +111,7 @@ pub(super) fn read_tree(text: &str) -> Result<Change, Vec<String>> {
     }
 }
 
-/// Reads on after each mistake.
+/// A parser that collects errors and continues.
 pub(super) struct Reader<'a> {
     pub(super) mistakes: Mistakes<'a>,
     file: File,
@@ -173,8 +174,8 @@ impl Reader<'_> {
         self.mistakes.say(value.span().start, what);
     }
 
-    /// Hands over each key of a table with its value; `take` says what is wrong with it, and gives
-    /// false for a key that it does not know.
+    /// Calls `take` for each key of a table, in file order. `take` returns false for an unknown
+    /// key.
     pub(super) fn keys(
         &mut self,
         table: &DeTable<'_>,
@@ -198,7 +199,7 @@ impl Reader<'_> {
         let mut deeds = Deeds::default();
         let mut wanted = Vec::new();
         let mut has_time = is_first;
-        // Names first: claims may stand above the roles that they name.
+        // Nodes and roles first, since a claim may precede the role that it names.
         self.keys(table, &[], |reader, key, value| {
             match key {
                 "nodes" => node::read_all(reader, value, &mut deeds.nodes)?,
@@ -330,7 +331,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Notes the name of nodes.
+    /// Registers a group of nodes.
     pub(super) fn new_nodes(&mut self, name: &str, nodes: Vec<String>) -> Result<(), String> {
         if self.nodes.contains_key(name) {
             return Err(format!("there are nodes of the name '{name}' already"));
@@ -344,7 +345,7 @@ impl Reader<'_> {
         self.claims.insert(claim.clone());
     }
 
-    /// A claim that stands above.
+    /// Resolves a claim that was defined earlier.
     pub(super) fn known_claim(&self, name: &str) -> Result<ClaimId, String> {
         let claim = ClaimId::new(name).map_err(|bad| bad.to_string())?;
         if self.claims.contains(&claim) {
@@ -354,7 +355,7 @@ impl Reader<'_> {
         Err(unknown("claim", name, &known.collect::<Vec<_>>()))
     }
 
-    /// A role that stands in the file.
+    /// Resolves a role that the file defines.
     pub(super) fn known_role(&self, name: &str) -> Result<RolePath, String> {
         let role = RolePath::new(name).map_err(|bad| bad.to_string())?;
         if self.roles.contains(&role) {
@@ -369,7 +370,7 @@ impl Reader<'_> {
         names.map(|name| self.known_claim(&name)).collect()
     }
 
-    /// Nodes by their own names, or by the name that all of them have in the file.
+    /// Resolves node names and group names.
     fn known_nodes(&self, value: &Value<'_>) -> Result<Vec<String>, String> {
         let mut nodes = Vec::new();
         for name in names(value)? {
@@ -400,8 +401,8 @@ impl Deeds {
         self.others.extend(nodes.into_iter().map(what));
     }
 
-    /// Nodes come before the roles that are promised something of them, and claims are the last:
-    /// they find everything as the moment leaves it.
+    /// Nodes come first, since guarantees depend on their capacity. Claims come last, so that they
+    /// see the step's other changes.
     fn in_order(self) -> Vec<Deed> {
         let mut deeds = self.nodes;
         if self.roles != Change::default() {
@@ -418,7 +419,7 @@ impl Deeds {
     }
 }
 
-/// Keys and values as they stand in the file.
+/// A table's entries in file order.
 pub(super) fn in_order<'a, 'b>(table: &'a DeTable<'b>) -> Vec<(&'a str, &'a Value<'b>)> {
     let mut all: Vec<_> = table.iter().collect();
     all.sort_by_key(|(key, _)| key.span().start);
@@ -519,7 +520,7 @@ pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
     Ok(span)
 }
 
-/// Yes or no.
+/// A boolean.
 pub(super) fn yes(value: &Value<'_>) -> Result<bool, String> {
     let is = value.get_ref().as_bool();
     is.ok_or_else(|| "it is true or false".to_owned())
@@ -532,7 +533,7 @@ fn names(value: &Value<'_>) -> Result<Vec<String>, String> {
     names.collect()
 }
 
-/// What is not there, and what is.
+/// The error for an unknown name, with suggestions.
 fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     if known.is_empty() {
         return format!("there is no {what} '{name}', and none at all above it");

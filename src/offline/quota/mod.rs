@@ -1,4 +1,5 @@
-//! `mete quota simulate`: what a quota would do, without a cluster.
+//! `mete quota simulate`: runs a quota scenario on a simulated cluster, prints each step and checks
+//! the file's expectations.
 
 mod file;
 mod node;
@@ -19,11 +20,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, Style, out};
 use crate::cli::support::text_file::{self, refusal};
 
-/// Plays a scenario and shows every step of it.
+/// Runs a scenario and prints every step.
 ///
 /// # Errors
-/// `FILE` and `USAGE` for the file, with all its mistakes; `CHECK_FAILED` when something is not as
-/// the file expects it.
+/// `FILE` or `USAGE` for a bad file; `CHECK_FAILED` if an expectation is not met.
 pub fn simulate(path: &Path, style: &Style) -> Outcome {
     let text = text_file::read(path, "scenario")?;
     let shown = path.display().to_string();

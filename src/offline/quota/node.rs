@@ -1,4 +1,4 @@
-//! The nodes of a scenario: `[nodes.big]`.
+//! Parses a scenario's `[nodes.NAME]` tables into node inventories.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ struct Node {
 /// Reads `[nodes.NAME]` tables.
 ///
 /// # Errors
-/// It is no table.
+/// The value is not a table.
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,

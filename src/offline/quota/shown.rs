@@ -1,4 +1,4 @@
-//! A played scenario as people and programs read it.
+//! Renders the steps of a simulated scenario as a table or as JSON.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::cli::support::error::Outcome;
 use crate::cli::support::print::{Format, Listing, Row, Style};
 
-/// Prints all steps: for people a line for each role at each time, for programs an item for each
-/// time.
+/// Prints all steps: in a table one line per role and step, otherwise one item per step.
 pub(super) fn print(steps: &[Step], warnings: Vec<String>, style: &Style) -> Outcome {
     let is_table = matches!(style.format, Format::Table | Format::Wide) && style.fields.is_empty();
     if !is_table {
@@ -62,7 +61,7 @@ fn listing(rows: Vec<Row>, warnings: Vec<String>) -> Listing {
 fn lines(step: &Step) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     let mut line = |role: &str, cells: Vec<String>| {
-        // The time stands once, where its lines begin.
+        // Show the time only in a step's first line.
         let at = if rows.is_empty() {
             when(step.at)
         } else {
@@ -138,7 +137,7 @@ fn happens(step: &Step, role: &RolePath) -> String {
     all.collect::<Vec<String>>().join("; ")
 }
 
-/// How many of those that ended were taken back: `30 of them evicted`.
+/// Counts the preempted tasks by outcome: `30 evicted`.
 fn taken(step: &Step, role: &RolePath) -> Vec<String> {
     let count = |is_handed_back: bool| {
         let reclaimed = step.reclaimed.iter();
@@ -252,7 +251,7 @@ fn by_role(
         .collect()
 }
 
-/// Since the beginning.
+/// Formats a time since the start.
 pub(super) fn when(at: Span) -> String {
     if at == Span::ZERO {
         return "0s".to_owned();
@@ -260,7 +259,7 @@ pub(super) fn when(at: Span) -> String {
     at.to_string()
 }
 
-/// Whole ones as a whole number.
+/// Seconds as a JSON number, an integer where possible.
 fn seconds(at: Span) -> Value {
     if at.0.is_multiple_of(1000) {
         return json!(at.0 / 1000);

@@ -1,8 +1,7 @@
-//! What a scenario expects: `[expect]` after the beginning, `[then.expect]` after what happens
-//! later.
+//! Parses and checks a scenario's expectations: `[expect]` for the initial state and
+//! `[then.expect]` for later steps.
 //!
-//! So a file says what its author had in mind, and a change of the quota, or of mete, that makes it
-//! untrue is found.
+//! They make a scenario a regression test for changes to the quota or to mete.
 
 use mete_model::quota::{Cause, Kind};
 use mete_model::{ClaimId, Code, RolePath};
@@ -24,10 +23,10 @@ const KEYS: [&str; 9] = [
     "refused",
 ];
 
-/// One thing that must hold.
+/// One expectation.
 #[derive(Debug)]
 pub(super) struct Wanted {
-    /// Where it stands in the file.
+    /// Its line in the file.
     line: usize,
     what: What,
 }
@@ -39,9 +38,9 @@ enum What {
     Running(ClaimId, u32),
     /// Why a claim waits; `None` = it does not.
     Waiting(ClaimId, Option<Code>),
-    /// Tasks of a claim that are asked to make room.
+    /// Tasks of a claim that have a preemption notice.
     Asked(ClaimId, u32),
-    /// Tasks that were taken back since the beginning, by one rule or by any.
+    /// Tasks preempted since the start, by one rule or by any.
     Reclaimed(Option<Cause>, u32),
     /// Something was refused with this code.
     Refused(Code),
@@ -70,7 +69,7 @@ impl Word {
 /// Reads an `expect` table.
 ///
 /// # Errors
-/// It is no table.
+/// The value is not a table.
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
@@ -164,7 +163,7 @@ impl Reader<'_> {
     }
 }
 
-/// Everything that is not as the file wants it, each with its line.
+/// Describes each unmet expectation, with its line, and each unexpected refusal.
 #[must_use]
 pub(super) fn unmet(wanted: &[Wanted], step: &Step) -> Vec<String> {
     let unmet = wanted.iter().filter_map(|wanted| {

@@ -1,4 +1,4 @@
-//! The claims of a scenario, and how their tasks behave: `[claims.train]`.
+//! Parses a scenario's `[claims.NAME]` tables: each claim and the behaviour of its tasks.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -45,7 +45,7 @@ const KEYS: [&str; 24] = [
 /// Reads `[claims.NAME]` tables.
 ///
 /// # Errors
-/// It is no table.
+/// The value is not a table.
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
@@ -72,7 +72,7 @@ pub(super) fn read_all(
     Ok(())
 }
 
-/// What a claim may say, before it is put together.
+/// The fields of a claim as parsed, before validation.
 #[derive(Debug, Default)]
 struct Said {
     role: Option<RolePath>,
@@ -182,7 +182,7 @@ impl Said {
         if self.shape.is_zero() {
             return Err("asks for nothing: give cpus, memory or gpus".to_owned());
         }
-        // A wrong role is named already: nothing of this is played then.
+        // An invalid role has already been reported, so this placeholder is never used.
         let role = self.role.or_else(|| RolePath::new("unknown").ok());
         let claim = Claim {
             id,

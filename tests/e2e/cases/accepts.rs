@@ -1,4 +1,4 @@
-//! Accepts that are sent twice, and masters that die just after one.
+//! A run starts at most once when its accept is duplicated or the master dies right after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

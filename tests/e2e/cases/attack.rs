@@ -1,6 +1,7 @@
-//! Bytes that nobody should send, for every RPC that the `.proto` files name.
+//! A fuzzer for every RPC in the `.proto` files.
 //!
-//! Three kinds by turns: noise, messages of plausible form with wild values, and the empty one.
+//! It alternates between random bytes, well-formed messages with extreme values, and the empty
+//! message.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Frameworks that hoard, are replaced, torn down, or lose their master.
+//! Frameworks that hoard offers, are superseded or torn down, or lose their master.
 
 use std::time::{Duration, Instant};
 

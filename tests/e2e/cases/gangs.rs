@@ -1,4 +1,4 @@
-//! Gangs: tasks that start together on several nodes, or wait together and hold nothing.
+//! A gang's tasks start together on several nodes, or all wait without holding resources.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Input that nobody should send.
+//! Malformed input to any RPC crashes no daemon.
 
 use crate::cases::attack::Attack;
 use crate::support::framework::runtime;

@@ -1,4 +1,4 @@
-//! Licences: jobs on different nodes share what no node has.
+//! Jobs on different nodes share cluster-wide licences and wait when none is free.
 
 use crate::cases::job;
 use crate::support::{Site, holds, until};

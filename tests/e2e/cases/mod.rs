@@ -1,8 +1,7 @@
-//! Failures that users of such systems have met, each as one scenario with real processes.
+//! Failures known from other cluster managers, each reproduced as a scenario with real processes.
 //!
-//! The number in a test's comment is that of the case in the project's list of cases. One room for
-//! each part that failed: frameworks and their offers, accepts and their runs, nodes and their
-//! processes, and input that nobody should send.
+//! The number in a test's comment refers to the project's list of cases. The modules are grouped by
+//! the component involved.
 
 #![expect(
     clippy::indexing_slicing,

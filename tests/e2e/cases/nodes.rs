@@ -1,4 +1,5 @@
-//! Nodes: ends that come at once, processes that stay, agents that hang.
+//! Edge cases on nodes: commands that exit immediately, adoption of running tasks, frozen agents
+//! and leaked file descriptors.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

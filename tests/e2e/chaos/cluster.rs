@@ -1,5 +1,6 @@
-//! Three masters, three agents and both frameworks as processes: on machines of their own, or,
-//! where that is not permitted, on loopback behind the relay.
+//! The chaos test's cluster: three masters, three agents and two frameworks as processes. They run
+//! in separate network namespaces or, without the privileges for that, on loopback behind the
+//! relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

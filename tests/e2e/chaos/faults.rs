@@ -1,8 +1,8 @@
-//! What is done to the cluster, when, and for how long: a schedule that one seed decides.
+//! The seeded schedule of faults: what is injected, when and for how long.
 //!
-//! A deck holds each kind of fault once; it is shuffled, and dealt to the rounds, and shuffled
-//! again. So a few rounds see every kind. Who leads when a fault begins is found then: a schedule
-//! names places (the leader, a follower, an agent), and what is printed names processes.
+//! Each kind of fault appears once in a shuffled deck that is dealt to the rounds and then
+//! reshuffled, so a few rounds cover every kind. A schedule names targets by role (the leader, a
+//! follower, an agent). They are resolved to processes, and printed, when the fault starts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! What users do meanwhile: arrays and single jobs are submitted and cancelled, roles are made, and
-//! the command line runs and waits. Whatever was answered with a yes is kept as a promise to check.
+//! The user workload during the chaos test: it submits and cancels jobs and arrays, creates roles,
+//! and runs commands that wait for results. Every acknowledged request is recorded for the checks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;

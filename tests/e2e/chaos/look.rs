@@ -1,4 +1,5 @@
-//! Looks through the public interface: all the time, and at quiet moments.
+//! Observes the cluster through its public API, continuously and at quiet moments, and applies the
+//! checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

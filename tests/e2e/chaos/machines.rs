@@ -1,10 +1,10 @@
-//! Machines on one machine: network, mount and host name namespaces of their own, joined by a
-//! bridge.
+//! Simulates several machines on one host, each with its own network, mount and UTS namespaces,
+//! joined by a bridge.
 //!
-//! A machine is held by a process that ends with its standard input, so with the test, however that
-//! ends; the kernel then removes its network and its mounts. Nothing of it is seen outside: the
-//! bridge has a namespace of its own too, and the addresses are nobody else's. Packets are dropped
-//! where they arrive, by nftables; netem is not in every kernel, so delay is the relay's.
+//! Each machine is kept alive by a process that exits when its stdin closes, so the kernel removes
+//! its network and mounts however the test ends. Nothing is visible from outside, because the
+//! bridge has its own namespace too. nftables drops packets at the receiver. The relay adds delay,
+//! since not every kernel has netem.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,7 @@
-//! Three masters, three agents and both frameworks as processes on machines of their own, and a
-//! seeded schedule of faults: kills, stops, partitions, loss, full disks, delay. Meanwhile users
-//! submit, cancel and change; everything that must hold is judged from outside, through what any
-//! user can ask.
+//! Chaos test: three masters, three agents and two frameworks run on simulated machines under a
+//! seeded schedule of kills, pauses, partitions, packet loss, delay and full disks. Meanwhile a
+//! workload submits and cancels jobs and changes roles. Invariants are checked from outside,
+//! through the public API.
 //!
 //! `METE_CHAOS_ROUNDS` sets the number of rounds. `METE_CHAOS_SEED` picks one schedule; without it a
 //! fixed schedule and the one of `METE_SEED` run. Machines are network namespaces, which need root;

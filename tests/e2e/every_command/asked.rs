@@ -1,4 +1,4 @@
-//! What every command is asked, and the world in which it is.
+//! The test invocation of every command, and the cluster fixture that they run against.
 
 use crate::support::{Site, holds, until};
 

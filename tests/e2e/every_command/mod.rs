@@ -1,4 +1,5 @@
-//! Every command of the tree, held against the published schema; no command can be left out.
+//! Validates every command's output against the published schema, and fails if a command is not
+//! covered.
 
 #![expect(
     clippy::indexing_slicing,

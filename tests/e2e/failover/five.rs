@@ -1,4 +1,4 @@
-//! Five masters: any two may be lost at once.
+//! A cluster of five masters survives the loss of any two at once.
 
 use super::Promises;
 use crate::support::trio::Trio;

@@ -1,7 +1,7 @@
-//! Three masters as processes, of which any are killed, stopped, cut off, wiped or damaged at any
-//! moment: tasks, agents, frameworks and users feel a pause and nothing else.
+//! Failover with three master processes. Any of them may be killed, paused, partitioned, wiped or
+//! corrupted, and tasks, agents, frameworks and users see only a delay.
 //!
-//! METE_CHAOS_ROUNDS says how often the stories with dice go round (2 without it).
+//! `METE_CHAOS_ROUNDS` sets the number of rounds of the randomized tests (default 2).
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,5 @@
-//! Masters that are lost, damaged, strange to each other or needed: what may take their places.
+//! Raft membership: replacing lost or corrupted masters, rejecting masters of another cluster, and
+//! refusing changes that would lose the quorum.
 
 use std::collections::BTreeSet;
 

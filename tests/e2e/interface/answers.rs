@@ -1,4 +1,4 @@
-//! Questions are answered with what was asked about, and with what really holds it.
+//! Queries answer for the object that was named, and give the real reason why a job waits.
 
 use crate::support::{Site, holds, until};
 

@@ -1,4 +1,4 @@
-//! `submit --dry-run` and the reasons in `ps`: the leader's word on what would be, and on what is.
+//! `submit --dry-run` and the waiting reasons in `ps`, both of which come from the leader.
 
 use serde_json::Value;
 

@@ -1,4 +1,5 @@
-//! What the command line and the API promise beyond single commands, with real processes.
+//! Behaviour of the command line and the API that spans several commands, tested with real
+//! processes.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! What an operator asks before an upgrade, and hands over when something is wrong.
+//! Operator tools: the upgrade check, protected contexts and debug bundles.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What is refused before anything is done: values that cannot be meant, starts that would fail.
+//! Invalid values and settings that could not start a daemon are rejected before anything changes.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Pods with devices: those of an agent, which batch wants too, and those of DRA drivers. The
-//! framework has the rights of its manifests and no others.
+//! Pods that use devices, both an agent's, for which batch jobs compete, and those of DRA drivers.
+//! The framework has only the permissions in its manifests.
 
 mod drivers;
 mod shared;

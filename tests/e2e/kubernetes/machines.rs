@@ -1,4 +1,4 @@
-//! Machines that no test host is, as a real scheduler and API server see them.
+//! Simulated NUMA and huge-page topologies, as a real scheduler and API server see them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Pods of a real control plane on nodes of a real cluster: `mete kube start` between them.
+//! Runs pods from a real Kubernetes control plane on a real mete cluster, connected by `mete kube
+//! start`.
 
 #![expect(
     clippy::indexing_slicing,

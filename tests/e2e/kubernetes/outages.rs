@@ -1,4 +1,4 @@
-//! What pods make of parts that are away, hang, or come back: section F of the cases.
+//! Pods survive components that crash, hang or restart.
 
 use std::io::Read as _;
 use std::process::Child;

@@ -1,4 +1,5 @@
-//! The framework with only its own account, as inside a cluster; pods with secrets and pages.
+//! The framework works with only its service account's permissions, including for pods with secrets
+//! and huge pages.
 
 use mete_test_support::pages::Pages;
 use mete_test_support::skip;

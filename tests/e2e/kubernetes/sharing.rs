@@ -1,4 +1,5 @@
-//! What pods share: devices among their containers, and their node with an owner who comes back.
+//! Pods share devices among their containers, and give up borrowed capacity when its owner needs
+//! it.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Pods whose cores and limits change while they run, as the kernel sees it.
+//! In-place resize of a pod's cores and limits, verified against the kernel.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The command line as a user and a program meet it.
+//! Runs `mete` commands, and parses and asserts on their output.
 
 use std::fmt;
 use std::fs::File;

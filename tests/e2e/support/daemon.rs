@@ -1,4 +1,4 @@
-//! One long-running process of a site, its log, and its end.
+//! Starts, signals and stops one daemon process of a test cluster, and reads its log.
 
 use std::fs::File;
 use std::path::PathBuf;

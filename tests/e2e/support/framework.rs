@@ -1,4 +1,4 @@
-//! A framework that does exactly what a story says, on the SDK's session and nothing above it.
+//! A minimal framework that a test drives step by step, directly on the SDK's session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

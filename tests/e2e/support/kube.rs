@@ -1,4 +1,4 @@
-//! The Kubernetes framework, between a control plane and the master of a site.
+//! Starts the Kubernetes framework between a control plane and a test cluster's master.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 

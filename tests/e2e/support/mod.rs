@@ -1,10 +1,10 @@
-//! A cluster of real processes for one story: started, killed, started again, asked, always reaped.
+//! The end-to-end harness: a cluster of real processes that a test can start, kill, restart and
+//! query.
 //!
-//! A [`Site`] is a temporary directory in which everything lives: states, runs, logs, the command
-//! line's configuration. Daemons are the built `mete` and nothing else; the stories look through
-//! the command line with `-o json`, through the SDK, or through gRPC. Nothing sleeps and hopes:
-//! everything waits for a condition with a deadline. When a story fails, what the cluster says
-//! about itself is printed with the logs. Whatever happens, no process of a site outlives it.
+//! A [`Site`] is a temporary directory with all state, run records, logs and the client
+//! configuration. Daemons are the built `mete` binary, and tests observe them through `-o json`,
+//! the SDK or gRPC. Tests wait for conditions with a deadline instead of sleeping. When one fails,
+//! the cluster's status and logs are printed. No process outlives its site.
 
 pub(crate) mod ask;
 pub(crate) mod daemon;

@@ -1,4 +1,4 @@
-//! What is printed when a story fails, and how nothing of it is left behind.
+//! Prints diagnostics when a test fails, and removes its leftover processes and cgroups.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,11 +1,11 @@
-//! A small relay in user space between the processes of a site: links can be cut, in one direction
-//! too, delayed, and made to break. It needs no rights and no network namespaces.
+//! A user-space TCP proxy that injects network faults between a test's processes. It can cut a link
+//! in one or both directions, delay it or break its connections, and needs no privileges or
+//! namespaces.
 //!
-//! Every master is dialled at an address of the relay. Who dials is found by the socket: the
-//! kernel's table says which process holds it, and that process' arguments say who it is. So each
-//! pair of processes is a link of its own. On machines with addresses of their own those say it.
-//! What is cut is held back, not dropped: as on a network whose packets are lost, connections stay
-//! open and go on where they were once the link is whole.
+//! Every master is dialled through the relay. The relay identifies a caller by finding the socket's
+//! owner in the kernel's table and reading its arguments, or by its address on a simulated machine.
+//! Each pair of processes is therefore a separate link. A cut holds data back instead of dropping
+//! it, so connections stay open and resume afterwards, as with packet loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

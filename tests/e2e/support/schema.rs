@@ -1,5 +1,5 @@
-//! Holds JSON against the published schema: as much of JSON Schema as it uses, and stricter in one
-//! thing: a field that is not described is a fault, unless the object says that it may have more.
+//! Validates JSON against the published schema. It implements the subset of JSON Schema in use, and
+//! also rejects undescribed fields unless the object explicitly allows them.
 
 use std::collections::BTreeSet;
 

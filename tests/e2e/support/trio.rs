@@ -1,5 +1,4 @@
-//! The masters of one site, mostly three, each a process, and what each of them says when it is
-//! asked directly.
+//! Runs a test's masters, usually three, as separate processes and queries each directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
-//! Virtual time: what happens next, in order of time and, at one moment, of asking.
+//! The event queue of the discrete-event simulation. Events are ordered by virtual time, and ties
+//! by insertion order.
 
 use std::collections::BTreeMap;
 
-/// Microseconds since the world began.
+/// Microseconds since the start of the simulation.
 pub(crate) type Time = u64;
 
 /// A millisecond.
@@ -10,7 +11,7 @@ pub(crate) const MILLISECOND: Time = 1_000;
 /// A second.
 pub(crate) const SECOND: Time = 1_000_000;
 
-/// Everything that will happen.
+/// The pending events and the virtual clock.
 #[derive(Debug)]
 pub(crate) struct Agenda<T> {
     now: Time,
@@ -31,7 +32,7 @@ impl<T> Agenda<T> {
         self.now
     }
 
-    /// Lets something happen at this moment, or at once when that is over.
+    /// Schedules an event at `time`, or immediately if that is in the past.
     pub(crate) fn at(&mut self, time: Time, what: T) {
         self.asked += 1;
         self.waiting.insert((time.max(self.now), self.asked), what);
@@ -41,18 +42,18 @@ impl<T> Agenda<T> {
         self.at(self.now.saturating_add(delay), what);
     }
 
-    /// When the next thing happens.
+    /// The time of the next event.
     pub(crate) fn next(&self) -> Option<Time> {
         self.waiting.keys().next().map(|(time, _)| *time)
     }
 
-    /// Time goes on to this moment, if nothing is to happen before.
+    /// Advances the clock to `time`, but not past the next event.
     pub(crate) fn wait_until(&mut self, time: Time) {
         let first = self.next().unwrap_or(time);
         self.now = self.now.max(time.min(first));
     }
 
-    /// The next thing; time goes on to its moment.
+    /// Removes the next event and advances the clock to it.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let ((time, _), what) = self.waiting.pop_first()?;
         self.now = time;

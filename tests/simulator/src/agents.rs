@@ -1,7 +1,8 @@
-//! Agents: the real core, a loop that keeps its records first, and machines that pretend.
+//! Simulated agents: the real agent core, a host loop that writes records before it acts, and
+//! simulated machines.
 //!
-//! Three lives are told apart: the agent process (its memory is gone with it), the machine's boot
-//! (what runs is gone with it), and the disk (what was recorded is gone with it).
+//! Three lifetimes are modelled separately. An agent crash loses its memory, a reboot also loses
+//! the running tasks, and a wiped disk also loses the records.
 
 use std::collections::BTreeMap;
 
@@ -22,19 +23,19 @@ use crate::streams::{Down, Up};
 use crate::variant::Variant;
 use crate::world::{Happening, World};
 
-/// Between two rounds of an agent's loop that nothing else asks for.
+/// Interval between an idle agent's loop iterations.
 const TICK: Time = 500 * MILLISECOND;
-/// A master that is not heard for so long has no stream any more.
+/// The agent drops a stream on which the master has been silent for this long.
 const SILENCE: Time = 4 * SECOND;
 
-/// A machine, and the agent processes on it one after the other.
+/// A machine and its current agent process.
 #[derive(Debug)]
 pub(crate) struct AgentProcess {
     pub(crate) name: String,
     pub(crate) key: NodeKey,
     pub(crate) inventory: Inventory,
     dice: Dice,
-    /// How many processes there were.
+    /// The process's generation, incremented at each start.
     pub(crate) life: u64,
     pub(crate) boot: u64,
     rebooted: bool,
@@ -54,11 +55,11 @@ pub(crate) struct AgentProcess {
     turns: u64,
     beacon_due: Time,
     failures: u32,
-    /// Die at this write of a record, counted down.
+    /// An injected crash: record writes left until it, and whether that write still completes.
     pub(crate) die_at_record: Option<(u64, bool)>,
 }
 
-/// Something that an agent's loop is told from outside.
+/// An input to an agent's loop.
 #[derive(Clone, Debug)]
 pub(crate) enum Heard {
     Message(u64, Box<Message>),
@@ -82,7 +83,7 @@ pub(crate) enum ProcessState {
     Over(RunEnd),
 }
 
-/// Something happens to a run on its machine, whoever watches.
+/// A run's start or end on its machine, which happens with or without an agent.
 #[derive(Clone, Debug)]
 pub(crate) enum HostStep {
     Starts(RunKey),
@@ -246,7 +247,7 @@ impl World {
         self.tend_stream(agent);
     }
 
-    /// Keeps a stream to the leader, and beacons on it.
+    /// Maintains a stream to the leader and sends heartbeats on it.
     fn tend_stream(&mut self, agent: usize) {
         let now = self.now();
         let masters = self.known_masters();
@@ -496,7 +497,7 @@ impl World {
             .after(delay, Happening::Host { agent, boot, step });
     }
 
-    /// The end of a run that was not watched is told once it is.
+    /// Reports what happened to a run while the agent was down.
     fn adopt(&mut self, agent: usize, key: RunKey) {
         let Some(process) = self.agents.get(agent) else {
             return;
@@ -569,7 +570,7 @@ impl World {
         self.agent_hears(agent, life, heard);
     }
 
-    /// The ledger as the machine sees it: nothing is held twice, nothing runs twice.
+    /// Checks a starting run against the machine's ledger: no resource or run may appear twice.
     fn started(&mut self, agent: usize, key: &RunKey, resources: &Resources) {
         let Some(process) = self.agents.get(agent) else {
             return;
@@ -653,7 +654,7 @@ impl AgentProcess {
         }
     }
 
-    /// A leader has welcomed the present stream.
+    /// Whether a leader has accepted the current stream.
     pub(crate) fn is_linked(&self) -> bool {
         self.core.as_ref().is_some_and(AgentCore::is_linked)
     }

@@ -1,9 +1,9 @@
-//! Frameworks: scripted processes that keep the rules of the SDK.
+//! Simulated framework processes that follow the SDK's protocol.
 //!
-//! Calls are numbered, several are open at once, each is sent again under its number until it is
-//! answered; the stream begins with a snapshot; statuses are acknowledged when they were handled. A
-//! process that is told of a newer one stops. Beside their tasks they use the framework's store, so
-//! that there is a history to judge.
+//! Calls are numbered and pipelined, and each is resent with the same number until it is answered.
+//! A stream starts with a snapshot, and statuses are acknowledged once handled. A process stops
+//! when it learns of a newer incarnation. Each also uses its framework's store, which produces a
+//! history for the linearizability checker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -191,8 +191,8 @@ impl World {
         self.say(|| format!("client {client} ends"));
     }
 
-    /// What the process was told may be its end: a newer one has taken its place, or its framework
-    /// ended while it was away; then one without a past begins.
+    /// Handles an error code that may end the process: it has been superseded, or its framework was
+    /// torn down, in which case a fresh process starts.
     pub(crate) fn is_over(&mut self, client: usize, code: &str) {
         if code == Code::StaleIncarnation.as_str() {
             self.end_client(client);

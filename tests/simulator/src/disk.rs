@@ -1,6 +1,7 @@
-//! Stores that break their promises, for the broken variants. Sound worlds use the store as it is:
-//! its own fault plan fails single writes and flushes, and a crash decides what of the rest
-//! survives.
+//! A store wrapper that violates durability guarantees, for the broken variants.
+//!
+//! Normal simulations use the store directly: its fault plan fails individual writes and flushes,
+//! and a crash decides which unflushed writes survive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(crate) fn store(inner: MemoryStore, variant: Option<Variant>) -> Box<dyn Log
 struct BrokenStore {
     inner: MemoryStore,
     variant: Variant,
-    /// What was said to be written and is not yet.
+    /// An append that was reported as written but is still held back.
     late: Option<(Vec<Entry>, HardState)>,
     /// Terms of the entries that went through here.
     terms: BTreeMap<u64, u64>,

@@ -1,4 +1,5 @@
-//! Things go wrong, and most of them come right again after a while.
+//! Fault injection: crashes, pauses, partitions, disk faults, clock jumps and membership changes.
+//! Most faults heal after a random time.
 
 use mete_broker::store::FaultPlan;
 
@@ -11,22 +12,22 @@ use crate::plan::Wrong;
 use crate::variant::Variant;
 use crate::world::{Happening, World};
 
-/// Something that was asked to happen at its time.
+/// A scheduled step of a fault, usually its end.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// These ways are open again.
+    /// Restores these network links.
     Heals(Vec<(Place, Place)>),
-    /// The network is as it was.
+    /// Ends packet loss and delay.
     Clears,
-    /// A disk is as fast as it was.
+    /// Restores a disk's flush time.
     Fast { node: u64, flush: Time },
-    /// A disk has room again.
+    /// Frees space on a full disk.
     Room { node: u64 },
     /// A disk whose flushes lie makes everything durable.
     Syncs,
-    /// Frameworks lose their streams, and soon after them every master is gone.
+    /// Disconnects all frameworks, and soon afterwards crashes all masters.
     Alone { lasts: Time },
-    /// Every master is gone, for so long.
+    /// Crashes all masters for this long.
     Dark { lasts: Time },
 }
 
@@ -155,9 +156,9 @@ impl World {
         }
     }
 
-    /// A seat's disk is gone: another master, with another id, takes its place.
+    /// Destroys a master's disk. The operator replaces that master with one that has a new id.
     fn lose_disk(&mut self, node: u64) {
-        // A second lost disk before the first seat is filled could be one too many.
+        // Losing a second disk before the first master is replaced could destroy the quorum.
         let Some(leader) = self.leader() else { return };
         if !self.operator.is_settled() || self.unsettled_seats(leader).is_some() {
             return;
@@ -204,7 +205,7 @@ impl World {
         }
     }
 
-    /// All others know of which store this master is: they will take no other one for it.
+    /// Whether all other masters know this master's store, so that they would reject another.
     fn is_birth_known(&self, node: u64) -> bool {
         let mut others = self
             .masters
@@ -439,7 +440,7 @@ impl World {
         }
     }
 
-    /// Nobody can come back for a while, so that the time of frameworks that are away passes.
+    /// Keeps frameworks disconnected for a while, so that their failover timeouts run.
     fn leave_alone(&mut self, lasts: Time) {
         if self.quiet {
             return;
@@ -471,7 +472,7 @@ impl World {
         }
     }
 
-    /// Nothing goes wrong from here on, and everything that can comes back.
+    /// Stops injecting faults and restarts everything that can restart.
     pub(crate) fn calm_down(&mut self) {
         self.quiet = true;
         self.say(|| "from here on nothing goes wrong".to_owned());
@@ -504,7 +505,7 @@ impl World {
         }
     }
 
-    /// How long a stopped world may take to be well again.
+    /// The time allowed for recovery after the last fault.
     pub(crate) fn patience() -> Time {
         60 * SECOND
     }

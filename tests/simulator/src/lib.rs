@@ -1,14 +1,14 @@
-//! A deterministic simulator: whole clusters in one thread, on virtual time, out of one seed.
+//! Deterministic simulation testing: a whole cluster runs in one thread, on virtual time, from one
+//! seed.
 //!
-//! The masters are the real loop on the real store over a disk in memory, the agents are the real
-//! core; frameworks and operators are scripted. Between them lies a network that delays, loses,
-//! repeats, reorders and cuts, below them are disks that lose what was not flushed, and processes
-//! die between any two writes, stand still, or have clocks that jump. Separate checkers watch.
-//! After a while nothing goes wrong any more, and everything must be well again within a bound.
+//! Masters run the real event loop and store on an in-memory disk, and agents run the real core.
+//! Frameworks and the operator are scripted. The network delays, drops, duplicates and reorders
+//! messages, and partitions. Disks lose unflushed writes. Processes crash between any two writes,
+//! pause, or see their clocks jump. Independent checkers look for violations. After a while the
+//! faults stop, and the cluster must recover within a bound.
 //!
-//! The same seed gives the same history, so a failure is replayed by its number:
-//! `mete simulate --seed N --trace`. There is no runtime, no wall clock and no other source of
-//! chance in here.
+//! The same seed gives the same history, so `mete simulate --seed N --trace` replays a failure. The
+//! crate uses no async runtime, wall clock or unseeded randomness.
 
 mod agenda;
 mod agents;
@@ -49,11 +49,11 @@ pub struct Options {
     pub trace: bool,
 }
 
-/// Something that must not have happened.
+/// A violated property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Who found it: `ledger`, `history`, `linear`, `status`, `fencing`, `liveness`, `watch`,
-    /// `store`, or `panic`.
+    /// The checker that found it: `ledger`, `history`, `linear`, `status`, `fencing`, `liveness`,
+    /// `watch`, `store`, or `panic`.
     pub checker: &'static str,
     /// The facts.
     pub detail: String,
@@ -65,35 +65,35 @@ impl fmt::Display for Violation {
     }
 }
 
-/// How one seed's world went.
+/// The result of simulating one seed.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
     /// A hash of everything that happened: the same for every run of the seed.
     pub digest: u64,
-    /// What must not have happened; empty when all is well.
+    /// Empty if the seed passed.
     pub violations: Vec<Violation>,
-    /// What happened, if it was asked for.
+    /// The trace, if it was requested.
     pub trace: Vec<String>,
-    /// How much happened.
+    /// Counts of what happened.
     pub facts: Facts,
 }
 
 impl Report {
-    /// The command that shows this history again.
+    /// The command that replays this seed.
     #[must_use]
     pub fn replay(&self) -> String {
         format!("mete simulate --seed {} --trace", self.seed)
     }
 }
 
-/// How much happened in a world.
+/// Counts of what happened in one simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     /// Virtual milliseconds.
     pub milliseconds: u64,
-    /// Happenings.
+    /// Events processed.
     pub happenings: u64,
     /// Commands that the log agreed on.
     pub commands: usize,
@@ -103,7 +103,7 @@ pub struct Facts {
     pub runs: usize,
     /// Frameworks that ended because they were away for too long.
     pub expired: usize,
-    /// Tickets that were opened to give a role what it owns.
+    /// Preemption tickets opened.
     pub tickets: usize,
     /// Runs that were evicted for them.
     pub evicted: usize,
@@ -115,15 +115,15 @@ pub struct Facts {
     pub power_cuts: usize,
     /// Clocks of agents that jumped.
     pub agent_clocks: usize,
-    /// Masters that began again under their old number with an empty disk.
+    /// Masters that restarted under their old id with an empty disk.
     pub impostors: usize,
-    /// Times that a reader's copy of everything was held against a list.
+    /// Comparisons of the watch client's copy with a full list.
     pub compared: usize,
-    /// Times that such a reader went on with another master.
+    /// Times that the watch client resumed on another master.
     pub resumed: usize,
 }
 
-/// Simulates one seed's world from its beginning to its end.
+/// Simulates one seed.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Report {
     let trace = Trace::new(options.trace);
@@ -183,7 +183,7 @@ fn live(seed: u64, options: &Options, trace: Trace) -> Report {
     }
 }
 
-/// What a panic said.
+/// A panic's message.
 fn said(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());

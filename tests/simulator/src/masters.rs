@@ -1,8 +1,8 @@
-//! Masters: the real loop on the real store over a disk in memory, one process after another.
+//! Simulated masters: the real event loop and store on an in-memory disk.
 //!
-//! A turn takes no time by itself, its flushes do: what left before a flush leaves at once, what
-//! waited for it leaves when it is over, and until then the process takes nothing in. A process
-//! that crashes in between loses what had not left.
+//! A loop iteration takes no virtual time, but its flushes do. Messages produced before a flush are
+//! sent immediately, and those that depend on it when it completes. The process receives nothing
+//! meanwhile, and if it crashes, its unsent messages are lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -38,15 +38,15 @@ const TICK: Time = 20 * MILLISECOND;
 /// Of a write that is torn by a crash fewer bytes than this are on the disk.
 const TORN: usize = 600;
 
-/// One seat's disk, and the processes that run on it one after the other.
+/// One master's disk and its current process.
 #[derive(Debug)]
 pub(crate) struct MasterProcess {
     pub(crate) disk: MemoryDisk,
     pub(crate) faults: FaultPlan,
     pub(crate) founders: Vec<u64>,
-    /// Of the store on the disk; 0 = unknown.
+    /// Identifies the store on the disk; 0 = unknown.
     pub(crate) birth: u64,
-    /// How many processes there were.
+    /// The process's generation, incremented at each start.
     pub(crate) life: u64,
     pub(crate) running: Option<Running>,
     /// Never starts again: taken out of the cluster, or its disk is lost.
@@ -67,7 +67,7 @@ impl MasterProcess {
         self.disk.set_faults(self.faults.clone());
     }
 
-    /// Lets the disk lie from now on where this variant wants it, or keep its word.
+    /// Makes the disk fake its flushes if this variant requires it.
     fn lying(mut self, variant: Option<Variant>) -> Self {
         self.faults.flushes_lie = variant == Some(Variant::AcknowledgeBeforeDurable);
         self.faults.snapshots_lie = variant == Some(Variant::SnapshotBeforeDurable);
@@ -85,7 +85,7 @@ pub(crate) struct Running {
     ticks: u64,
     pub(super) sent: Arc<Mutex<Sent>>,
     told: Arc<Mutex<Vec<Told>>>,
-    /// Waits until what it promises is on the disk.
+    /// Outputs that wait for a flush to complete.
     unsent: Vec<Output>,
     has_unsent: bool,
     blocked_until: Time,
@@ -167,7 +167,7 @@ impl Outlet for Way {
     }
 }
 
-/// What a replica tells of its machine.
+/// What a replica reports about its state machine.
 #[derive(Debug)]
 pub(crate) enum Told {
     Applied(Box<Done>),
@@ -219,7 +219,7 @@ pub(crate) fn node_of(address: &str) -> Option<u64> {
 }
 
 impl World {
-    /// A new seat on an empty disk; founders know each other, others join.
+    /// Adds a master with an empty disk. Initial members know each other; later ones join.
     pub(crate) fn found_master(&mut self, node: u64, founders: Vec<u64>) {
         let mut dice = self.dice.fork(&format!("master {node}"));
         let level = if dice.chance(self.plan.old_release) {
@@ -397,7 +397,7 @@ impl World {
         }
     }
 
-    /// One turn, if the process is neither busy nor stopped and has anything to do.
+    /// Runs one loop iteration if the process has work and is neither flushing nor paused.
     fn turn(&mut self, node: u64) {
         let now = self.now();
         let Some(running) = self.running(node) else {
@@ -443,7 +443,7 @@ impl World {
         }
     }
 
-    /// One call of the loop. False when the process has died of it.
+    /// Calls the loop once. Returns false if the process crashed.
     fn step(&mut self, node: u64, tick: bool, events: Vec<Event>) -> bool {
         let now = self.now();
         let Some(process) = self.masters.get_mut(&node) else {
@@ -552,8 +552,7 @@ impl World {
         }
     }
 
-    /// The operator does what a master asks for that is too old for its cluster: it gets a release
-    /// that knows this level.
+    /// Upgrades a master that is too old for its cluster to a release with this level.
     fn renew(&mut self, node: u64, level: u32) {
         if let Some(process) = self.masters.get_mut(&node) {
             process.level = process.level.max(level);
@@ -604,7 +603,7 @@ impl World {
         }
     }
 
-    /// Passes on what a replica said of its machine.
+    /// Passes a replica's reports to the checkers.
     fn hear(&mut self, node: u64) {
         let Some(running) = self.running(node) else {
             return;
@@ -678,7 +677,7 @@ fn is_read(answer: &Result<Reply, Refusal>) -> bool {
     matches!(answer, Ok(Reply::ReadAt { .. }))
 }
 
-/// The level of a cluster that has left this release behind.
+/// The cluster's level, if the error says that this release is too old for it.
 fn too_new(error: &replica::OpenError) -> Option<u32> {
     if let replica::OpenError::TooNew(found) = error {
         return Some(found.level);

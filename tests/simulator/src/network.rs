@@ -1,5 +1,5 @@
-//! What lies between processes: delays, losses, cuts in one or both directions, and streams that
-//! break without a word.
+//! The simulated network: delay, loss, duplication, reordering, one-way and two-way partitions, and
+//! streams that break silently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use mete_broker::session::framework::FrameworkOutbox;
 use crate::agenda::{MILLISECOND, Time};
 use crate::random::Dice;
 
-/// Somebody who sends and receives.
+/// A network endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
     Master(u64),
@@ -22,7 +22,7 @@ pub(crate) enum Place {
 /// The second copy of a message comes at most so many milliseconds after the first.
 pub(crate) const COPY_WITHIN: u64 = 2_000;
 
-/// How bad the network is at the moment.
+/// The network's current fault rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Weather {
     /// Of a thousand messages so many are lost…
@@ -35,7 +35,7 @@ pub(crate) struct Weather {
     pub(crate) delay: Time,
 }
 
-/// Places, and which of them do not reach which.
+/// The network's partitions and fault rates.
 #[derive(Debug)]
 pub(crate) struct Network {
     dice: Dice,

@@ -1,5 +1,5 @@
-//! The operator: makes the roles, asks for changes of the masters' seats, and sees to it that every
-//! master that has a record also has a process.
+//! The scripted operator: creates roles, requests membership changes and kills, and starts a
+//! process for every master that the state lists.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,7 @@ use crate::random::Dice;
 use crate::script::licences;
 use crate::world::{Answer, Happening, World};
 
-/// Something that an operator wants.
+/// An operation that the operator is to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wish {
     /// The role of this framework.
@@ -39,14 +39,14 @@ pub(crate) enum Wish {
     Kill,
 }
 
-/// Who operates the cluster.
+/// The operator's queue of operations.
 #[derive(Debug)]
 pub(crate) struct Operator {
     dice: Dice,
     wishes: VecDeque<Wish>,
     /// The call on its way, and when it is given up.
     call: Option<(u64, Time)>,
-    /// What the present wish has become, so that asking again asks for the same.
+    /// The request for the current operation, kept so that a retry is identical.
     action: Option<OperatorAction>,
     last_added: u64,
     /// When each framework was asked to close.
@@ -117,7 +117,7 @@ impl World {
         self.operator.call = Some((call, now + 2_000 * MILLISECOND));
     }
 
-    /// What a wish comes to in the cluster as its leader sees it; nothing when it makes no sense.
+    /// Builds the request for an operation from the leader's state; `None` if it does not apply.
     fn action_of(&mut self, wish: Wish, leader: u64) -> Option<OperatorAction> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    /// Whoever has a record gets a process; one of its own, on an empty disk, with a new id.
+    /// Starts each newly added master on an empty disk.
     fn start_missing_masters(&mut self) {
         let Some(leader) = self.leader() else { return };
         let Some(running) = self.running(leader) else {

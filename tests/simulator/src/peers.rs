@@ -1,4 +1,4 @@
-//! Between masters: frames, introductions, and snapshots on their way.
+//! Simulated traffic between masters: Raft messages, handshakes and snapshot transfers.
 
 use std::sync::PoisonError;
 
@@ -208,7 +208,7 @@ impl World {
         self.give(to, Event::Peer(PeerEvent::Frames { from, frames }));
     }
 
-    /// What the peer service of `by` says to whoever is no member any more, or has lost its disk.
+    /// Whether master `by` would reject `node` because it was removed or has lost its disk.
     fn was_taken_out(&mut self, node: u64, by: u64) -> bool {
         let birth = self.masters.get(&node).map_or(0, |process| process.birth);
         let Some(running) = self.running(by) else {
@@ -218,8 +218,8 @@ impl World {
         running.master.read_state(look)
     }
 
-    /// Of a thousand other masters so many are refused a connection to this one. Of a process that
-    /// has ended they mostly are; a machine that is gone says nothing.
+    /// Each other master sees a refused connection to `node` with probability `permille`. A dead
+    /// process usually refuses connections; a dead machine stays silent.
     pub(crate) fn miss_master(&mut self, node: u64, permille: u64) {
         let mut dice = self.dice.fork(&format!("{node} refuses at {}", self.now()));
         let others = self.masters.keys().copied().filter(|other| *other != node);
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    /// Connections between masters say hello; here they do so again and again.
+    /// Repeats the handshake that masters exchange when they connect.
     pub(crate) fn introduces(&mut self, node: u64, life: u64) {
         if !self.is_life(node, life) {
             return;
@@ -263,7 +263,7 @@ impl World {
             }
         }
         if !self.quiet {
-            // Something in between refuses for it, though it is well.
+            // A spurious refusal, as from a middlebox.
             self.miss_master(node, 20);
         }
         self.agenda

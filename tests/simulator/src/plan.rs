@@ -1,14 +1,14 @@
-//! What a seed decides about its world before it begins: how large it is, and what goes wrong.
+//! The parameters that a seed selects: the cluster's size and the mix of faults.
 //!
-//! Each seed leaves some kinds of faults out, so that the others come in combinations which a
-//! constant mixture would drown.
+//! This is swarm testing: each seed omits some kinds of fault, which produces combinations that a
+//! fixed mix would make rare.
 
 use mete_model::Span;
 
 use crate::agenda::{SECOND, Time};
 use crate::random::Dice;
 
-/// A kind of thing that goes wrong.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wrong {
     MasterDies,
@@ -74,19 +74,19 @@ pub(crate) struct Plan {
     pub(crate) masters: u64,
     pub(crate) agents: usize,
     pub(crate) frameworks: usize,
-    /// How long things go wrong.
+    /// How long faults are injected.
     pub(crate) troubled: Time,
     /// Of a thousand masters so many begin with an older release.
     pub(crate) old_release: u64,
     /// Of a thousand transfers of snapshots so many break.
     pub(crate) transfers_break: u64,
-    /// Between two things that go wrong, at the most.
+    /// The maximum time between two faults.
     pub(crate) pace: Time,
     /// Ticks between the moments at which two masters stand for election.
     pub(crate) stand_step: usize,
     /// Without a stream for so long a framework ends.
     pub(crate) failover_timeout: Span,
-    /// What the first framework's role owns, in milli-CPU, and how long others have to make room.
+    /// The first framework's guarantee in milli-CPU, and the preemption grace period.
     pub(crate) owns: Option<(u64, Span)>,
     /// When all masters are gone at once, and for how long; frameworks lose their streams first.
     pub(crate) dark: Option<(Time, Time)>,
@@ -134,7 +134,7 @@ impl Plan {
         }
     }
 
-    /// What goes wrong next; nothing in a world where nothing does.
+    /// Picks the next fault; `None` if this plan has none.
     pub(crate) fn choose(&self, dice: &mut Dice) -> Option<Wrong> {
         let sum = self.wrong.iter().map(|(_, weight)| weight).sum();
         let mut draw = dice.below(sum);

@@ -1,7 +1,7 @@
-//! The one source of chance: a small generator that a seed decides.
+//! The simulator's seeded random number generator (SplitMix64) and its history digest.
 //!
-//! SplitMix64: one addition and a few shifts, equal on every machine. Each part of the world draws
-//! from a stream of its own, so that a change in one part leaves the others' draws as they were.
+//! Each part of the simulation draws from its own stream, so a change in one part does not affect
+//! the others' draws.
 
 /// A stream of draws.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
-//! A reader of everything: it lists once, then only watches, and goes on with another master when
-//! its own is gone. What it has must always be what a list gives.
+//! A list-and-watch client that lists once, then only watches, and resumes on another master when
+//! its own fails. Its copy must always equal a fresh list.
 //!
-//! It stands beside a master's process, as the services do, and reads the same feed and state.
+//! It reads a master's change feed and state directly, as the gRPC services do.
 
 use std::collections::BTreeMap;
 
@@ -120,7 +120,7 @@ fn keyed(object: Object) -> Option<(Key, Row)> {
 }
 
 impl World {
-    /// The reader takes in what has changed, and is held against a list.
+    /// Applies pending changes to the reader's copy and compares it with a list.
     pub(crate) fn read_on(&mut self) {
         let gone = self
             .reader

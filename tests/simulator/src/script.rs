@@ -1,4 +1,5 @@
-//! What the scripted frameworks do: ask for resources, take what is offered, kill, read and write.
+//! The random workload of the simulated frameworks: declare claims, accept or decline offers, kill
+//! tasks, and read and write the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -457,7 +458,7 @@ impl World {
         }
     }
 
-    /// The last act: everything old is killed, and a little is asked for that must be served.
+    /// Starts the recovery phase: withdraws all claims and requests one small final task.
     pub(crate) fn close_client(&mut self, client: usize) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
@@ -482,7 +483,7 @@ impl World {
         self.ask_last(client);
     }
 
-    /// A little that must be served.
+    /// Requests the final task, which must be granted.
     pub(crate) fn ask_last(&mut self, client: usize) {
         let shape = Shape {
             cores: 1,
@@ -507,7 +508,7 @@ impl World {
         }
     }
 
-    /// Delay until something that a person would do.
+    /// A random delay between `least` and `most` milliseconds.
     pub(crate) fn some_time(&mut self, least: u64, most: u64) -> u64 {
         self.dice.between(least, most) * MILLISECOND
     }

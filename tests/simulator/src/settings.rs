@@ -1,4 +1,4 @@
-//! How a simulated master is set up.
+//! The configuration of a simulated master, with small log limits so that snapshots are frequent.
 
 use mete_broker::config::{Config, Storage};
 use mete_broker::replica::{self, Encoding, Timers};
@@ -6,10 +6,10 @@ use mete_broker::replica::{self, Encoding, Timers};
 use crate::masters::{MasterProcess, address};
 use crate::world::timing;
 
-/// For this seat; `later` and `step` say when it may stand for election.
+/// The configuration for master `node`. `later` and `step` set its election timeout.
 pub(crate) fn settings(node: u64, process: &MasterProcess, (later, step): (u64, usize)) -> Config {
     let timers = Timers {
-        // The protocol's library draws from a source that no seed decides.
+        // The Raft library's own randomness is not seeded, so leave it only one choice.
         first_stand_ticks: 27 + usize::try_from(later).unwrap_or(0),
         stand_step_ticks: step,
         stand_draws: 1,

@@ -1,5 +1,5 @@
-//! Streams of agents and frameworks to masters, and single calls: what the services around the loop
-//! do with them, without a server.
+//! Simulated streams and unary calls between clients and masters. This replaces the gRPC services
+//! around the master's event loop.
 
 use std::sync::Arc;
 

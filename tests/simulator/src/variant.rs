@@ -1,12 +1,12 @@
-//! Deliberately broken clusters: each must be caught, or the checkers check nothing.
+//! Deliberately broken clusters for mutation testing of the checkers: each variant must be caught.
 //!
-//! Almost all are broken at a boundary that the simulator holds anyway: what a store keeps, what a
-//! link carries, what a process does after its start. Two need something inside the state, which
-//! a release build does not have. Nothing here can be asked for from the command line.
+//! Most are injected at a boundary that the simulator controls anyway: the store, a link or a
+//! process's startup. Two need hooks in the state machine, which release builds omit. None is
+//! available from the command line.
 
 use std::fmt;
 
-/// One way to be wrong.
+/// A deliberate defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Variant {
     /// Votes and append responses leave before what they promise is written.
@@ -86,8 +86,8 @@ impl Variant {
     }
 }
 
-/// A master of this level is about to run: only one that goes by its own release, and not by the
-/// level of all, is told so.
+/// Sets the level of the master that is about to run, if the variant makes masters ignore the
+/// cluster's level.
 pub(crate) fn go_by_release(variant: Option<Variant>, level: u32) {
     #[cfg(debug_assertions)]
     if variant == Some(Variant::LevelIgnored) {

@@ -1,8 +1,7 @@
-//! The world: everything in it, and what happens next.
+//! The state of a simulation and its event loop.
 //!
-//! One thread. Each [`Happening`] is handed to the room it belongs to (`masters`, `agents`,
-//! `clients`, `operator`, `faults`), which may ask for more to happen. The checkers watch; they
-//! never act.
+//! A single thread dispatches each [`Happening`] to the module that owns it (`masters`, `agents`,
+//! `clients`, `operator`, `faults`), which may schedule further events. The checkers only observe.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,7 +30,7 @@ use crate::{Facts, Options, Violation};
 /// What the wall clock shows when a world begins: 2026-01-01.
 pub(crate) const START: Timestamp = Timestamp(1_767_225_600_000);
 
-/// All of one simulated cluster.
+/// The simulated cluster's id.
 pub(crate) const CLUSTER: [u8; 16] = *b"a simulated one!";
 
 /// Shorter than the shipped ones, in the same proportions, so that a minute shows much.
@@ -51,7 +50,7 @@ pub(crate) fn timing() -> Timing {
     }
 }
 
-/// One thing that happens.
+/// A simulation event.
 #[derive(Debug)]
 pub(crate) enum Happening {
     /// A tick of a master's process is due.
@@ -115,13 +114,13 @@ pub(crate) enum Happening {
     },
     /// A framework's process does what its script says.
     ClientTick { client: usize },
-    /// The operator looks around.
+    /// The operator takes its next step.
     OperatorTick,
-    /// Something goes wrong.
+    /// A scheduled step of a fault.
     Goes(Fault),
-    /// The next thing to go wrong is chosen.
+    /// The next fault is chosen.
     ChooseFault,
-    /// The checkers look at everything.
+    /// The periodic checks run.
     Look,
 }
 
@@ -162,7 +161,7 @@ fn millis(time: Time) -> String {
     format!("{}.{:03}", time / MILLISECOND, time % MILLISECOND)
 }
 
-/// One simulated cluster with everybody around it.
+/// One simulated cluster with its clients, network and checkers.
 pub(crate) struct World {
     pub(crate) agenda: Agenda<Happening>,
     pub(crate) dice: Dice,
@@ -182,7 +181,7 @@ pub(crate) struct World {
     pub(crate) checkers: Checkers,
     pub(crate) trace: Trace,
     pub(crate) digest: Digest,
-    /// Nothing goes wrong any more.
+    /// Fault injection has ended.
     pub(crate) quiet: bool,
     pub(crate) happened: u64,
     /// What happened, as far as only the world knows it.
@@ -257,7 +256,7 @@ impl World {
         self.checkers.found.push(Violation { checker, detail });
     }
 
-    /// Lets things happen until this moment, or until a checker has found something.
+    /// Processes events until `end` or the first violation.
     pub(crate) fn run_until(&mut self, end: Time) {
         while self.checkers.found.is_empty() {
             let Some(what) = self.agenda.pop() else {

@@ -1,4 +1,4 @@
-//! Every element of an array ends exactly once, as its command did, and its command ran once.
+//! Checks that every array element runs exactly once and ends once, with its command's outcome.
 
 use mete_proto::batch::v1::JobState;
 

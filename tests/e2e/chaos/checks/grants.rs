@@ -1,4 +1,4 @@
-//! No core, and no part of a node, is granted twice.
+//! Checks that no core or other resource of a node is granted twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 

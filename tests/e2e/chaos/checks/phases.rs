@@ -1,4 +1,5 @@
-//! The phases of a task go forward only, its end is final, and what was forgotten does not return.
+//! Checks that a task's phase only advances, that a terminal phase is final, and that a forgotten
+//! task does not reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 

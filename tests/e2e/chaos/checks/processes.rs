@@ -1,5 +1,5 @@
-//! The processes of tasks that there are, are those that the interface knows, and the other way
-//! round.
+//! Checks that the task processes on the machines match the runs that the API reports, in both
+//! directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What was acknowledged is there from then on.
+//! Checks that no acknowledged change is lost.
 
 use std::collections::BTreeSet;
 

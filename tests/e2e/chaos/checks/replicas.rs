@@ -1,4 +1,4 @@
-//! Masters at one revision have one state.
+//! Checks that masters at the same revision have the same state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Work whose node must be silent before another run may take its place never runs twice at a time.
+//! Checks that a task with `stop_if_silent` never runs at the same time as its replacement.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Two DRA drivers beside the agent: the test driver of Kubernetes as it is published, and the same
-//! with levers for faults and health (`tests/kubernetes/steered-driver`).
+//! Tests with two DRA drivers: Kubernetes' unmodified test driver, and a variant with controls for
+//! faults and health (`tests/kubernetes/steered-driver`).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! The two devices of Kubernetes' sample plugin, between ResourceClaims, extended resources and
-//! batch.
+//! ResourceClaims, extended resources and batch jobs share the two devices of Kubernetes' sample
+//! plugin.
 
 use std::collections::BTreeMap;
 use std::path::Path;

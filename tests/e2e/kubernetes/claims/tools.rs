@@ -1,4 +1,4 @@
-//! What needs more than pipes to kubectl: `top`, with the real metrics-server, and a terminal.
+//! kubectl features that need extra setup: `top` with the real metrics-server, and a terminal.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Command;

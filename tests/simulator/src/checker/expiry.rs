@@ -1,5 +1,5 @@
-//! Expiry: a framework ends by its failover timeout only when it was without a stream for all of
-//! that time, by what the log says and by what its process sees.
+//! Checks that a framework is removed for its failover timeout only after it has been disconnected
+//! for that whole time.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,7 @@ use mete_broker::machine::Done;
 use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{Command, Verdict};
 
-/// The framework that this command has ended because its time was over, and the incarnation that
-/// was taken for gone.
+/// The framework and incarnation that this command removed for its failover timeout, if any.
 pub(crate) fn expired(done: &Done) -> Option<(FrameworkId, u64)> {
     let outcome = done.result.as_ref().ok()?;
     match (&done.command, &outcome.verdict) {
@@ -30,14 +29,14 @@ struct Facts {
     away: Option<Timestamp>,
 }
 
-/// Who is away since when, worked out anew from the history.
+/// Tracks each framework's disconnection independently, from the command history.
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
     frameworks: BTreeMap<FrameworkId, Facts>,
 }
 
 impl Expiries {
-    /// Takes the history in, in order; says what must not have been.
+    /// Processes the next command and returns a violation, if any.
     pub(crate) fn follow(&mut self, done: &Done) -> Option<String> {
         let outcome = done.result.as_ref().ok()?;
         match (&done.command, &outcome.verdict) {

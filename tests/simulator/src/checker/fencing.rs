@@ -1,11 +1,11 @@
-//! Fencing: once a newer process of a framework has its answer, nothing that an older one begins
-//! succeeds.
+//! Checks fencing: once a newer incarnation of a framework has subscribed, no call that an older
+//! one starts may succeed.
 
 use std::collections::BTreeMap;
 
 use crate::agenda::Time;
 
-/// When each incarnation of each framework was first answered.
+/// When each incarnation's subscription was first answered.
 #[derive(Debug, Default)]
 pub(crate) struct Fencing {
     answered: BTreeMap<(usize, u64), Time>,
@@ -16,7 +16,7 @@ impl Fencing {
         self.answered.entry((framework, incarnation)).or_insert(at);
     }
 
-    /// A call of this incarnation succeeded that was begun at `began`.
+    /// Checks a successful call that this incarnation started at `began`.
     pub(crate) fn succeeded(
         &self,
         framework: usize,

@@ -1,9 +1,9 @@
-//! History: one log for all, nothing acknowledged is lost, nothing happens twice.
+//! Checks state machine safety: all replicas apply the same log, nothing acknowledged is lost, and
+//! no call takes effect twice.
 //!
-//! Each replica tells every command that it applies and, now and then, the digest of its state.
-//! Equal indexes must hold equal commands with equal outcomes and lead to equal digests; a term has
-//! one leader; and in the end the history, applied anew from nothing, must give the state that the
-//! replicas have.
+//! Each replica reports every command that it applies and, periodically, the digest of its state.
+//! Equal indexes must have equal commands, outcomes and digests, and a term has at most one leader.
+//! At the end, replaying the history from the initial state must give the leader's state.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::checker::{expiry, ledger, tickets};
 use crate::masters::Told;
 use crate::random::Digest;
 
-/// A call as its framework names it: who, which process, which number; nobody for an operator.
+/// Identifies a call by framework, incarnation and call number. An operator's has no framework.
 pub(crate) type CallName = (Option<FrameworkId>, u64, u64);
 
-/// Everything that was applied anywhere, and everything that was answered as done.
+/// All applied commands and acknowledged calls.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     by_index: BTreeMap<u64, (Done, u64)>,
@@ -28,7 +28,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// A replica applied something, or said what its state hashes to.
+    /// Records a replica's applied command or digest, and returns a violation, if any.
     pub(crate) fn told(&mut self, node: u64, told: Told) -> Option<String> {
         match told {
             Told::Applied(done) => self.applied(node, *done),
@@ -111,7 +111,7 @@ impl History {
         (opened.count(), evicted.sum())
     }
 
-    /// When everything is over: `state` is what the leader has, `founded` what all began with.
+    /// The final checks. `state` is the leader's state and `founded` the initial one.
     pub(crate) fn finish(&self, mut founded: State, state: &State) -> Vec<String> {
         let mut found = self.calls();
         let mut expiries = expiry::Expiries::default();
@@ -152,8 +152,8 @@ impl History {
         found
     }
 
-    /// Every numbered call has an effect at most once and in its order, and those that were said to
-    /// be done have it.
+    /// Checks that numbered calls take effect at most once and in order, and that acknowledged ones
+    /// did take effect.
     fn calls(&self) -> Vec<String> {
         let mut found = Vec::new();
         let mut effects: BTreeMap<CallName, u64> = BTreeMap::new();

@@ -1,7 +1,9 @@
-//! The ledger as machines see it: no core, device or byte is held twice, and no run begins twice.
+//! Checks resource accounting from the machines' side: no core, device or byte is held twice, and
+//! no run starts twice.
 //!
-//! The other side of it, the ledger in the state, is walked over at every look of the world; and
-//! when the history is applied anew, each launch that passed is held against the state before it.
+//! The state's own accounting is covered by its invariants, which the simulation checks
+//! periodically. During the final replay, each granted launch is also checked against the state
+//! before it.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// A run begins on a machine beside these others, some of which are told to end.
+    /// Checks a starting run against the machine's other runs, some of which may be stopping.
     pub(crate) fn started<'a>(
         &mut self,
         agent: usize,
@@ -50,8 +52,8 @@ impl Ledger {
                     ));
                 }
             }
-            // A run that the master has given up may still be ending: names wait for it, amounts do
-            // not.
+            // A run that the master has given up may still be stopping. Named resources must wait
+            // for it; amounts need not.
             if !is_ending {
                 sum.add(held);
             }
@@ -73,7 +75,7 @@ impl Ledger {
     }
 }
 
-/// What of a launch that passed should not have, by the state as it was before.
+/// Returns the reasons why a granted launch should have been refused, given the state before it.
 pub(crate) fn unlawful(
     before: &State,
     launch: &Launch,

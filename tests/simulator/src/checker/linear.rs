@@ -1,9 +1,9 @@
-//! Linearizability of the frameworks' stores, one key at a time.
+//! Checks that the frameworks' stores are linearizable, one key at a time.
 //!
-//! The search of Wing and Gong with the memory of Lowe: an order of the operations is looked for in
-//! which each takes effect at one moment between its call and its answer and each read gives what
-//! was there. An operation without an answer may have taken effect at any moment since its call, or
-//! never. Values are unique, so a read names the write that it saw.
+//! It uses Wing and Gong's search with Lowe's memoization: it looks for an order in which each
+//! operation takes effect between its call and its response, and each read returns the current
+//! value. An unanswered operation may take effect at any time after its call, or never. Values are
+//! unique, so a read identifies the write that it saw.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,7 +154,7 @@ fn has_order(operations: &[&Operation]) -> bool {
     }
     let conflicts = |it: &&Operation| matches!(it.completed, Some((_, Outcome::Conflict)));
     let any_conflict = operations.iter().any(conflicts);
-    // One that may never have happened and that nobody saw explains nothing.
+    // An unanswered operation that nobody observed cannot affect the result.
     let counts = |it: &&&Operation| match (it.completed, it.kind) {
         (Some(_), _) | (None, Kind::Delete) => true,
         (None, Kind::Read) => false,
@@ -174,7 +174,7 @@ impl Search<'_> {
         let mut waiting = vec![(vec![0_u64; words], 0_u64)];
         while let Some((done, value)) = waiting.pop() {
             if self.seen.len() >= MOST_STATES {
-                // Too tangled to tell: no evidence of a fault.
+                // The search is inconclusive, which is not a violation.
                 return true;
             }
             if !self.seen.insert((done.clone(), value)) {

@@ -1,5 +1,5 @@
-//! Liveness: once nothing goes wrong any more, everything is well again within a bound, and short
-//! stops of one process change nothing.
+//! Checks liveness: after the last fault the cluster must recover within a bound, and a short pause
+//! of one follower must not cause an election.
 
 use mete_agent::core::AgentCore;
 use mete_model::{RunId, TaskPhase};
@@ -11,11 +11,11 @@ use crate::masters::address;
 use crate::network::COPY_WITHIN;
 use crate::world::World;
 
-/// A last task that came to nothing is asked for again after this.
+/// A framework requests its final task again if it has not launched within this time.
 const ASK_AGAIN: u64 = 10 * SECOND;
 
 impl World {
-    /// From the calm to the end: waits until all is well, then looks at everything once more.
+    /// Runs until the cluster has recovered, then makes the final checks.
     pub(crate) fn recover(&mut self) {
         let end = self.now() + Self::patience();
         let mut unmet = vec!["nothing was looked at".to_owned()];
@@ -87,7 +87,7 @@ impl World {
         furthest.map(|(run, _)| run.clone()).into_iter().collect()
     }
 
-    /// What is not well yet.
+    /// The recovery conditions that are still unmet.
     fn unmet(&mut self) -> Vec<String> {
         let mut unmet = Vec::new();
         for (agent, process) in self.agents.iter().enumerate() {
@@ -122,7 +122,7 @@ impl World {
         unmet
     }
 
-    /// How the seats differ from what they shall be, as this leader sees it.
+    /// How the Raft membership differs from the desired one, according to this leader.
     pub(crate) fn unsettled_seats(&self, leader: u64) -> Option<String> {
         let running = self.masters.get(&leader)?.running.as_ref()?;
         let members = running.master.replica().members();
@@ -138,7 +138,7 @@ impl World {
         (!settled).then(|| format!("the seats are {is:?} and shall be {wished:?}"))
     }
 
-    /// What each replica says of itself, for a message.
+    /// Each replica's status, for a message.
     fn standings(&self) -> String {
         let running = self.masters.iter().filter_map(|(node, process)| {
             let replica = process.running.as_ref()?.master.replica();
@@ -204,8 +204,7 @@ impl World {
         }
     }
 
-    /// A follower that stands still for a while does not stand for election when it goes on, and
-    /// the leader stays.
+    /// Pauses a follower briefly. It must not start an election, and the leader must not change.
     fn hiccup(&mut self) {
         // A late copy of an operator's call may still give the leadership to another one.
         self.run_until(self.now() + (COPY_WITHIN + 500) * MILLISECOND);
@@ -242,7 +241,7 @@ impl World {
         }
     }
 
-    /// The ledger in the state of every replica.
+    /// Checks the invariants of every replica's state.
     pub(crate) fn look(&mut self) {
         let mut found = Vec::new();
         for (node, process) in &self.masters {

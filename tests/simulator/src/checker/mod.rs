@@ -1,6 +1,7 @@
-//! The checkers: they watch what happens and say what must not have.
+//! The checkers, which observe a simulation and report violations of safety and liveness.
 //!
-//! Each is a room of its own and knows nothing of the others, nor how the world is made.
+//! The safety checkers are independent of one another and of how the simulation is built.
+//! `liveness` drives the recovery phase and runs the final checks.
 
 pub(crate) mod expiry;
 pub(crate) mod fencing;

@@ -1,7 +1,8 @@
-//! Statuses: each run's in order, at least once, an end is final and has a cause.
+//! Checks task statuses: each run's are delivered in order and at least once, and a terminal status
+//! is final and has a cause.
 //!
-//! A run on a machine that lives ends because its command ended or because somebody asked for it,
-//! never because masters changed.
+//! On a healthy machine a run ends only because its command exited or someone killed it, never
+//! because of a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ struct Facts {
     launched: bool,
 }
 
-/// What frameworks were told.
+/// The statuses that frameworks received.
 #[derive(Debug, Default)]
 pub(crate) struct Statuses {
     runs: BTreeMap<(FrameworkId, RunId), Facts>,
@@ -64,7 +65,7 @@ impl Statuses {
         *known = (*known).max(to);
     }
 
-    /// A process was told a status.
+    /// Checks a status that a framework's process received.
     pub(crate) fn told(
         &mut self,
         client: usize,
@@ -123,11 +124,11 @@ impl Statuses {
         found
     }
 
-    /// When everything is over: what the leader's state says, all frameworks know.
+    /// The final check: every framework has received the outcomes in the leader's state.
     pub(crate) fn finish(&self, state: &State) -> Vec<String> {
         let mut found = Vec::new();
         for ((framework, run), facts) in &self.runs {
-            // Whose time without a stream was over is told nothing any more.
+            // An expired framework receives no further statuses.
             if state.framework(*framework).is_none() {
                 continue;
             }

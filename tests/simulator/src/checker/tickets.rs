@@ -1,5 +1,5 @@
-//! Tickets, as the log has them: whoever leads, nobody's time to make room becomes shorter, and
-//! what is left is evicted once.
+//! Checks preemption tickets across leader changes: a deadline never moves earlier, and eviction
+//! happens once and not before the deadline.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RunId, Timestamp};
 use mete_state::{Change, Command, State, Ticket};
 
-/// What must not change back.
+/// The fields of a ticket that are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Facts {
     deadline: Timestamp,
@@ -21,7 +21,7 @@ pub(crate) struct Tickets {
     open: BTreeMap<TicketId, Facts>,
 }
 
-/// Runs that this command has ended because their time to make room was over.
+/// The runs that this command evicted.
 pub(crate) fn evicted(done: &Done) -> Vec<(FrameworkId, RunId)> {
     let changes = match (&done.command, &done.result) {
         (Command::EvictTicket { .. }, Ok(outcome)) => outcome.changes.as_slice(),
@@ -38,7 +38,7 @@ pub(crate) fn evicted(done: &Done) -> Vec<(FrameworkId, RunId)> {
 }
 
 impl Tickets {
-    /// Takes the history in, command after command; says what must not have been.
+    /// Checks the state after the next command and returns a violation, if any.
     pub(crate) fn follow(&mut self, state: &State) -> Option<String> {
         let facts = |ticket: &Ticket| Facts {
             deadline: ticket.deadline,

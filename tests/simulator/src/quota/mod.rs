@@ -1,9 +1,8 @@
-//! Random clusters under quota: owners who come and go, borrowers who work on, lumps, gangs, nodes
-//! that are lost. One seed is one history; a watcher holds it against what owners were promised.
+//! Randomized testing of quota and preemption. Each seed generates a cluster with guarantees,
+//! borrowers, large tasks, gangs and node losses, and a checker verifies the guarantees throughout.
 //!
-//! The cluster is that of a scenario: one real master, everybody hears everybody at once. So what
-//! is late here is late by the rules, not by a network. What faults do to tickets is looked for in
-//! the worlds of [`run`](crate::run).
+//! It uses the scenario cluster, with one real master and no network delay, so any lateness comes
+//! from the scheduling rules. Tickets under faults are covered by [`run`](crate::run).
 
 mod oracle;
 mod plan;
@@ -17,31 +16,31 @@ pub use oracle::try_tree;
 use plan::Plan;
 use watch::Watch;
 
-/// One way in which the rules are broken on purpose: each must be found.
+/// A deliberate defect that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broken {
-    /// Machines never stop a task: nothing comes back.
+    /// Machines ignore kills, so preemption never frees anything.
     KillsUnheard,
-    /// The master does not know what the roles own.
+    /// The master is not told the roles' guarantees.
     GuaranteesForgotten,
-    /// The master gives borrowers no time.
+    /// The master is given a grace period of zero.
     GracesForgotten,
 }
 
-/// How one seed went.
+/// The result of one seed.
 #[derive(Clone, Debug, Default)]
 pub struct Tried {
-    /// What must not have been; empty when all is well.
+    /// Empty if the seed passed.
     pub violations: Vec<Violation>,
-    /// What happened, line by line, if it was asked for.
+    /// The trace, if it was requested.
     pub story: Vec<String>,
     /// Tickets that were opened.
     pub tickets: usize,
-    /// Tasks that were taken back.
+    /// Tasks that were preempted.
     pub reclaimed: usize,
 }
 
-/// Plays one seed's cluster from its beginning until it has been left alone for some minutes.
+/// Runs one seed's scenario, followed by a few minutes without changes.
 #[must_use]
 pub fn try_quota(seed: u64, broken: Option<Broken>, with_story: bool) -> Tried {
     let plan = Plan::new(&mut Dice::new(seed).fork("quota"));

@@ -1,4 +1,5 @@
-//! What a seed decides: a cluster, what each role owns of it, and who wants what when.
+//! Generates a quota scenario from a seed: nodes, roles with guarantees, and a schedule of claims
+//! and node losses.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,8 @@ use super::Broken;
 use crate::random::Dice;
 use crate::scenario::{Deed, Moment, Work};
 
-/// After the last thing that happens nothing does for so long: tasks work until they are ended, so
-/// whatever still changes then is the master's own doing.
+/// The quiet period after the last step. Tasks never end by themselves, so any change in it is the
+/// master's doing.
 const CALM: Span = Span::minutes(4);
 
 /// A role as the seed has it, in whole CPUs.

@@ -1,4 +1,5 @@
-//! A cluster that is left alone comes to rest, and never goes round in circles.
+//! Detects preemption cycles: without outside changes, a cluster must never return to an earlier
+//! placement.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,17 @@ use mete_state::State;
 /// Tasks by claim and node.
 pub(super) type Places = BTreeMap<(ClaimId, AgentId), u32>;
 
-/// Where tasks were while nothing was on its way, since something last happened from outside.
+/// The stable placements since the last outside change.
 #[derive(Debug, Default)]
 pub(super) struct Rest(Vec<Places>);
 
 impl Rest {
-    /// Something happened: from here on everything may be as it was before.
+    /// Forgets the earlier placements after an outside change.
     pub(super) fn disturb(&mut self) {
         self.0.clear();
     }
 
-    /// Says whether everything is where it was once, and was elsewhere in between.
+    /// Records a placement and returns whether it closes a cycle.
     pub(super) fn is_back(&mut self, places: Places) -> bool {
         if self.0.last() == Some(&places) {
             return false;
@@ -29,7 +30,7 @@ impl Rest {
     }
 }
 
-/// Where tasks are, if none is being ended or asked to make room.
+/// The current placement, unless a task is stopping or a ticket is open.
 pub(super) fn places(state: &State) -> Option<Places> {
     let mut places = Places::new();
     if state.open_tickets().next().is_some() {

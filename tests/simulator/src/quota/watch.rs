@@ -1,7 +1,7 @@
-//! What owners, borrowers and gangs were promised, held against every state of a cluster.
+//! Checks every state of a quota scenario against the promises to owners, borrowers and gangs.
 //!
-//! What a role owns is taken from the seed and not from the master: whoever forgets a guarantee is
-//! found.
+//! Guarantees come from the generated plan and not from the master, so a master that ignores one is
+//! detected.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,14 +18,13 @@ use super::rest::{Rest, places};
 use crate::Violation;
 use crate::scenario::{Cluster, Deed};
 
-/// Two rounds, and what the master's own looks at the clock take.
+/// Allowance for two allocation rounds and the master's timers.
 const ROUNDS: Span = Span::seconds(3);
 
 /// A claim that waits for what its role owns.
 #[derive(Clone, Debug)]
 struct Wait {
-    /// Since when something is missing, the oldest first, with how much that is: what ends later is
-    /// missing since later.
+    /// The missing amounts and since when each has been missing, oldest first.
     missing: VecDeque<(Span, u64)>,
     /// What the role used at the last look.
     used: u64,
@@ -34,8 +33,8 @@ struct Wait {
 }
 
 impl Wait {
-    /// What comes is what was missing for the longest time. When all of it has come, the next part
-    /// may take as long.
+    /// Credits newly granted capacity to the oldest missing amount. Once that is covered, the next
+    /// amount's own time counts.
     fn go_on(&mut self, at: Span, used: u64, wanted: u64) {
         // Others of the role may have ended at the same moment.
         let served = self.wanted.saturating_sub(wanted);
@@ -293,7 +292,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Nobody is evicted before his time, nor for more than a role owns.
+    /// Checks that no eviction comes before the deadline or takes more than the role's guarantee.
     fn evicted(&mut self, state: &State, ticket: &Ticket) {
         if !self.evicted.insert(ticket.id) {
             return;
@@ -346,8 +345,8 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The owner's promise: what is asked for within a guarantee is there in time, or the reason is
-    /// a lump or a shape.
+    /// Checks that demand within a guarantee is met in time, unless an indivisible victim or the
+    /// claim's shape prevents it.
     fn promises(&mut self, state: &State, leader: &LeaderTerm, at: Span) {
         let mut before = std::mem::take(&mut self.waits);
         let records = state.frameworks().flat_map(|it| state.claims(it.id));
@@ -395,7 +394,7 @@ fn least_need(state: &State, record: &ClaimRecord) -> u64 {
     record.claim.shape.cpu.0 * u64::from(tasks.max(1))
 }
 
-/// What a role uses and keeps: nobody has told it to end.
+/// A role's CPU usage, excluding runs that are stopping or being preempted.
 fn stays(state: &State, role: &RolePath) -> u64 {
     let runs = state.all_runs().filter(|run| {
         let is_asked = || state.ticket_of_run(run.framework, &run.id).is_some();
@@ -453,7 +452,7 @@ fn running(state: &State) -> String {
     format!("{running:?}")
 }
 
-/// Thousandths of CPUs that tickets behind this one are to take from a role.
+/// Milli-CPUs that later tickets will take from a role.
 fn taken_behind(state: &State, role: &RolePath, ticket: TicketId) -> u64 {
     let later = state.open_tickets().filter(|it| it.id > ticket);
     let later: Vec<&Ticket> = later.collect();

@@ -1,4 +1,4 @@
-//! The cluster: time, the master's turns, and everybody around it.
+//! The scenario cluster: drives one master, its agents and its frameworks on virtual time.
 
 use std::collections::BTreeMap;
 
@@ -23,16 +23,17 @@ use super::story::{Deed, Work};
 use crate::agenda::{Agenda, MILLISECOND};
 use crate::world::{CLUSTER, START};
 
-/// The longest time between two turns of the master: half of what its own looks at the clock take.
+/// The longest time between two iterations of the master's loop: half of its deadline check's
+/// interval.
 const PAUSE: Span = Span(250);
 
-/// Between two beacons of a node.
+/// Interval between a node's heartbeats.
 const BEACON: Span = Span::seconds(3);
 
-/// What a new master does before the first moment: it leads, and raises its cluster to its level.
+/// Time before the first step, in which the master becomes leader and raises the cluster's level.
 const WARM_UP: Span = Span::seconds(2);
 
-/// Turns at one moment.
+/// Maximum number of loop iterations at one instant.
 const MOST_TURNS: usize = 10_000;
 
 /// Something that happens by itself at its time.
@@ -46,7 +47,7 @@ enum Due {
     Beat,
 }
 
-/// The master and everybody around it.
+/// The master with its agents and frameworks.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     master: Master,
@@ -62,7 +63,7 @@ pub(crate) struct Cluster {
     last: Step,
     /// What the state was at when it was last looked at.
     looked_at: u64,
-    /// Machines that come from now on never stop a task: for tests of those who watch.
+    /// Machines added from here on ignore kills. Used to test the checkers.
     pub(crate) is_deaf: bool,
 }
 
@@ -113,8 +114,8 @@ impl Cluster {
         START.after(self.clock())
     }
 
-    /// Lets time pass up to this moment, counted from the first. `look` comes whenever everybody
-    /// has said what he has to say.
+    /// Advances time to `at`, counted from the first step. Calls `look` each time the cluster has
+    /// settled.
     pub(crate) fn pass_until(
         &mut self,
         at: Span,
@@ -206,7 +207,7 @@ impl Cluster {
         }
     }
 
-    /// Lets everybody answer everybody until nobody has anything to say.
+    /// Delivers messages until none are left.
     fn settle(&mut self) -> Result<(), Stuck> {
         for turn in 0..MOST_TURNS {
             while self
@@ -274,7 +275,7 @@ impl Cluster {
         }
     }
 
-    /// Does what a moment wants; everything that can come of it at once has come of it then.
+    /// Performs a step's actions and lets the cluster settle.
     pub(crate) fn carry_out(&mut self, deeds: &[Deed]) -> Result<(), Stuck> {
         let is_claim = |deed: &Deed| matches!(deed, Deed::Claim(_));
         for deeds in deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {

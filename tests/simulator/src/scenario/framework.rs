@@ -1,5 +1,5 @@
-//! The framework of one role: declares what the scenario says, takes what is offered, and wants
-//! again what was taken from it or lost.
+//! The scripted framework of one role: declares the scenario's claims, accepts offers, and
+//! resubmits tasks that were preempted or lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl Framework {
         })
     }
 
-    /// Those that work until they are evicted are left alone.
+    /// Schedules the voluntary stop of preempted tasks. Others run until they are evicted.
     fn asked_for_room(&mut self, runs: &[types::Run]) {
         let runs = runs.iter().filter_map(|run| {
             let task = TaskId::new(&run.task).ok()?;
@@ -217,7 +217,7 @@ impl Framework {
         self.works.contains_key(claim)
     }
 
-    /// Does what has to be done about everything that came.
+    /// Handles all pending events and answers, and returns the resulting requests.
     pub(super) fn listen(&mut self, now: Timestamp) -> Vec<Event> {
         let mut asked = Vec::new();
         self.hear_answers(now);

@@ -1,4 +1,5 @@
-//! What one sees of a cluster at one moment, and what has happened since the last look.
+//! Observes a scenario: the cluster's state at one instant and the changes since the previous
+//! observation.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use mete_state::{State, Ticket, TicketPhase, VictimEnd};
 pub struct Step {
     /// Since the beginning.
     pub at: Span,
-    /// The given moment that this is the outcome of; `None` = something changed in between.
+    /// The index of the scenario step that led to this; `None` for a change between steps.
     pub moment: Option<usize>,
     /// By role and kind.
     pub roles: BTreeMap<RolePath, BTreeMap<Kind, Numbers>>,
@@ -24,13 +25,13 @@ pub struct Step {
     pub started: Vec<Tasks>,
     /// Tasks that ended since the last step, by claim.
     pub ended: Vec<Tasks>,
-    /// Tasks that were asked to make room since the last step, by ticket and claim.
+    /// Tasks that got a preemption notice since the last step, by ticket and claim.
     pub notices: Vec<Notice>,
     /// Tasks that ended since the last step because of a ticket.
     pub reclaimed: Vec<Reclaimed>,
     /// The same since the beginning, counted by rule.
     pub reclaimed_so_far: BTreeMap<Cause, u32>,
-    /// Tasks that are asked to make room at this moment, by claim.
+    /// Tasks under a preemption notice at this moment, by claim.
     pub asked: BTreeMap<ClaimId, u32>,
     /// Capacity that is set aside for a claim.
     pub earmarks: Vec<Earmark>,
@@ -51,7 +52,7 @@ pub struct Tasks {
     pub tasks: u32,
 }
 
-/// Tasks of a claim that are to make room.
+/// A preemption notice for tasks of one claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     /// The record of the reclaim.
@@ -64,7 +65,7 @@ pub struct Notice {
     pub deadline: Span,
 }
 
-/// A task that was taken back.
+/// A task that was preempted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reclaimed {
     /// Which.
@@ -275,7 +276,7 @@ fn waiting(state: &State, leader: &LeaderTerm) -> Vec<Waiting> {
 }
 
 impl Step {
-    /// Says whether there is anything to tell after `before`.
+    /// Whether anything has changed since `before`.
     pub(super) fn is_news(&self, before: &Self) -> bool {
         let quiet = self.started.is_empty()
             && self.ended.is_empty()

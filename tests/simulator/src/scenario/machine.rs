@@ -1,4 +1,4 @@
-//! A node: the real agent's core on a machine that pretends.
+//! A scenario's node: the real agent core on a simulated machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_model::{AgentId, Inventory, NodeKey, Span, Timestamp};
 use mete_state::command::{AdmitAgent, HeldRun};
 
-/// What a pretended task reads from its environment: how long it takes to stop.
+/// The environment variable that tells a simulated task how long it takes to stop.
 pub(super) const STOPS: &str = "STOPS_WITHIN";
 
 /// One node.
@@ -29,7 +29,7 @@ pub(super) struct Machine {
     pub(super) is_deaf: bool,
 }
 
-/// What comes of something that a machine is told.
+/// The effects of an input to a machine.
 #[derive(Debug, Default)]
 pub(super) struct Doings {
     /// For the master.

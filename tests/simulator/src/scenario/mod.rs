@@ -1,13 +1,12 @@
-//! What would happen: one cluster out of a description, on virtual time.
+//! Runs a scripted scenario on a simulated cluster, in virtual time and without faults or
+//! randomness.
 //!
-//! The master is the real one, alone, over a disk in memory; the agents are the real core on
-//! machines that pretend; for each role that claims something there is one scripted framework. They
-//! hear each other at once: what can happen at a moment has happened when it is looked at, and only
-//! graces, run times and the master's own rounds take time. There is no chance in here: a scenario
-//! has one outcome.
+//! One real master runs on an in-memory disk, the agents are the real core on simulated machines,
+//! and each role with claims has a scripted framework. Messages arrive instantly, so only grace
+//! periods, run times and the master's own timers take time.
 //!
-//! Nothing of the broker's mind stands here a second time. Who gets what, who gives back and why
-//! something waits is read from the master itself.
+//! No scheduling logic is duplicated here: allocations, victims and waiting reasons are read from
+//! the master.
 
 mod cluster;
 mod framework;
@@ -24,12 +23,12 @@ pub(crate) use cluster::Cluster;
 pub use look::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 pub use story::{Deed, Moment, Scenario, Work};
 
-/// Why a scenario has no end.
+/// Why a scenario could not finish.
 #[derive(Debug)]
 pub enum Stuck {
     /// The master could not start, or ended.
     Master(String),
-    /// At this moment everybody answered everybody without coming to rest.
+    /// The cluster kept exchanging messages at this instant without settling.
     Restless(Span),
 }
 
@@ -50,11 +49,11 @@ impl From<Fault> for Stuck {
     }
 }
 
-/// Lets everything happen, and gives `tell` a step for each given moment and for every time in
-/// between at which something has changed.
+/// Runs a scenario. Calls `tell` for each of its moments, and for each time in between at which
+/// something changed.
 ///
 /// # Errors
-/// [`Stuck`]: a defect of ours, not of the scenario.
+/// [`Stuck`], which indicates a bug in mete and not in the scenario.
 pub fn play(scenario: &Scenario, mut tell: impl FnMut(Step)) -> Result<(), Stuck> {
     let mut cluster = Cluster::found()?;
     for (number, moment) in scenario.moments.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What is given: a cluster, and what happens to it.
+//! The definition of a scenario: timed actions on nodes, roles and claims.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use mete_model::{Claim, ClaimId, Inventory, RolePath, Span};
 pub struct Scenario {
     /// In the order of their times. The first is the cluster as it begins.
     pub moments: Vec<Moment>,
-    /// How long it is watched.
+    /// How long the scenario runs.
     pub until: Span,
 }
 
@@ -24,21 +24,21 @@ pub struct Moment {
     pub deeds: Vec<Deed>,
 }
 
-/// One thing that somebody does, or that befalls the cluster.
+/// One action in a scenario.
 #[derive(Clone, Debug)]
 pub enum Deed {
-    /// A node comes.
+    /// A node joins.
     Join {
         /// Its name.
         node: String,
         /// What it has.
         inventory: Box<Inventory>,
     },
-    /// A node is not heard any more; what ran there may go on.
+    /// A node becomes unreachable; its tasks may keep running.
     Lose(String),
     /// A lost node is back, with what ran there.
     Return(String),
-    /// Somebody says that a node never comes back.
+    /// An operator removes a node.
     Remove(String),
     /// The role tree is changed, in one step.
     Roles {
@@ -77,7 +77,7 @@ pub struct Work {
     pub time_limit: Option<Span>,
     /// From SIGTERM to its end; at the latest SIGKILL ends it.
     pub stops: Span,
-    /// When tasks are asked to make room, their framework ends them after so long; `None` = it lets
-    /// them work until they are evicted.
+    /// How long after a preemption notice the framework stops the tasks; `None` lets them run until
+    /// they are evicted.
     pub hands_back: Option<Span>,
 }

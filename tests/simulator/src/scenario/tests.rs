@@ -1,5 +1,4 @@
-//! Small clusters, as they are described in code; the files that people write are tested by the
-//! program that reads them.
+//! Tests of small scenarios built in code. Scenario files are tested through `mete quota simulate`.
 
 use std::collections::BTreeMap;
 

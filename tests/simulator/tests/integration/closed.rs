@@ -1,7 +1,12 @@
-//! Closed clusters under the real master: nothing ends by itself and nobody changes what he wants,
-//! so that all must come to rest. The invariants of the quota design, by their numbers.
+//! Checks preemption invariants in closed clusters, where no task ends by itself and demand stops
+//! changing, so the real master must settle:
 //!
-//! Some clusters are always the same; `METE_LONG=1` tries many more.
+//! - I8: a task is the victim of at most one ticket, and is never preempted in vain.
+//! - I13: preemption eventually stops.
+//! - I15: an allocation never recurs.
+//! - I26: preemption for fairness is rate-limited.
+//!
+//! A few fixed seeds run by default; `METE_LONG=1` tries many more.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Six roles that ask for more than the cluster can take while they come: small, medium and large
-//! tasks, the large ones as large as all that a role owns. It is the load by which Kueue guards its
-//! speed, one of its five parents and the first third; the bench of many roles plays all of it in
-//! real time. Tasks end a little later than they said, as in life.
+//! Checks that large tasks do not starve when six roles overload a cluster with small, medium and
+//! large tasks. A large task needs its role's whole guarantee.
+//!
+//! The workload is the first third of Kueue's performance test, for one of its five parents; `mete
+//! bench` runs all of it in real time. Tasks slightly overrun their declared run times.
 
 use std::collections::BTreeMap;
 
