@@ -37,7 +37,7 @@ pub struct Size {
 pub fn run(size: Size) -> Outcome<Figures> {
     if size.agents == 0 || size.roles == 0 || size.frameworks == 0 || size.rounds == 0 {
         return Err(super::usage(
-            "--agents, --roles, --frameworks and --rounds start at 1",
+            "--agents, --roles, --frameworks and --rounds must be at least 1",
         ));
     }
     let all = Dirty {

@@ -49,7 +49,9 @@ const REUSE: u32 = 32;
 /// An argument is out of range, or a component failed.
 pub async fn run(flags: &Batch) -> Outcome<Figures> {
     if flags.tasks == 0 || flags.tasks > MOST {
-        return Err(super::usage(format!("--tasks is within 1 to {MOST}")));
+        return Err(super::usage(format!(
+            "--tasks must be between 1 and {MOST}"
+        )));
     }
     let home = Home::make()?;
     let mut figures = Figures::default();
@@ -95,7 +97,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
         until(
             &client,
             Instant::now(),
-            "the executors of the bench did not leave",
+            "the benchmark's executors did not exit",
             is_idle,
         )
         .await?;
@@ -146,7 +148,7 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
         if row.completed > done {
             (done, moved) = (row.completed, Instant::now());
         } else if moved.elapsed() > STUCK {
-            let sentence = format!("no task has ended for {STUCK:?}, {done} had");
+            let sentence = format!("no task has ended for {STUCK:?}; {done} have completed");
             return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
@@ -185,7 +187,8 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
 /// # Errors
 /// The path of this binary is unknown.
 pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
-    let program = std::env::current_exe().map_err(|error| failed("the path of mete", &error))?;
+    let program =
+        std::env::current_exe().map_err(|error| failed("cannot find the mete binary", &error))?;
     let mut command = Command::new(program);
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
     command.args(masters.addresses.iter().flat_map(|at| ["--master", at]));
@@ -201,7 +204,7 @@ pub(super) fn started(command: &mut Command) -> Outcome<Child> {
     let quiet = quiet.stderr(Stdio::null()).kill_on_drop(true);
     quiet
         .spawn()
-        .map_err(|error| failed("start a daemon", &error))
+        .map_err(|error| failed("cannot start a daemon", &error))
 }
 
 /// Waits until an agent is there.
@@ -213,7 +216,7 @@ pub(super) async fn until_ready(client: &Cluster, begun: Instant) -> Outcome {
     until(
         client,
         begun,
-        "the agent of the bench did not register",
+        "the benchmark's agent did not register",
         is_ready,
     )
     .await
@@ -245,7 +248,7 @@ async fn xargs(tasks: u32) -> Outcome<f64> {
     let script = format!("seq {tasks} | xargs -P {cores} -n 1 true");
     let begun = Instant::now();
     let status = Command::new("sh").args(["-c", &script]).status().await;
-    let status = status.map_err(|error| failed("start xargs", &error))?;
+    let status = status.map_err(|error| failed("cannot start xargs", &error))?;
     if !status.success() {
         return Err(CliError::new(Code::Internal, format!("xargs: {status}")));
     }

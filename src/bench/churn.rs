@@ -43,7 +43,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
     let odd = size.masters % 2 == 1 && (1..=7).contains(&size.masters);
     if size.writes == 0 || !(1..=4_096).contains(&size.clients) || !odd {
         return Err(usage(
-            "--writes starts at 1, --clients is within 1 to 4096, --masters is 1, 3, 5 or 7",
+            "--writes must be at least 1, --clients between 1 and 4096, and --masters 1, 3, 5 or 7",
         ));
     }
     let home = Home::make()?;

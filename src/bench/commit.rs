@@ -85,7 +85,7 @@ impl Round {
 pub async fn run(size: Size) -> Outcome<Figures> {
     if !(1..=4_096).contains(&size.clients) || size.rounds == 0 || size.round.is_zero() {
         return Err(usage(
-            "--clients is within 1 to 4096, --rounds and --seconds start at 1",
+            "--clients must be between 1 and 4096, and --rounds and --seconds at least 1",
         ));
     }
     let home = Home::make()?;
@@ -181,7 +181,12 @@ fn connections(clients: u32) -> usize {
 
 async fn dial(address: &str) -> Outcome<Channel> {
     let channel = TcpDial::default().dial(address).await;
-    channel.map_err(|error| CliError::new(Code::Unreachable, format!("dial {address}: {error}")))
+    channel.map_err(|error| {
+        CliError::new(
+            Code::Unreachable,
+            format!("cannot connect to {address}: {error}"),
+        )
+    })
 }
 
 fn failed(error: &impl std::fmt::Display) -> CliError {

@@ -47,7 +47,7 @@ pub struct Size {
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.rounds == 0 || size.agents == 0 || !may_lose_one(size.masters) {
         return Err(usage(
-            "--rounds and --agents start at 1, --masters is 3, 5 or 7",
+            "--rounds and --agents must be at least 1, and --masters 3, 5 or 7",
         ));
     }
     let home = Home::make()?;

@@ -79,14 +79,16 @@ pub struct Size {
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.agents == 0 || size.tasks == 0 || size.tasks > MOST_TASKS {
         return Err(super::usage(format!(
-            "--agents starts at 1, --tasks is within 1 to {MOST_TASKS}"
+            "--agents must be at least 1, and --tasks between 1 and {MOST_TASKS}"
         )));
     }
     if size.readers > MOST_READERS {
-        return Err(super::usage(format!("--readers is at most {MOST_READERS}")));
+        return Err(super::usage(format!(
+            "--readers must be at most {MOST_READERS}"
+        )));
     }
     if size.masters.is_multiple_of(2) || size.masters > 7 {
-        return Err(super::usage("--masters is 1, 3, 5 or 7"));
+        return Err(super::usage("--masters must be 1, 3, 5 or 7"));
     }
     let home = Home::make()?;
     let mut figures = Figures::default();
@@ -277,7 +279,7 @@ impl RealAgent {
     /// Starts it and waits until the master counts it beside so many simulated ones.
     async fn start(site: &Site, home: &Path, simulated: u32) -> Outcome<Self> {
         let failed = |error: std::io::Error| {
-            CliError::new(Code::File, format!("start the real agent: {error}"))
+            CliError::new(Code::File, format!("cannot start the real agent: {error}"))
         };
         let program = std::env::current_exe().map_err(failed)?;
         std::fs::create_dir_all(home).map_err(failed)?;
@@ -326,7 +328,7 @@ impl RealAgent {
             let ended = agent.child.try_wait().map_err(failed)?;
             if ended.is_some() || Instant::now() >= deadline {
                 let said = std::fs::read_to_string(&log).unwrap_or_default();
-                let sentence = "the real agent of the bench did not register";
+                let sentence = "the benchmark's real agent did not register";
                 return Err(CliError::new(Code::TimedOut, sentence).fact(said.trim()));
             }
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -346,7 +348,7 @@ impl RealAgent {
             .is_err()
         {
             // Killed when it is dropped.
-            tracing::warn!("the real agent of the bench did not end in time");
+            tracing::warn!("the benchmark's real agent did not exit in time");
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ impl Masters {
             let address = listener.local_addr();
             addresses.push(
                 address
-                    .map_err(|error| file("a free port", &error))?
+                    .map_err(|error| file("cannot find a free port", &error))?
                     .to_string(),
             );
             held.push(listener);
@@ -84,7 +84,8 @@ impl Masters {
     }
 
     fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
-        let own = std::env::current_exe().map_err(|error| file("the path of mete", &error))?;
+        let own =
+            std::env::current_exe().map_err(|error| file("cannot find the mete binary", &error))?;
         let mut command = Command::new(own);
         command
             .args(["master", verb, "--state-dir"])
@@ -119,7 +120,7 @@ impl Masters {
     pub(super) async fn kill(&mut self, at: usize) -> Outcome {
         if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
             let killed = child.kill().await;
-            killed.map_err(|error| file("a master's process", &error))?;
+            killed.map_err(|error| file("cannot kill a master", &error))?;
         }
         Ok(())
     }
@@ -181,7 +182,7 @@ impl Masters {
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
-        let sentence = "the masters do not find together";
+        let sentence = "the masters did not form a healthy cluster in time";
         Err(CliError::new(Code::TimedOut, sentence))
     }
 
@@ -255,7 +256,8 @@ impl Fakes {
         has: fn(u32) -> Inventory,
     ) -> Outcome<Self> {
         let dial = Arc::new(PooledDial::for_agents(Arc::new(TcpDial::default()), count));
-        let runtime = Runtime::new().map_err(|error| file("threads for agents", &error))?;
+        let runtime = Runtime::new()
+            .map_err(|error| file("cannot start the simulated agents' runtime", &error))?;
         let mut running = JoinSet::new();
         for number in 1..=count {
             let agent = FakeAgent {
@@ -308,7 +310,7 @@ impl Fakes {
             let pause = pause.clamp(LOOK_AGAIN, LOOK_AT_LEAST);
             tokio::time::sleep(pause).await;
         }
-        let sentence = format!("{count} simulated agents do not register");
+        let sentence = format!("{count} simulated agents did not register in time");
         Err(CliError::new(Code::TimedOut, sentence))
     }
 }

@@ -91,7 +91,10 @@ impl Home {
         let name = format!("mete-bench-{}", Uuid::new_v4().simple());
         let path = folder.join(name);
         let failed = |error: std::io::Error| {
-            CliError::new(Code::File, format!("make {}: {error}", path.display()))
+            CliError::new(
+                Code::File,
+                format!("cannot create {}: {error}", path.display()),
+            )
         };
         std::fs::create_dir_all(&path).map_err(failed)?;
         Ok(Self(path))

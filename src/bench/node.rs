@@ -30,7 +30,9 @@ use self::side::{Side, ms};
 pub async fn run(size: &Node) -> Outcome<Figures> {
     let fits = |count| (1..=10_000).contains(&count);
     if !fits(size.starts) || !fits(size.at_once) {
-        return Err(super::usage("--starts and --at-once are within 1 to 10000"));
+        return Err(super::usage(
+            "--starts and --at-once must be between 1 and 10000",
+        ));
     }
     side::with_one(async |side| measure(side, size).await).await
 }

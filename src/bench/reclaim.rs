@@ -19,7 +19,9 @@ const SAMPLE: u32 = 64;
 /// A size that is zero, or a gang that the cluster cannot hold.
 pub fn run(size: &Reclaim) -> Outcome<Figures> {
     if size.agents == 0 || size.gang == 0 || size.rounds == 0 {
-        return Err(super::usage("--agents, --gang and --rounds start at 1"));
+        return Err(super::usage(
+            "--agents, --gang and --rounds must be at least 1",
+        ));
     }
     let (cluster, claim) = reference::scenario(size.agents, size.gang, 1);
     let sampled = size.gang.min(SAMPLE);
@@ -40,7 +42,7 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
         let found = planner.and_then(|planner| planner.plan(&claim, Rules::Guarantee));
         planning.push(began.elapsed().as_secs_f64() * 1000.0);
         plan = found.map_err(|why| {
-            let sentence = format!("no room for the gang: {why:?}; take more --agents");
+            let sentence = format!("the gang does not fit: {why:?}; increase --agents");
             CliError::new(Code::Usage, sentence)
         })?;
 

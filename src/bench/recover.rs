@@ -31,7 +31,7 @@ pub struct Size {
 pub async fn run(size: Size) -> Outcome<Figures> {
     if size.agents == 0 || size.tasks == 0 || !may_lose_one(size.masters) {
         return Err(usage(
-            "--agents and --tasks start at 1, --masters is 3, 5 or 7",
+            "--agents and --tasks must be at least 1, and --masters 3, 5 or 7",
         ));
     }
     let home = Home::make()?;

@@ -43,7 +43,9 @@ const OWNER: (&str, &str) = ("owner", "sleep 8");
 /// An argument is out of range, or a component failed.
 pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     if !(1..=10_000).contains(&flags.tasks) {
-        return Err(super::usage("--tasks is within 1 to 10000".to_owned()));
+        return Err(super::usage(
+            "--tasks must be between 1 and 10000".to_owned(),
+        ));
     }
     let home = Home::make()?;
     let masters = Masters::start(&home.0, 1).await?;
@@ -201,7 +203,8 @@ impl Site {
             if row.completed > done {
                 (done, moved) = (row.completed, Instant::now());
             } else if row.failed > 0 || moved.elapsed() > STUCK {
-                let sentence = format!("{done} tasks of {job} have ended: {}", row.reason);
+                let sentence =
+                    format!("{job} failed or stalled after {done} tasks: {}", row.reason);
                 return Err(CliError::new(Code::Internal, sentence));
             }
             if !has_come && done >= self.tasks / 4 {

@@ -36,7 +36,7 @@ pub fn run(tasks: u32) -> Outcome<Figures> {
     let agents = tasks / TASKS_OF_AN_AGENT;
     if agents == 0 || tasks > 5_000_000 {
         return Err(usage(format!(
-            "--tasks is within {TASKS_OF_AN_AGENT} to 5000000"
+            "--tasks must be between {TASKS_OF_AN_AGENT} and 5000000"
         )));
     }
     let mut filled = Filled::of(agents)?;
@@ -146,7 +146,7 @@ fn ms(time: Duration) -> f64 {
 }
 
 fn defect(what: impl std::fmt::Display) -> CliError {
-    CliError::new(Code::Internal, format!("{what}: a defect of mete"))
+    CliError::new(Code::Internal, format!("{what} (this is a bug in mete)"))
 }
 
 /// A state full of running tasks.

@@ -239,6 +239,6 @@ fn wall_ms() -> u64 {
 }
 
 fn late(what: &str) -> CliError {
-    let sentence = format!("waited {}s for {what}", PATIENCE.as_secs());
+    let sentence = format!("timed out after {}s waiting for {what}", PATIENCE.as_secs());
     CliError::new(Code::TimedOut, sentence)
 }

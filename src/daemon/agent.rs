@@ -46,8 +46,8 @@ pub async fn start(settings: &Agent) -> Outcome {
     });
     if rustix::process::geteuid().is_root() {
         note(
-            "warning: this agent is root, and so are its tasks; whoever reaches the masters' port \
-             can start some: README, Limits",
+            "warning: this agent is root and runs tasks as root; anyone who can reach the \
+             masters' port can start them (see Limits in the README)",
         );
     }
     let text = format!("agent serves its node API on {address}");

@@ -103,11 +103,11 @@ pub fn inspect(style: &Style, file: &Path) -> Outcome {
         .map(|(phase, count)| format!("{count} {phase}"))
         .collect();
     let taken = words::time(head.taken.0);
-    let led = if head.led { "led" } else { "did not lead" };
+    let led = if head.led { "the leader" } else { "a follower" };
     let text = format!(
         "{}\n  cluster     {cluster}\n  index       {} (term {}, level {})\n  taken       {} by \
-         m{}, which {led}, release {}\n  size        {}, {}\n  digest      {}, as the records \
-         have\n  masters     {}\n  nodes       {}\n  frameworks  {} with {} in their stores\n  \
+         m{} ({led}), release {}\n  size        {}, {}\n  digest      {} (verified)\n  \
+         masters     {}\n  nodes       {}\n  frameworks  {} with {} in their stores\n  \
          roles       {}, claims {}\n  tasks       {}, and {} in history",
         file.display(),
         head.index,
@@ -193,12 +193,13 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         "index": founded.index,
     });
     let text = format!(
-        "cluster {} begins with index {index} of cluster {old}: master m{} is founded in {shown}",
+        "restored cluster {} from index {index} of cluster {old}: master m{} is initialized in \
+         {shown}",
         founded.cluster, founded.node
     );
     print_one(style, "SnapshotRestored", None, item, &text)?;
     note(&format!(
-        "everything after {} is not in it, {} ago by this machine's clock",
+        "changes after {} are lost ({} ago by this machine's clock)",
         words::time(taken.0).as_str().unwrap_or("the backup"),
         words::ago(taken.0)
     ));
@@ -207,11 +208,11 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         "next: mete master start --state-dir {shown} --listen {listen}"
     ));
     note(&format!(
-        "      others join it with empty directories: mete master init --state-dir DIR --join \
+        "      to add masters, use empty directories: mete master init --state-dir DIR --join \
          {listen} --advertise HOST:PORT"
     ));
     if former.is_empty() {
-        note("      the backup names no masters: nobody was asked whether they are still there");
+        note("      the backup lists no masters, so mete could not check that they have stopped");
     }
     note("      never start a master of the old cluster again: mete help MASTER_REMOVED");
     Ok(())
@@ -238,16 +239,19 @@ async fn alone(backup: &Backup, old: Uuid) -> Outcome {
         };
         if cluster == old {
             let sentence = format!(
-                "m{node} of cluster {old} still answers at {address}: beside it a restored cluster \
-                 would take the same agents"
+                "m{node} of cluster {old} still answers at {address}: a restored cluster would \
+                 compete with it for the same agents"
             );
             return Err(CliError::new(Code::InUse, sentence)
-                .fact("a lost master of several is replaced, not restored")
+                .fact("if only one of several masters is lost, replace it instead of restoring")
                 .next(
                     "mete master init --join HOST:PORT --advertise HOST:PORT --replaces mN …",
-                    "replace the lost one",
+                    "replace the lost master",
                 )
-                .next("--force", "the old cluster is given up, or out of reach"));
+                .next(
+                    "--force",
+                    "restore anyway, if the old cluster is abandoned or isolated",
+                ));
         }
     }
     Ok(())

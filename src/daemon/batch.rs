@@ -37,7 +37,7 @@ async fn serve(settings: &Batch, listener: TcpListener, address: &str) -> Outcom
 pub fn is_restored(ended: &Result<(), mete_sdk::Error>) -> bool {
     let restored = matches!(ended, Err(mete_sdk::Error::Restored));
     if restored {
-        note("the cluster was restored from a backup: beginning anew with what it knows");
+        note("the cluster was restored from a backup: restarting from the restored state");
     }
     restored
 }

@@ -68,7 +68,7 @@ async fn listener(settings: &Agent) -> Check {
             Check::new(name, Found::Ok, fact, "")
         }
         Err(error) if error.is(Code::AddressInUse) => {
-            let fix = "nothing, if this agent runs already; else choose another with --listen";
+            let fix = "choose another address with --listen, unless this agent is already running";
             Check::new(name, Found::Warn, error.sentence, fix)
         }
         Err(error) => {
@@ -122,7 +122,7 @@ async fn ask(address: String) -> Result<Answer, String> {
 async fn masters(addresses: &[String]) -> Vec<Check> {
     if addresses.is_empty() {
         let fix = "--master HOST:PORT, or masters in /etc/mete/agent.toml";
-        let fact = "none is named, so an agent would not start".to_owned();
+        let fact = "no master is configured, so an agent would not start".to_owned();
         return vec![Check::new("masters", Found::Fail, fact, fix)];
     }
     let mut asking = JoinSet::new();
@@ -150,8 +150,8 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
             let own = raft.answered_by;
             let standing = match raft.leader {
                 0 => {
-                    let fact = format!("m{own} answers, and nobody leads");
-                    let fix = "mete admin raft status: too few masters are there";
+                    let fact = format!("m{own} answers, but there is no leader");
+                    let fix = "check that a majority of masters is running: mete admin raft status";
                     return Check::new(name, Found::Warn, fact, fix);
                 }
                 leader if leader == own => "leads".to_owned(),
@@ -163,7 +163,7 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
         Err(why) => {
             // One reachable master is enough to discover the others.
             let found = if reached { Found::Warn } else { Found::Fail };
-            let fix = "see that it runs (mete master start), and that no firewall is between";
+            let fix = "check that it is running (mete master start) and that no firewall blocks it";
             Check::new(name, found, why.clone(), fix)
         }
     }
@@ -185,14 +185,7 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
 
 /// Checks that the node name is free or already belongs to this agent.
 fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Check {
-    let free = || {
-        Check::new(
-            "name",
-            Found::Ok,
-            format!("{name}, which no other node has"),
-            "",
-        )
-    };
+    let free = || Check::new("name", Found::Ok, format!("{name} is available"), "");
     let Some(holder) = holder else {
         return free();
     };
@@ -212,8 +205,7 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
             Check::new("name", Found::Warn, fact, fix)
         }
         ("unreachable", _) => {
-            let fact =
-                format!("{name} is unreachable as agent {id}: this one would take its place");
+            let fact = format!("{name} is unreachable as agent {id}: this agent would replace it");
             Check::new("name", Found::Warn, fact, fix)
         }
         // A previously registered agent keeps retrying; a new one exits.
@@ -250,7 +242,7 @@ async fn clock_row(answers: Vec<Answer>) -> Option<Check> {
     let best = leads.and_then(|at| answers.get(at));
     let answer = best.or(asked.as_ref()).or(answers.first())?;
     if answer.raft.clock_ms == 0 {
-        let fact = "the master is of a release that does not tell its clock".to_owned();
+        let fact = "the master's release does not report its clock".to_owned();
         return Some(Check::new("clock", Found::Warn, fact, "mete version"));
     }
     Some(judge(answer))
@@ -261,7 +253,7 @@ fn judge(answer: &Answer) -> Check {
     let whose = if answer.leads() {
         "the leader".to_owned()
     } else {
-        format!("m{}, which does not lead", answer.raft.answered_by)
+        format!("m{}, which is not the leader", answer.raft.answered_by)
     };
     let way = if answer.ahead > 0 {
         "behind"
@@ -270,7 +262,7 @@ fn judge(answer: &Answer) -> Check {
     };
     let fact = format!("{off} {way} {whose}");
     if off > MOST_OFF {
-        let fix = "timedatectl set-ntp true, here or there";
+        let fix = "run timedatectl set-ntp true on both machines";
         Check::new("clock", Found::Warn, fact, fix)
     } else {
         Check::new("clock", Found::Ok, fact, "")
@@ -300,7 +292,7 @@ mod tests {
         assert_eq!(good.found, Found::Ok);
         assert_eq!(good.fact, "20ms ahead of the leader");
         assert_eq!(off.found, Found::Warn);
-        assert_eq!(off.fact, "1m30s behind m1, which does not lead");
+        assert_eq!(off.fact, "1m30s behind m1, which is not the leader");
         assert!(off.fix.contains("set-ntp"), "{}", off.fix);
     }
 

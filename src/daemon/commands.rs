@@ -51,11 +51,18 @@ pub async fn demo(flags: flags::Demo) -> Outcome {
 
 fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
     let needs = |what: &str, why: &str| {
-        CliError::new(Code::Usage, format!("{what} must be given {why}"))
-            .next("mete master init --help", "the ways to begin")
+        CliError::new(Code::Usage, format!("{what} is required {why}")).next(
+            "mete master init --help",
+            "show the ways to initialize a master",
+        )
     };
     if let Some(at) = flags.join {
-        let missing = || needs("--advertise", "so that the others find this master");
+        let missing = || {
+            needs(
+                "--advertise",
+                "with --join, so that the other masters can reach this one",
+            )
+        };
         return Ok(master::Beginning::Joins {
             at,
             advertise: flags.advertise.ok_or_else(missing)?,
@@ -64,7 +71,7 @@ fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
         });
     }
     if !flags.founders.is_empty() {
-        let missing = || needs("--node", "beside --masters");
+        let missing = || needs("--node", "with --masters");
         return Ok(master::Beginning::Founder {
             masters: flags.founders,
             node: flags.node.ok_or_else(missing)?,
@@ -74,8 +81,8 @@ fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
     match (flags.node, flags.cluster) {
         (None, None) => Ok(master::Beginning::Alone),
         (Some(node), Some(cluster)) => Ok(master::Beginning::TakenIn { node, cluster }),
-        (Some(_), None) => Err(needs("--cluster", "beside --node, or --masters")),
-        (None, Some(_)) => Err(needs("--node", "beside --cluster")),
+        (Some(_), None) => Err(needs("--cluster", "with --node, unless --masters is given")),
+        (None, Some(_)) => Err(needs("--node", "with --cluster")),
     }
 }
 

@@ -60,7 +60,7 @@ pub async fn run(story: Story) -> Outcome {
     if let Some(cleared) = leftovers::clear().await {
         note(&cleared);
     }
-    say("A cluster: one master, agents on this machine, the batch framework.")?;
+    say("Starting a cluster on this machine: one master, agents and the batch framework.")?;
     let mut cluster = DevCluster::start(&settings).await?;
     let ready = cluster.ready_in.as_secs_f64();
     say(&format!(
@@ -73,12 +73,12 @@ pub async fn run(story: Story) -> Outcome {
     let telling = tokio::time::timeout(longest, tell(&asking, &pool, story.seconds));
     let told = tokio::select! {
         told = telling => told.unwrap_or_else(|_late| {
-            let sentence = format!("the story took more than {}s", longest.as_secs());
+            let sentence = format!("the demo did not finish within {}s", longest.as_secs());
             Err(CliError::new(Code::TimedOut, sentence))
         }),
         error = cluster.failed() => Err(error),
         ended = serving => Err(match ended {
-            Ok(()) => CliError::new(Code::Internal, "the service framework ended by itself"),
+            Ok(()) => CliError::new(Code::Internal, "the service framework exited unexpectedly"),
             Err(error) => batch::from_sdk(&error),
         }),
         () = stop_signal() => Err(CliError::new(Code::TimedOut, "stopped")),
@@ -116,14 +116,14 @@ fn services(address: String) -> Outcome<(PoolHandle, impl Future<Output = mete_s
 
 async fn tell(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
     say(&format!(
-        "\nThe service framework keeps {} tasks 'web' alive.",
+        "\nThe service framework keeps {} 'web' tasks running.",
         SERVICES.0
     ))?;
     wait_for_services(cluster, SERVICES.0).await?;
     show_roles(cluster).await?;
 
     say(&format!(
-        "\nA user submits an array of {ELEMENTS} real processes to batch."
+        "\nA user submits a job array of {ELEMENTS} processes to the batch framework."
     ))?;
     let began = Instant::now();
     let job = submit(cluster).await?;
@@ -136,7 +136,7 @@ async fn tell(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
     why(cluster, &job).await?;
 
     say(&format!(
-        "\nThe service framework grows to {} tasks: both compete.",
+        "\nThe service scales up to {} tasks and competes with the job array.",
         SERVICES.1
     ))?;
     pool.set("web", wanted(SERVICES.1))
@@ -144,13 +144,13 @@ async fn tell(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
     wait_for_services(cluster, SERVICES.1).await?;
     show_roles(cluster).await?;
 
-    say("\nAn operator kills one of its tasks; the framework starts another.")?;
+    say("\nAn operator kills a 'web' task, and the service framework replaces it.")?;
     let killed = kill_one(cluster).await?;
     say(&format!("  $ mete task kill {killed}"))?;
     wait_for_replacement(cluster, &killed).await?;
-    say("  5 of 5 'web' run again")?;
+    say("  5 of 5 'web' tasks are running again")?;
 
-    say("\nMeanwhile the array goes on to its end.")?;
+    say("\nMeanwhile, the job array runs to completion.")?;
     let completed = wait_for_job(cluster, &job).await?;
     let took = began.elapsed().as_secs_f64();
     for _ in 0..seconds {
@@ -271,14 +271,14 @@ async fn why(cluster: &Cluster, job: &str) -> Outcome {
     say(&format!("  $ mete why job {job}"))?;
     match answer.reasons.first() {
         Some(reason) => say(&format!("  {}: {}", reason.code, reason.detail)),
-        None => Err(CliError::new(Code::Internal, "mete why has no reason")),
+        None => Err(CliError::new(Code::Internal, "mete why returned no reason")),
     }
 }
 
 async fn kill_one(cluster: &Cluster) -> Outcome<String> {
     let tasks = running(cluster, "service").await?;
     let Some(task) = tasks.first() else {
-        return Err(CliError::new(Code::Internal, "no service task runs"));
+        return Err(CliError::new(Code::Internal, "no service task is running"));
     };
     let run = RunRef {
         framework_id: task.framework_id.clone(),
@@ -324,12 +324,12 @@ async fn wait_for_job(cluster: &Cluster, job: &str) -> Outcome<u32> {
     match last {
         Some(row) if row.state() == JobState::Completed => Ok(row.completed),
         Some(row) => {
-            let sentence = format!("the array ended {}", row.state().as_str_name());
+            let sentence = format!("the job array ended in state {}", row.state().as_str_name());
             Err(CliError::new(Code::Internal, sentence))
         }
         None => Err(CliError::new(
             Code::Internal,
-            "the array's story ended early",
+            "the watch of the job array ended early",
         )),
     }
 }
@@ -340,7 +340,7 @@ async fn first_line_of(cluster: &Cluster, job: &str) -> Outcome<String> {
         ..GetRequest::default()
     };
     let answer = cluster.batch().await?.get(request).await?.into_inner();
-    let missing = || CliError::new(Code::NotFound, "element 0 is not there");
+    let missing = || CliError::new(Code::NotFound, "element 0 was not found");
     let element = answer.elements.into_iter().next().ok_or_else(missing)?;
     let request = LogsRequest {
         run: element.run,
@@ -358,7 +358,7 @@ async fn first_line_of(cluster: &Cluster, job: &str) -> Outcome<String> {
             return Ok(String::from_utf8_lossy(&line.text).into_owned());
         }
     }
-    Err(CliError::new(Code::NotFound, "element 0 wrote nothing"))
+    Err(CliError::new(Code::NotFound, "element 0 wrote no output"))
 }
 
 async fn summary(cluster: &Cluster, job: &str, completed: u32, seconds: f64) -> Outcome {
@@ -390,8 +390,9 @@ async fn summary(cluster: &Cluster, job: &str, completed: u32, seconds: f64) -> 
     if completed != ELEMENTS || services != usize::try_from(SERVICES.1).unwrap_or(0) {
         return Err(CliError::new(
             Code::Internal,
-            "the cluster did not keep its promises",
+            "demo check failed: the job array is incomplete or the service has the wrong task \
+             count",
         ));
     }
-    say("  everything as promised; bye")
+    say("  all checks passed")
 }

@@ -124,7 +124,12 @@ impl DevCluster {
         let listener = bind(&settings.listen, settings.insecure).await?;
         let address = listener
             .local_addr()
-            .map_err(|error| CliError::new(Code::File, format!("read the address: {error}")))?
+            .map_err(|error| {
+                CliError::new(
+                    Code::File,
+                    format!("cannot read the listener's address: {error}"),
+                )
+            })?
             .to_string();
         let (home, temporary) = home(settings)?;
         let stop = watch::Sender::new(Stop::None);
@@ -139,7 +144,9 @@ impl DevCluster {
         cluster.spawn_master(settings, &home, listener);
         let asking = Cluster::new(vec![address], READY);
         cluster
-            .wait_for("the master to lead", &asking, |status| status.term > 0)
+            .wait_for("the master to become leader", &asking, |status| {
+                status.term > 0
+            })
             .await?;
         make_roles(&asking, &settings.roles).await?;
         cluster.spawn_agents(settings, &home).await?;
@@ -196,9 +203,10 @@ impl DevCluster {
     pub async fn failed(&mut self) -> CliError {
         match self.parts.join_next().await {
             Some(Ok(Err(error))) => error,
-            Some(Ok(Ok(())) | Err(_)) => {
-                CliError::new(Code::Internal, "a part of the cluster ended by itself")
-            }
+            Some(Ok(Ok(())) | Err(_)) => CliError::new(
+                Code::Internal,
+                "a component of the cluster exited unexpectedly",
+            ),
             None => std::future::pending().await,
         }
     }
@@ -316,7 +324,7 @@ impl DevCluster {
             };
             if error.code() == Some(Code::StaleIncarnation) {
                 // Another batch framework has taken over; the cluster keeps running.
-                note("another batch framework has taken over from the one of this cluster");
+                note("another batch framework has taken over from the dev cluster's built-in one");
                 leaving.await;
                 return Ok(());
             }
@@ -349,9 +357,9 @@ impl DevCluster {
                 }
             }
             if tokio::time::Instant::now() >= deadline {
-                let sentence = format!("waited {}s for {what}", READY.as_secs());
+                let sentence = format!("timed out after {}s waiting for {what}", READY.as_secs());
                 return Err(CliError::new(Code::TimedOut, sentence)
-                    .next("mete dev -v", "see what the parts say"));
+                    .next("mete dev -v", "show the components' logs"));
             }
             // A status call scans all nodes, so leave most of the master's time for registering
             // them.
@@ -404,11 +412,12 @@ fn check_home(directory: &Path) -> Outcome {
         0 => String::new(),
         others => format!(" and {others} more"),
     };
-    let sentence = format!("{shown} holds '{first}'{others}, and no state of a dev cluster");
+    let sentence =
+        format!("{shown} is not a dev cluster's state directory: it contains '{first}'{others}");
     let error = CliError::new(Code::StateDirectory, sentence);
     Err(error.next(
         "--state-dir DIR",
-        "name an empty directory, or an earlier one's",
+        "use an empty directory, or that of an earlier dev cluster",
     ))
 }
 
@@ -474,7 +483,7 @@ pub async fn run(settings: Settings, headless: bool, ready_json: bool) -> Outcom
     if let Some(directory) = settings.state_directory.as_ref().filter(|_| !headless) {
         let directory = directory.display();
         note(&format!(
-            "what runs goes on; mete dev --state-dir {directory} is back with it"
+            "tasks keep running; resume with: mete dev --state-dir {directory}"
         ));
     }
     cluster.stop().await
@@ -483,7 +492,7 @@ pub async fn run(settings: Settings, headless: bool, ready_json: bool) -> Outcom
 async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
     let state = match &settings.state_directory {
         Some(directory) => format!("in {}", directory.display()),
-        None => "in memory - lost when this stops (keep it: --state-dir DIR)".to_owned(),
+        None => "in memory, lost on exit (keep it with --state-dir DIR)".to_owned(),
     };
     note(&format!(
         "mete {} dev cluster ready in {:.1}s",
@@ -497,7 +506,8 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
     ));
     if settings.fake > 0 {
         note(&format!(
-            "             simulated ones run nothing: a task there ends after {} with exit code {}",
+            "             simulated agents run no commands: their tasks end after {} with exit \
+             code {}",
             PRETENDED.run, PRETENDED.exit_code
         ));
     }
@@ -506,12 +516,12 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
         if settings.batch { "batch" } else { "none" }
     ));
     note(&format!("  state      {state}"));
-    note(&format!("  differs    {}", machine::differences()));
+    note(&format!("  caveats    {}", machine::differences()));
     let (context, reached) = remember(&cluster.address)?;
     note(&format!("  context    {context}"));
     match tip(settings, cluster, &reached).await? {
         Some(tip) => note(&format!("try: {tip}")),
-        None => note("no agent runs anything here: mete agent start adds one"),
+        None => note("no real agent is running; add one with: mete agent start"),
     }
     Ok(())
 }
@@ -549,7 +559,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
     let path = config_path();
     let mut config = ClientConfig::load(&path)?;
     if let Some(other) = other_dev(&config, address) {
-        let text = format!("'dev' is the cluster at {other}, so say{by_address}");
+        let text = format!("'dev' points to the cluster at {other}, so pass{by_address}");
         return Ok((text, by_address));
     }
     config.contexts.insert(
@@ -566,14 +576,14 @@ fn remember(address: &str) -> Outcome<(String, String)> {
         .collect();
     let text = match (&config.current, others.is_empty()) {
         (Some(current), _) if current != "dev" => {
-            format!("'dev' written; current is '{current}', so say --context dev")
+            format!("'dev' written; the current context is '{current}', so pass --context dev")
         }
         (Some(_), _) => "'dev' is current".to_owned(),
         (None, true) => {
             config.current = Some("dev".to_owned());
             "'dev' added; current, because no other context exists".to_owned()
         }
-        (None, false) => "'dev' written; say --context dev".to_owned(),
+        (None, false) => "'dev' written; pass --context dev".to_owned(),
     };
     let is_current = config.current.as_deref() == Some("dev");
     let flag = if is_current { "" } else { " --context dev" };
@@ -581,7 +591,7 @@ fn remember(address: &str) -> Outcome<(String, String)> {
         Ok(()) => (text, flag.to_owned()),
         // A read-only home directory must not stop the cluster.
         Err(error) => {
-            let text = format!("not written ({}); say{by_address}", error.sentence);
+            let text = format!("not written ({}); pass{by_address}", error.sentence);
             (text, by_address)
         }
     })

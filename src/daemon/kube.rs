@@ -35,7 +35,7 @@ pub async fn start(settings: &Kube) -> Outcome {
         match Box::pin(running).await {
             Ok(()) => return Ok(()),
             Err(mete_kubernetes::Error::Session(mete_sdk::Error::Restored)) => {
-                note("the cluster was restored from a backup: beginning anew with what it knows");
+                note("the cluster was restored from a backup: restarting from the restored state");
             }
             Err(error) if settings.standby && error.code() == Code::StaleIncarnation => {}
             Err(error) => return Err(advised(&error, &settings.role)),
@@ -49,7 +49,7 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
     let failed = |error| advised(&error, &settings.role);
     loop {
         if settings.standby {
-            note("kube stands by: it takes over when no other process of its name is at work");
+            note("kube stands by: it takes over when no other process with its name is active");
             mete_kubernetes::stand_by(&settings.config())
                 .await
                 .map_err(failed)?;
@@ -63,7 +63,8 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
         let aside = bind("127.0.0.1:0", false).await?;
         let ready = || {
             note(&format!(
-                "kube keeps nodes and pods; end the process that has {listen}"
+                "kube manages nodes and pods but cannot schedule; stop the process that listens \
+                 on {listen}"
             ))
         };
         let meanwhile =
@@ -95,7 +96,7 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
     } else if said.is(Code::Denied) {
         said.next(
             format!("mete quota set {role} --weight 1"),
-            "make the role, if it is missing",
+            "create the role if it does not exist",
         )
     } else {
         said

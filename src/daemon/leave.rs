@@ -25,8 +25,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub async fn leave_nothing(cluster: &Cluster) {
     match tokio::time::timeout(LONGEST, leave(cluster)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(error = %error.sentence, "tasks may be left behind"),
-        Err(_late) => tracing::warn!("tasks are left behind: they did not end in time"),
+        Ok(Err(error)) => {
+            tracing::warn!(error = %error.sentence, "teardown failed; tasks may still be running")
+        }
+        Err(_late) => tracing::warn!("teardown timed out; tasks are still running"),
     }
 }
 
@@ -66,7 +68,7 @@ async fn leave(cluster: &Cluster) -> Outcome {
         let request = KillTasksRequest {
             runs,
             grace_ms: Some(GRACE_MS),
-            reason: "the cluster stops and keeps no state".to_owned(),
+            reason: "the temporary cluster is shutting down".to_owned(),
             dry_run: false,
         };
         cluster

@@ -87,7 +87,7 @@ pub async fn clear() -> Option<String> {
             }
             Err(error) => {
                 let path = home.path.display();
-                tracing::warn!(%path, %error, "a dead dev cluster could not be cleared");
+                tracing::warn!(%path, %error, "cannot clean up after a dead dev cluster");
             }
         }
     }
@@ -96,7 +96,7 @@ pub async fn clear() -> Option<String> {
     }
     let tasks = if ended == 1 { "task" } else { "tasks" };
     Some(format!(
-        "cleared up after a dev cluster that was killed: {ended} {tasks} ended, {} removed",
+        "cleaned up after a dev cluster that was killed: {ended} {tasks} ended, {} removed",
         cleared.join(", ")
     ))
 }

@@ -45,7 +45,9 @@ pub fn divide(home: &Path, nodes: u32) -> Outcome<Vec<Part>> {
             MilliCpu(milli),
             Bytes(memory)
         );
-        return Err(CliError::new(Code::Usage, sentence).next("--fake N", "imagine agents instead"));
+        return Err(
+            CliError::new(Code::Usage, sentence).next("--fake N", "use simulated agents instead")
+        );
     }
     let each = cpus.len() / count;
     if each == 0 {

@@ -66,7 +66,7 @@ pub async fn init(directory: &Path, beginning: Beginning, style: &Style) -> Outc
             let mut config = config_of(directory);
             config.founders = vec![1];
             let cluster = found(&config, None)?;
-            let text = format!("a cluster of one master is founded in {shown}");
+            let text = format!("initialized a single-master cluster in {shown}");
             (1, cluster, text, Vec::new())
         }
         Beginning::Founder {
@@ -122,12 +122,14 @@ fn found_together(
     let addresses: BTreeMap<u64, String> = (1..).zip(masters.iter().cloned()).collect();
     let distinct: BTreeSet<&String> = masters.iter().collect();
     if distinct.len() != masters.len() {
-        let sentence = "--masters names an address twice; each master listens at its own";
+        let sentence = "--masters names an address twice; each master needs its own";
         return Err(CliError::new(Code::Usage, sentence));
     }
     if !addresses.contains_key(&node) {
         let count = masters.len();
-        let sentence = format!("--node is {node}, but --masters names {count}: 1 to {count}");
+        let sentence = format!(
+            "--node is {node}, but must be 1 to {count}: --masters lists {count} addresses"
+        );
         return Err(CliError::new(Code::Usage, sentence));
     }
     let mut config = config_of(directory);
@@ -137,7 +139,7 @@ fn found_together(
     let is_first = cluster.is_none();
     let cluster = found(&config, cluster)?;
     let count = masters.len();
-    let text = format!("master m{node} of {count} of cluster {cluster} is founded");
+    let text = format!("initialized master m{node} of {count} for cluster {cluster}");
     let mut notes = Vec::new();
     if is_first {
         let all = masters.join(",");
@@ -168,7 +170,7 @@ async fn take_in(at: &str, request: AddMasterRequest) -> Outcome<(u64, Uuid)> {
     };
     let answer = cluster.call(call).await?;
     let id = answer.cluster_id.parse().map_err(|_| {
-        let sentence = format!("'{}' is no id of a cluster", answer.cluster_id);
+        let sentence = format!("'{}' is not a valid cluster id", answer.cluster_id);
         CliError::new(Code::Internal, sentence)
     })?;
     Ok((answer.id, id))

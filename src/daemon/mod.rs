@@ -36,20 +36,20 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
     let address: SocketAddr = listen.parse().map_err(|_| {
         CliError::new(
             Code::Usage,
-            format!("'{listen}' is no address to listen on"),
+            format!("'{listen}' is not a valid listen address"),
         )
-        .fact("it has the form 127.0.0.1:7443; port 0 takes any free port")
+        .fact("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
     })?;
     if !insecure && !address.ip().is_loopback() {
-        let sentence = format!("{address} is not loopback, and nothing is encrypted yet");
+        let sentence = format!("{address} is not loopback, and connections are not encrypted");
         return Err(CliError::new(Code::NotLoopback, sentence)
             .next(
                 format!("--listen 127.0.0.1:{}", address.port()),
-                "this machine only",
+                "listen on this machine only",
             )
             .next(
                 "--insecure",
-                "listen anyway: whoever reaches the port owns the cluster",
+                "listen anyway: anyone who can reach the port controls the cluster",
             ));
     }
     Ok(address)
@@ -65,13 +65,13 @@ pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
         if error.kind() == std::io::ErrorKind::AddrInUse {
             let sentence = format!("{address} is in use by another process");
             return CliError::new(Code::AddressInUse, sentence)
-                .next(format!("--listen {}:0", address.ip()), "take any free port")
+                .next(format!("--listen {}:0", address.ip()), "pick a free port")
                 .next(
                     format!("ss -ltnp 'sport = :{}'", address.port()),
-                    "see who has it",
+                    "show which process uses it",
                 );
         }
-        CliError::new(Code::File, format!("listen on {address}: {error}"))
+        CliError::new(Code::File, format!("cannot listen on {address}: {error}"))
     })
 }
 
@@ -141,8 +141,10 @@ pub fn answers_panics() -> bool {
 /// `STATE_DIRECTORY`.
 pub fn make_directory(path: &Path) -> Outcome {
     std::fs::create_dir_all(path).map_err(|error| {
-        let sentence = format!("the directory {} cannot be made: {error}", path.display());
-        CliError::new(Code::StateDirectory, sentence)
-            .next("--state-dir DIR", "choose one that this user may write")
+        let sentence = format!("cannot create the directory {}: {error}", path.display());
+        CliError::new(Code::StateDirectory, sentence).next(
+            "--state-dir DIR",
+            "choose a directory that this user can write to",
+        )
     })
 }

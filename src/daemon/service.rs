@@ -24,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command is missing, the band is not allowed, or the framework's session ended.
 pub async fn start(settings: &Service) -> Outcome {
     if settings.command.is_empty() {
-        let sentence = "missing: the command of the tasks";
+        let sentence = "missing the command that the tasks run";
         return Err(CliError::new(Code::Usage, sentence)
             .next("mete service start -- sleep 60", "give it after `--`")
             .next(
@@ -37,8 +37,8 @@ pub async fn start(settings: &Service) -> Outcome {
     }
     let Service { name, count, .. } = settings;
     note(&format!(
-        "keeps {count} tasks '{name}' running; they go on without it: mete framework rm {name} \
-         ends them"
+        "keeping {count} '{name}' tasks running; they outlive this process, so stop them with: \
+         mete framework rm {name}"
     ));
     loop {
         let ended = mete_service::run(settings.config(), stop_signal()).await;
@@ -74,7 +74,7 @@ fn advised(error: CliError, role: &str) -> CliError {
     if error.is(Code::Denied) {
         return error.next(
             format!("mete quota set {role} --weight 1"),
-            "make the role, if it is missing",
+            "create the role if it does not exist",
         );
     }
     error

@@ -71,7 +71,7 @@ fn unpack(archive: impl Read) -> io::Result<Captured> {
     let mut files = Captured::new();
     for entry in tar::Archive::new(archive).entries()? {
         // The library's error would quote raw bytes from the file.
-        let entry = entry.map_err(|_bytes| io::Error::other("it is no whole tar archive"))?;
+        let entry = entry.map_err(|_bytes| io::Error::other("not a complete tar archive"))?;
         if !entry.header().entry_type().is_file() || entry.size() > MOST_BYTES {
             continue;
         }
@@ -87,7 +87,7 @@ fn unpack(archive: impl Read) -> io::Result<Captured> {
         let mut bytes = Vec::new();
         entry.take(MOST_BYTES).read_to_end(&mut bytes)?;
         if files.len() >= MOST_FILES {
-            return Err(io::Error::other("it has more files than a machine has"));
+            return Err(io::Error::other("the archive has too many files"));
         }
         files.insert(name, String::from_utf8_lossy(&bytes).into_owned());
     }
@@ -110,8 +110,10 @@ pub fn read(sysroot: &Path, reserved: Option<&CpuSet>) -> Outcome<Inventory> {
         })
     };
     let machine = look_at(&files).map_err(|error| {
-        CliError::new(Code::File, error.to_string())
-            .next("mete node capture FILE.tar", "on the machine itself")
+        CliError::new(Code::File, error.to_string()).next(
+            "mete node capture FILE.tar",
+            "run this on the machine to capture it",
+        )
     })?;
     let dial = Arc::new(TcpDial::default());
     let mut config = Config::new(Vec::new(), dial, sysroot.to_owned());

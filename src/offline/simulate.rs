@@ -42,10 +42,7 @@ pub fn simulate(flags: &Simulate, style: &Style) -> Outcome {
         }
         // Report it immediately, since the remaining seeds may take hours.
         if let Some(first) = report.violations.first() {
-            note(&format!(
-                "seed {seed} went wrong: {first}; {}",
-                report.replay()
-            ));
+            note(&format!("seed {seed} failed: {first}; {}", report.replay()));
         }
         sums.add(report);
     }
@@ -86,7 +83,7 @@ fn error(first: &Report, failed: &[Report]) -> CliError {
     let what = what.unwrap_or_default();
     let mut error = CliError::new(
         Code::Internal,
-        format!("seed {} went wrong: {what}", first.seed),
+        format!("seed {} failed: {what}", first.seed),
     );
     for report in failed.iter().skip(1).take(TOLD) {
         let what = report.violations.first().map(ToString::to_string);
@@ -96,7 +93,7 @@ fn error(first: &Report, failed: &[Report]) -> CliError {
             what.unwrap_or_default()
         ));
     }
-    error.next(first.replay(), "shows what happened")
+    error.next(first.replay(), "replay the seed with a trace")
 }
 
 #[derive(Debug, Default)]

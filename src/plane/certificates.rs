@@ -14,7 +14,10 @@ use super::write;
 use crate::cli::support::error::{CliError, Outcome};
 
 fn failed(error: &rcgen::Error) -> CliError {
-    CliError::new(Code::Internal, format!("make a certificate: {error}"))
+    CliError::new(
+        Code::Internal,
+        format!("cannot create a certificate: {error}"),
+    )
 }
 
 /// Writes them as `NAME.crt` and `NAME.key`: `ca`, `server`, `admin`; and the keys for tokens of

@@ -53,8 +53,10 @@ pub struct Containers {
 fn missing(what: &str, package: &str) -> CliError {
     let sentence = format!("containers need {what}, which is not installed");
     let install = format!("apt-get install {package}");
-    CliError::new(Code::NotFound, sentence)
-        .next(install, "install it, or what your system calls it")
+    CliError::new(Code::NotFound, sentence).next(
+        install,
+        "install it; the package name may differ on your system",
+    )
 }
 
 /// Checks that this machine can run a private containerd.
@@ -63,8 +65,8 @@ fn missing(what: &str, package: &str) -> CliError {
 /// What is missing, with what to do.
 pub fn check() -> Outcome {
     if !rustix::process::geteuid().is_root() {
-        let sentence = "containers of one's own need root, since containerd does";
-        return Err(CliError::new(Code::Denied, sentence).fact("run the same with sudo"));
+        let sentence = "starting a private containerd needs root";
+        return Err(CliError::new(Code::Denied, sentence).fact("run the command again with sudo"));
     }
     for (program, package) in WANTED {
         installed(program).ok_or_else(|| missing(program, package))?;
@@ -99,7 +101,7 @@ impl Containers {
             packed.map_err(|error| CliError::new(Code::Internal, error.to_string()))??;
         containers.ctr(&["images", "import", &archive.to_string_lossy()])?;
         containers
-            .until("take in the image", Self::has_image)
+            .until("import the image", Self::has_image)
             .await?;
         Ok(containers)
     }

@@ -92,7 +92,7 @@ impl ControlPlane {
         plane.begin("kube-controller-manager", &flags)?;
         // Without it no pod is taken.
         let account = ["get", "serviceaccount", "default"];
-        plane.until("the controllers to work", &account).await?;
+        plane.until("the controllers to be ready", &account).await?;
         Ok(plane)
     }
 
@@ -265,7 +265,10 @@ impl ControlPlane {
             };
             self.parts.iter_mut().try_for_each(Part::check)?;
             if Instant::now() > until {
-                let sentence = format!("waited {} s for {what}", PATIENCE.as_secs());
+                let sentence = format!(
+                    "timed out after {} s waiting for {what}",
+                    PATIENCE.as_secs()
+                );
                 return Err(CliError::new(Code::TimedOut, sentence).fact(error.sentence));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

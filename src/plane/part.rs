@@ -37,10 +37,7 @@ impl Part {
         let (out, err) = file.map_err(|error| CliError::file("write", &log, &error))?;
         let started = command.stdin(Stdio::null()).stdout(out).stderr(err).spawn();
         let child = started.map_err(|error| {
-            CliError::new(
-                Code::ExecFailed,
-                format!("{name} cannot be started: {error}"),
-            )
+            CliError::new(Code::ExecFailed, format!("cannot start {name}: {error}"))
         })?;
         Ok(Self {
             name: name.to_owned(),
@@ -65,7 +62,7 @@ impl Part {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
-                let sentence = format!("{} has ended by itself: {status}", self.name);
+                let sentence = format!("{} exited unexpectedly: {status}", self.name);
                 Err(self.told(CliError::new(Code::ExecFailed, sentence)))
             }
             Err(error) => Err(CliError::new(Code::Internal, error.to_string())),

@@ -40,7 +40,7 @@ impl Programs {
             missing.copied().collect()
         };
         let sentence = match &folder {
-            None => "the programs of Kubernetes are not on this machine".to_owned(),
+            None => "the Kubernetes binaries were not found".to_owned(),
             Some(folder) => {
                 let missing = missing(folder);
                 if missing.is_empty() {
@@ -52,11 +52,11 @@ impl Programs {
         Err(CliError::new(Code::NotFound, sentence)
             .next(
                 "cargo xtask setup",
-                "build them, in a checkout of mete: some ten minutes, once, with Go",
+                "build them in a checkout of mete; needs Go and takes about ten minutes, once",
             )
             .next(
                 format!("export {FOLDER}=DIR"),
-                "or name a folder that has them, from a release of Kubernetes and of etcd",
+                "or use a directory with the binaries of a Kubernetes and an etcd release",
             ))
     }
 

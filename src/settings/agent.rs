@@ -151,7 +151,7 @@ impl Agent {
         let is_named = devices.any(|(_, known)| known == id.as_str());
         is_named
             .then_some(())
-            .ok_or_else(|| format!("node.devices names no '{id}'"))
+            .ok_or_else(|| format!("'{id}' is not listed in node.devices"))
     }
 
     /// Builds the shared counters, or returns the invalid key and its error.
@@ -159,7 +159,7 @@ impl Agent {
         let mut there: BTreeMap<&CountedName, u64> = BTreeMap::new();
         for (counter, amount) in &self.device_counters {
             if there.insert(counter, *amount).is_some() {
-                let fault = format!("it names '{}' twice", counter.as_str());
+                let fault = format!("counter '{}' is listed twice", counter.as_str());
                 return Err(("devices.counters", fault));
             }
         }
@@ -169,16 +169,16 @@ impl Agent {
             let name = counter.as_str();
             self.named(id).map_err(bad)?;
             match there.get(counter) {
-                None => return Err(bad(format!("devices.counters names no '{name}'"))),
+                None => return Err(bad(format!("'{name}' is not listed in devices.counters"))),
                 Some(has) if has < amount => {
-                    let fault = format!("'{id}' draws {amount} of '{name}', which has {has}");
+                    let fault = format!("'{id}' draws {amount} of '{name}', which has only {has}");
                     return Err(bad(fault));
                 }
                 Some(_) => {}
             }
             let draw = draws.entry(id.clone()).or_default();
             if draw.insert(counter.clone(), *amount).is_some() {
-                let fault = format!("it says twice what '{id}' draws of '{name}'");
+                let fault = format!("the draw of '{id}' on '{name}' is listed twice");
                 return Err(bad(fault));
             }
         }
@@ -200,7 +200,7 @@ impl Agent {
                 .skip(at + 1)
                 .any(|(_, other)| other == id)
             {
-                let sentence = format!("it names '{id}' twice; each device has its own id");
+                let sentence = format!("device id '{id}' is listed twice; ids must be unique");
                 return Err(CliError::new(Code::Usage, sentence));
             }
         }
@@ -237,15 +237,14 @@ impl Daemon for Agent {
         let (share, cpus, memory) = (&self.share, &self.cpus, self.memory);
         let part = match (share, cpus, memory) {
             (Some(_), Some(_), _) | (Some(_), None, Some(_)) => {
-                let fault = "a share goes without cpus and memory: both say which part is meant";
+                let fault = "cannot be combined with node.cpus or node.memory";
                 Some(("node.share", fault.to_owned()))
             }
-            (None, Some(_), None) => Some((
-                "node.cpus",
-                "it needs node.memory (--memory) too".to_owned(),
-            )),
+            (None, Some(_), None) => {
+                Some(("node.cpus", "also needs node.memory (--memory)".to_owned()))
+            }
             (None, None, Some(_)) => {
-                Some(("node.memory", "it needs node.cpus (--cpus) too".to_owned()))
+                Some(("node.memory", "also needs node.cpus (--cpus)".to_owned()))
             }
             (_, None, None) | (None, Some(_), Some(_)) => None,
         };
@@ -265,14 +264,14 @@ fn process() -> Vec<Setting> {
         alike::masters(|agent| &mut agent.agent.masters),
         Setting::one(
             "state_dir",
-            "Checkpoint, task directories and logs; made when it is missing",
+            "Directory for the checkpoint, task directories and logs; created if missing",
             DIRECTORY,
             |agent| &mut agent.agent.state_directory,
         )
         .flag("state-dir", "DIR"),
         Setting::maybe(
             "run_dir",
-            "Records of runs; must not outlive a boot. Without it a place in memory is found",
+            "Directory for run records, which must not survive a reboot; by default one in memory",
             DIRECTORY,
             "/run/mete",
             |agent| &mut agent.agent.run_directory,
@@ -280,7 +279,7 @@ fn process() -> Vec<Setting> {
         .flag("run-dir", "DIR"),
         Setting::maybe(
             "cgroup_root",
-            "A path inside every cgroup hierarchy, below which tasks run; without it one is found",
+            "Parent cgroup of all tasks, as a path within each hierarchy; detected by default",
             TEXT,
             "/mete",
             |agent| &mut agent.agent.cgroup_root,
@@ -288,7 +287,7 @@ fn process() -> Vec<Setting> {
         .flag("cgroup-root", "PATH"),
         Setting::one(
             "listen",
-            "Where the node API listens; port 0 takes any free one",
+            "Listen address of the node API; port 0 picks a free port",
             LISTENER,
             |agent| &mut agent.listen,
         )
@@ -301,7 +300,7 @@ fn node() -> Vec<Setting> {
     vec![
         Setting::maybe(
             "node.name",
-            "Name of the node, unique in the cluster; without it the host's name",
+            "Name of the node, unique in the cluster; the host name by default",
             NODE,
             "rack3-n7",
             |agent| &mut agent.agent.node_name,
@@ -316,7 +315,7 @@ fn node() -> Vec<Setting> {
         .flag("label", "NAME=VALUE"),
         Setting::many(
             "node.devices",
-            "Devices that the node has",
+            "Declare a device of this node",
             DEVICE,
             &["gpu/a100=GPU-7f3a"],
             |agent| &mut agent.devices,
@@ -324,7 +323,7 @@ fn node() -> Vec<Setting> {
         .flag("device", "CLASS=ID"),
         Setting::maybe(
             "node.share",
-            "Only this part of the machine, so that several agents divide it",
+            "Offer only this share of the machine, so that several agents can divide it",
             SHARE,
             "0.5,1GiB",
             |agent| &mut agent.share,
@@ -332,7 +331,7 @@ fn node() -> Vec<Setting> {
         .flag("share", "CPUS,MEMORY"),
         Setting::maybe(
             "node.cpus",
-            "Only these logical CPUs of the machine, such as 2-3",
+            "Offer only these logical CPUs, such as 2-3",
             CPU_SET,
             "2-3",
             |agent| &mut agent.cpus,
@@ -340,7 +339,7 @@ fn node() -> Vec<Setting> {
         .flag("cpus", "SET"),
         Setting::maybe(
             "node.memory",
-            "Memory that goes with these CPUs",
+            "Memory to offer together with --cpus",
             BYTES,
             "8GiB",
             |agent| &mut agent.memory,
@@ -354,22 +353,23 @@ fn reserved() -> Vec<Setting> {
     vec![
         Setting::maybe(
             "node.reserved_cpus",
-            "CPUs of a whole machine that are never offered; without it the first core, or none of \
-             two CPUs",
+            "CPUs reserved for the host when the agent has the whole machine; by default the \
+             first core, or none on a machine with up to two CPUs",
             CPU_SET,
             "0-1",
             |agent| &mut agent.agent.reserved_cpus,
         ),
         Setting::maybe(
             "node.reserved_memory",
-            "Memory of a whole machine that is never offered; without it a sixteenth, at most 1GiB",
+            "Memory reserved for the host when the agent has the whole machine; by default a \
+             sixteenth, at most 1GiB",
             SIZE,
             "8GiB",
             |agent| &mut agent.agent.reserved_memory,
         ),
         Setting::many(
             "node.reserved_pages",
-            "Huge pages of a whole machine that are never offered, for programs of the host",
+            "Huge pages reserved for the host when the agent has the whole machine",
             PAGES,
             &["2MiB=512"],
             |agent| &mut agent.reserved_pages,
@@ -381,54 +381,55 @@ fn devices() -> Vec<Setting> {
     vec![
         Setting::one(
             "devices.plugins",
-            "Directory in which device plugins of Kubernetes register, made when it is missing; \
-             off for none, auto for the kubelet's own if it is there and this agent is root",
+            "Directory where Kubernetes device plugins register, created if missing; off disables \
+             plugins, and auto uses the kubelet's directory if it exists and the agent is root",
             PLUGINS,
             |agent| &mut agent.agent.device_settings.plugins,
         )
         .flag("device-plugins", "DIR"),
         Setting::pairs(
             "devices.classes",
-            "Classes of what plugins call a resource; without one VENDOR/NAME is of the class \
+            "Device class for each plugin resource; by default VENDOR/NAME gets the class \
              NAME/VENDOR",
             &["nvidia.com/gpu=gpu/a100"],
             |agent| &mut agent.device_classes,
         ),
         Setting::many(
             "devices.parts",
-            "What a task gets with a device of node.devices: paths, with :ro or :rw behind them \
-             where that matters, and CDI names",
+            "Paths (optionally with :ro or :rw) and CDI names that a task receives with a device \
+             from node.devices",
             DEVICE_PART,
             &["GPU-7f3a=/dev/nvidia0", "GPU-7f3a=nvidia.com/gpu=0"],
             |agent| &mut agent.device_parts,
         ),
         Setting::many(
             "devices.counters",
-            "What devices of node.devices have in common, such as the slices of one GPU, and how \
-             much there is of it",
+            "Counters that devices from node.devices share, such as the slices of one GPU, with \
+             their capacities",
             COUNTER,
             &["gpu0=7"],
             |agent| &mut agent.device_counters,
         ),
         Setting::many(
             "devices.draws",
-            "What a device takes of that while a task has it: a whole device and its parts are \
-             never given out together",
+            "How much of a counter a device consumes while granted; this keeps a whole device and \
+             its partitions from being granted together",
             DRAW,
             &["GPU-7f3a=gpu0:7", "MIG-1=gpu0:1"],
             |agent| &mut agent.device_draws,
         ),
         Setting::many(
             "devices.end_with",
-            "Classes of which a task is ended when its device fails; others go on",
+            "Device classes whose failure stops the task that uses the device; with other classes \
+             the task keeps running",
             CLASS,
             &["gpu"],
             |agent| &mut agent.agent.device_settings.end_with,
         ),
         Setting::pairs(
             "devices.clean_up",
-            "Programs that are run, with the ids of the devices, when a task with devices of a \
-             class is gone, before others get them",
+            "Cleanup program for each device class; it runs with the device ids after a task ends \
+             and before the devices are reused",
             &["gpu=/usr/local/bin/reset-gpu"],
             |agent| &mut agent.device_clean_up,
         ),
@@ -439,14 +440,15 @@ fn classes() -> Vec<Setting> {
     vec![
         Setting::many(
             "devices.attributes",
-            "What is known of a device, or of all devices of a plugin's resource",
+            "Attributes of a device, or of all devices of a plugin resource",
             ATTRIBUTE,
             &["GPU-7f3a=memory_gib:80", "nvidia.com/gpu=model:a100"],
             |agent| &mut agent.agent.device_settings.attributes,
         ),
         Setting::many(
             "devices.rules",
-            "Classes by attributes: a device of the class above gets the first that it passes",
+            "Rules that assign subclasses by attribute; a device of the parent class gets the \
+             first subclass that matches",
             CLASS_RULE,
             &["gpu/large:memory_gib>=40"],
             |agent| &mut agent.agent.device_settings.rules,
@@ -458,51 +460,51 @@ fn tasks() -> Vec<Setting> {
     vec![
         Setting::within(
             "tasks.keep",
-            "How long directories and logs of tasks that ended are kept",
+            "How long the directories and logs of ended tasks are kept",
             TIME,
             permitted::KEEP_TASKS,
             |agent| &mut agent.agent.keep_tasks,
         ),
         Setting::within(
             "tasks.log_file",
-            "Size at which a task's log begins a new file, if the task says nothing else",
+            "Size at which a task's log is rotated, unless the task sets its own",
             SIZE,
             permitted::LOG_FILE_BYTES,
             |agent| &mut agent.agent.log_file_bytes,
         ),
         Setting::within(
             "tasks.log_files",
-            "Log files of a task that are kept, if the task says nothing else",
+            "Number of log files kept per task, unless the task sets its own",
             FEW,
             permitted::LOG_FILES,
             |agent| &mut agent.agent.log_files,
         ),
         Setting::within(
             "tasks.pids_limit",
-            "Most processes and threads of one task; 0 for half of what the kernel can have",
+            "Maximum number of processes and threads per task; 0 means half of the kernel's limit",
             FEW,
             permitted::PIDS_LIMIT,
             |agent| &mut agent.agent.pids_limit,
         ),
         Setting::within(
             "tasks.rest_grace",
-            "How long processes that are left when a task's command has ended may take to end too, \
-             before they are killed",
+            "How long leftover processes may run after a task's command exits before they are \
+             killed",
             TIME,
             permitted::REST_GRACE,
             |agent| &mut agent.agent.rest_grace,
         ),
         Setting::one(
             "tasks.view",
-            "What tasks see of the machine: processes, /dev and /tmp of their own, or the host's. \
-             Without root always the host's",
+            "Whether tasks get their own process list, /dev and /tmp, or see the host's; always \
+             host without root",
             VIEW,
             |agent| &mut agent.agent.view,
         )
         .flag("view", "own|host"),
         Setting::many(
             "tasks.ulimits",
-            "Resource limits of tasks that are processes; a task may go up to the hard one",
+            "Resource limit for process tasks; a task may raise it up to the hard limit",
             ULIMIT,
             &["memlock=unlimited:unlimited", "core=0:unlimited"],
             |agent| &mut agent.agent.ulimits,
@@ -510,13 +512,13 @@ fn tasks() -> Vec<Setting> {
         .flag("ulimit", "NAME=SOFT:HARD"),
         Setting::switch(
             "tasks.quiet_cores",
-            "Keep interrupts of devices off cores that tasks have for themselves; only root can",
+            "Keep device interrupts off exclusive cores; needs root",
             |agent| &mut agent.agent.quiet_cores,
         ),
         Setting::one(
             "tasks.containers",
-            "Socket of the container runtime for tasks made of containers; off for none, auto for \
-             containerd's own if it is there and this agent is root",
+            "Socket of the container runtime; off disables containers, and auto uses containerd's \
+             socket if it exists and the agent is root",
             SOCKET,
             |agent| &mut agent.agent.containers,
         )

@@ -7,7 +7,7 @@ use super::kinds::ADDRESS;
 pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting<S> {
     Setting::many(
         "masters",
-        "Where masters are; one is enough to find the others",
+        "Addresses of the masters; one is enough to discover the others",
         ADDRESS,
         &["m1:7443", "m2:7443", "m3:7443"],
         at,
@@ -16,6 +16,6 @@ pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting
 
 /// The `insecure` setting.
 pub(super) fn insecure<S: 'static>(at: fn(&mut S) -> &mut bool) -> Setting<S> {
-    let about = "Permit addresses that are not loopback, although nothing is encrypted yet";
+    let about = "Allow non-loopback addresses, although connections are not encrypted";
     Setting::switch("insecure", about, at).flag("insecure", "")
 }

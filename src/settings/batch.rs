@@ -17,7 +17,7 @@ const LOST_NODE_ACTION: Kind<bool> = Kind {
     read: |text| match text {
         "requeue" => Ok(false),
         "fail" => Ok(true),
-        _ => Err("it is requeue or fail".to_owned()),
+        _ => Err("expected requeue or fail".to_owned()),
     },
     show: |fail| if *fail { "fail" } else { "requeue" }.to_owned(),
 };
@@ -96,7 +96,7 @@ impl Daemon for Batch {
             alike::masters(|batch| &mut batch.masters),
             Setting::one(
                 "listen",
-                "Where its API listens; port 0 takes any free one",
+                "Listen address of the batch API; port 0 picks a free port",
                 LISTENER,
                 |batch| &mut batch.listen,
             )
@@ -111,7 +111,7 @@ impl Daemon for Batch {
             .flag("name", "NAME"),
             Setting::many(
                 "framework.roles",
-                "Roles that are served; the first is the default of a job",
+                "Role that jobs may use; the first is the default",
                 ROLE,
                 &["batch"],
                 |batch| &mut batch.roles,
@@ -119,15 +119,15 @@ impl Daemon for Batch {
             .flag("role", "NAME"),
             Setting::within(
                 "framework.failover_timeout",
-                "How long its tasks live while it is away",
+                "How long tasks keep running while the framework is disconnected",
                 DURATION,
                 least..=most,
                 |batch| &mut batch.failover_timeout,
             ),
             Setting::maybe(
                 "lost_nodes.timeout",
-                "Give up jobs whose node has had no contact with a master for this long; they \
-                 also stop themselves then. By default they wait until the node returns or is \
+                "Give up on jobs whose node has had no contact with a master for this long; the \
+                 node also stops them then. By default they wait until the node returns or is \
                  removed",
                 TIME,
                 "10m",
@@ -155,7 +155,7 @@ impl Daemon for Batch {
         });
         let permitted = LEAST_SILENCE..=MOST_PATIENCE;
         if (self.lost_nodes.timeout).is_some_and(|timeout| !permitted.contains(&timeout)) {
-            let fault = format!("it is within {LEAST_SILENCE} to {MOST_PATIENCE}");
+            let fault = format!("must be between {LEAST_SILENCE} and {MOST_PATIENCE}");
             faults.push(("lost_nodes.timeout", fault));
         }
         faults

@@ -77,7 +77,9 @@ impl<S: Daemon> Reader<'_, S> {
             } else if self.names().any(|name| name.starts_with(&below)) {
                 match value.get_ref().as_table() {
                     Some(inner) => self.table(&below, inner),
-                    None => self.mistakes.say(at, format!("{key} is a table: [{key}]")),
+                    None => self
+                        .mistakes
+                        .say(at, format!("{key} must be a table: [{key}]")),
                 }
             } else {
                 self.stranger(at, above, &key);
@@ -96,7 +98,7 @@ impl<S: Daemon> Reader<'_, S> {
         if let Some((_, why)) = self.fixed.iter().find(|(fixed, _)| *fixed == key) {
             return self
                 .mistakes
-                .say(at, format!("{key} is no setting, it is {why}"));
+                .say(at, format!("{key} is not configurable: it is {why}"));
         }
         let settings = self.known.iter().map(|setting| setting.key);
         let here = settings.filter_map(|name| name.strip_prefix(above));
@@ -111,12 +113,12 @@ impl<S: Daemon> Reader<'_, S> {
 pub(super) fn given(form: Form, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     match (form, value) {
         (Form::Many, DeValue::Array(list)) => list.iter().map(|one| plain(one.get_ref())).collect(),
-        (Form::Many, _) => Err("it is a list, such as [\"a\", \"b\"]".to_owned()),
+        (Form::Many, _) => Err("expected a list, such as [\"a\", \"b\"]".to_owned()),
         (Form::Pairs, DeValue::Table(pairs)) => pairs
             .iter()
             .map(|(name, value)| Ok(format!("{}={}", name.get_ref(), plain(value.get_ref())?)))
             .collect(),
-        (Form::Pairs, _) => Err("it is a table, such as { rack = \"r3\" }".to_owned()),
+        (Form::Pairs, _) => Err("expected a table, such as { rack = \"r3\" }".to_owned()),
         (Form::One | Form::Switch, one) => plain(one).map(|text| vec![text]),
     }
 }
@@ -126,10 +128,10 @@ pub(super) fn given(form: Form, value: &DeValue<'_>) -> Result<Vec<String>, Stri
 pub fn default<S: Daemon>() -> String {
     let name = S::NAME;
     let mut text = commented(&format!(
-        "Settings of `mete {name} start`: /etc/mete/{name}.toml, or the file named with --config. \
-         A flag goes before the environment, the environment before this file, this file before \
-         the default that is shown here. Every key is a variable too: [a] b is METE_A__B. `mete \
-         config validate FILE` names all mistakes of a file."
+        "Settings of `mete {name} start`, read from /etc/mete/{name}.toml or the file given with \
+         --config. Flags override the environment, which overrides this file, which overrides the \
+         defaults shown here. Every key has an environment variable: [a] b is METE_A__B. `mete \
+         config validate FILE` lists all errors in a file."
     ));
     let mut defaults = S::default();
     let mut table = "";
@@ -146,7 +148,7 @@ pub fn default<S: Daemon>() -> String {
     }
     let fixed = S::fixed();
     if !fixed.is_empty() {
-        text.push_str("\n# What is no setting:\n");
+        text.push_str("\n# Not configurable:\n");
     }
     for (key, why) in fixed {
         let _written = writeln!(text, "# - {key} is {why}");

@@ -96,7 +96,7 @@ impl<S: Daemon> clap::Args for Flags<S> {
             .value_name("FILE")
             .value_hint(ValueHint::FilePath)
             .value_parser(values::directory)
-            .help(format!("A file of settings instead of {usual}"));
+            .help(format!("Read settings from this file instead of {usual}"));
         command.args(arguments).arg(file)
     }
 

@@ -52,7 +52,9 @@ pub const ADDRESS: Kind<String> = Kind {
 pub const LISTENER: Kind<String> = Kind {
     read: |text| match text.parse::<std::net::SocketAddr>() {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err("it has the form 127.0.0.1:7443; port 0 takes any free port".to_owned()),
+        Err(_) => {
+            Err("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port".to_owned())
+        }
     },
     show: Clone::clone,
 };
@@ -68,7 +70,7 @@ pub const FRAMEWORK: Kind<String> = Kind {
     read: |text| match is_printable(text, LONGEST_FRAMEWORK) {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "it has 1 to {LONGEST_FRAMEWORK} printable bytes without white space"
+            "must be 1 to {LONGEST_FRAMEWORK} printable bytes without white space"
         )),
     },
     show: Clone::clone,
@@ -81,7 +83,7 @@ pub const VIEW: Kind<View> = Kind {
     read: |text| match text {
         "own" => Ok(View::Own),
         "host" => Ok(View::Host),
-        _ => Err("it is own or host".to_owned()),
+        _ => Err("expected own or host".to_owned()),
     },
     show: |view| match view {
         View::Own => "own".to_owned(),
@@ -115,7 +117,7 @@ pub const SWITCH: Kind<bool> = Kind {
     read: |text| match text {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err("it is true or false".to_owned()),
+        _ => Err("expected true or false".to_owned()),
     },
     show: ToString::to_string,
 };
@@ -158,7 +160,7 @@ pub const SIZE: Kind<u64> = Kind {
 pub const ROOM: Kind<usize> = Kind {
     read: |text| {
         let Bytes(bytes) = values::bytes(text)?;
-        usize::try_from(bytes).map_err(|_| "it is more than this machine can count".to_owned())
+        usize::try_from(bytes).map_err(|_| "is too large for this machine".to_owned())
     },
     show: |bytes| size(u64::try_from(*bytes).unwrap_or(u64::MAX)),
 };
@@ -179,7 +181,8 @@ fn exact(amount: u64, units: &[(&str, u64)], smallest: &str) -> String {
 }
 
 fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| "it is a whole number".to_owned())
+    text.parse()
+        .map_err(|_| "expected a whole number".to_owned())
 }
 
 /// A count as a `u64`.
@@ -210,9 +213,9 @@ pub const CPUS: Kind<MilliCpu> = Kind {
 pub const CPU_SET: Kind<BTreeSet<u32>> = Kind {
     read: |text| match parse_list(text) {
         Ok(cpus) if !cpus.is_empty() => Ok(cpus),
-        Ok(_) => Err("it names one CPU at least, such as 2-3".to_owned()),
+        Ok(_) => Err("expected at least one CPU, such as 2-3".to_owned()),
         Err(piece) => Err(format!(
-            "it is a set of CPUs such as 0-3,8, and '{piece}' is none"
+            "expected a CPU list such as 0-3,8, but found '{piece}'"
         )),
     },
     show: |cpus| format_list(cpus),
@@ -235,7 +238,7 @@ pub const DEVICE_PART: Kind<(DeviceId, Part)> = Kind {
     read: |text| {
         let (id, part) = text
             .split_once('=')
-            .ok_or("it has the form ID=PART, such as GPU-7f3a=/dev/nvidia0")?;
+            .ok_or("expected ID=PART, such as GPU-7f3a=/dev/nvidia0")?;
         let id = DeviceId::new(id).map_err(|bad| bad.to_string())?;
         Ok((id, part.parse::<Part>().map_err(|bad| bad.to_string())?))
     },
@@ -265,7 +268,7 @@ pub const DRAW: Kind<(DeviceId, CountedName, u64)> = Kind {
     read: |text| {
         let (id, draw) = text
             .split_once('=')
-            .ok_or("it has the form ID=COUNTER:AMOUNT, such as MIG-1=gpu0:1")?;
+            .ok_or("expected ID=COUNTER:AMOUNT, such as MIG-1=gpu0:1")?;
         let id = DeviceId::new(id).map_err(|bad| bad.to_string())?;
         let (counter, amount) = counted(draw, ':')?;
         Ok((id, counter, amount))
@@ -278,7 +281,7 @@ fn counted(text: &str, between: char) -> Result<(CountedName, u64), String> {
     let amount = parts.and_then(|(name, amount)| Some((name, amount.parse::<u64>().ok()?)));
     let amount = amount.filter(|(_, amount)| (1..=LARGEST).contains(amount));
     let (name, amount) = amount.ok_or_else(|| {
-        format!("it has the form COUNTER{between}AMOUNT, such as gpu0{between}7, from 1 on")
+        format!("expected COUNTER{between}AMOUNT with a positive amount, such as gpu0{between}7")
     })?;
     let name = CountedName::new(name).map_err(|bad| bad.to_string())?;
     Ok((name, amount))
@@ -321,7 +324,8 @@ pub const DOOR: Kind<Door> = Kind {
         "auto" => Ok(Door::Auto),
         "off" => Ok(Door::Off),
         address => address.parse().map(Door::At).map_err(|_| {
-            "it is auto, off, or has the form 10.0.0.1:10250; port 0 takes free ones".to_owned()
+            "expected auto, off or IP:PORT, such as 10.0.0.1:10250; port 0 picks free ports"
+                .to_owned()
         }),
     },
     show: |door| match door {

@@ -127,7 +127,7 @@ impl Daemon for Kube {
             alike::masters(|kube: &mut Self| &mut kube.masters),
             Setting::one(
                 "listen",
-                "Where the kube-scheduler asks its extender",
+                "Listen address of the extender that the kube-scheduler calls",
                 LISTENER,
                 |kube| &mut kube.listen,
             )
@@ -156,11 +156,11 @@ impl Daemon for Kube {
         }
         for address in &self.dns {
             if address.parse::<std::net::IpAddr>().is_err() {
-                faults.push(("cluster.dns", format!("'{address}' is no address")));
+                faults.push(("cluster.dns", format!("'{address}' is not an IP address")));
             }
         }
         if self.certificate.is_some() != self.key.is_some() {
-            let why = "nodes.certificate and nodes.key belong together";
+            let why = "nodes.certificate and nodes.key must be set together";
             faults.push(("nodes.certificate", why.to_owned()));
         }
         faults
@@ -181,33 +181,36 @@ fn framework() -> Vec<Setting> {
             |kube| &mut kube.name,
         )
         .flag("name", "NAME"),
-        Setting::one("framework.role", "Who is charged for pods", ROLE, |kube| {
-            &mut kube.role
-        })
+        Setting::one(
+            "framework.role",
+            "Role that pods are charged to",
+            ROLE,
+            |kube| &mut kube.role,
+        )
         .flag("role", "NAME"),
         Setting::pairs(
             "framework.namespaces",
-            "Roles that are charged for pods of some namespaces instead",
+            "Charge the pods of a namespace to another role",
             &["team-a=research/a"],
             |kube| &mut kube.namespaces,
         )
         .flag("namespace", "NAMESPACE=ROLE"),
         Setting::pairs(
             "framework.bands",
-            "Bands of PriorityClasses: spill, batch, production or system",
+            "Band of a PriorityClass: spill, batch, production or system",
             &["urgent=production"],
             |kube| &mut kube.bands,
         )
         .flag("band", "CLASS=BAND"),
         Setting::switch(
             "framework.standby",
-            "Work only when no other process of this name has for 12 s",
+            "Stand by, and take over once no other process with this name has been active for 12 s",
             |kube| &mut kube.standby,
         )
         .flag("standby", ""),
         Setting::within(
             "framework.failover_timeout",
-            "How long pods live while it is away",
+            "How long pods keep running while the framework is disconnected",
             DURATION,
             least..=most,
             |kube| &mut kube.failover_timeout,
@@ -219,8 +222,8 @@ fn cluster() -> Vec<Setting> {
     vec![
         Setting::maybe(
             "cluster.kubeconfig",
-            "File with the credentials for the API server; without it KUBECONFIG, the user's own, \
-             or those of the pod that it runs in",
+            "Kubeconfig file for the API server; by default KUBECONFIG, the user's kubeconfig or \
+             the in-cluster credentials",
             DIRECTORY,
             "/etc/mete/kubeconfig",
             |kube| &mut kube.kubeconfig,
@@ -228,7 +231,7 @@ fn cluster() -> Vec<Setting> {
         .flag("kubeconfig", "FILE"),
         Setting::maybe(
             "cluster.context",
-            "Context of that file; without it the current one",
+            "Kubeconfig context; by default the current one",
             TEXT,
             "production",
             |kube| &mut kube.context,
@@ -236,22 +239,22 @@ fn cluster() -> Vec<Setting> {
         .flag("kube-context", "NAME"),
         Setting::within(
             "cluster.pods",
-            "The most pods on one node",
+            "Maximum number of pods per node",
             FEW,
             1..=10_000,
             |kube| &mut kube.pods,
         ),
         Setting::many(
             "cluster.dns",
-            "Addresses that pods ask for names of the cluster; without one that of the service \
-             kube-dns, and without that whom their node asks",
+            "DNS servers for pods; by default the kube-dns service or, if there is none, the \
+             node's resolvers",
             TEXT,
             &["10.96.0.10"],
             |kube| &mut kube.dns,
         ),
         Setting::one(
             "cluster.domain",
-            "What names of the cluster end with",
+            "DNS domain of the cluster",
             TEXT,
             |kube| &mut kube.domain,
         ),
@@ -262,31 +265,31 @@ fn nodes() -> Vec<Setting> {
     vec![
         Setting::one(
             "nodes.listen",
-            "Where the API server reaches nodes for logs and sessions; each has a port of its \
-             own, from this one on. off for nowhere, auto for the address from which the API \
-             server is reached",
+            "Listen address of the kubelet API (logs and exec); each node gets its own port, \
+             starting with this one. off disables it, and auto uses the local address that \
+             reaches the API server",
             DOOR,
             |kube| &mut kube.door,
         )
         .flag("nodes-listen", "ADDR"),
         Setting::maybe(
             "nodes.certificate",
-            "File with the certificate that is shown there; without it one that nobody vouches for",
+            "Certificate file for the kubelet API; by default a self-signed certificate is used",
             DIRECTORY,
             "/etc/mete/node.crt",
             |kube| &mut kube.certificate,
         ),
         Setting::maybe(
             "nodes.key",
-            "File with the key of that certificate",
+            "Private key file for nodes.certificate",
             DIRECTORY,
             "/etc/mete/node.key",
             |kube| &mut kube.key,
         ),
         Setting::maybe(
             "nodes.client_authority",
-            "File with the authority whose certificates are let in; without it the one that the \
-             API server publishes",
+            "CA file for verifying clients of the kubelet API; by default the CA that the API \
+             server publishes",
             DIRECTORY,
             "/etc/kubernetes/pki/ca.crt",
             |kube| &mut kube.client_authority,

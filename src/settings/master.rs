@@ -65,7 +65,9 @@ impl Daemon for Master {
     }
 
     fn fixed() -> Vec<(&'static str, String)> {
-        let same = |what: String| format!("{what} on every master, because all apply one log");
+        let same = |what: String| {
+            format!("{what} on every master, because replicas must apply the log identically")
+        };
         vec![
             ("history.age", same(limits::HISTORY_AGE.to_string())),
             (
@@ -102,21 +104,21 @@ fn process() -> Vec<Setting> {
     vec![
         Setting::one(
             "state_dir",
-            "Where its log and snapshots live",
+            "Directory for the Raft log and snapshots",
             DIRECTORY,
             |master| &mut master.state_directory,
         )
         .flag("state-dir", "DIR"),
         Setting::one(
             "listen",
-            "Where it listens; port 0 takes any free one",
+            "Listen address; port 0 picks a free port",
             LISTENER,
             |master| &mut master.listen,
         )
         .flag("listen", "ADDR"),
         Setting::maybe(
             "advertise",
-            "What clients are told to dial, if that is another address",
+            "Address that clients should dial, if it differs from the listen address",
             ADDRESS,
             "m1.example:7443",
             |master| &mut master.advertise,
@@ -130,14 +132,14 @@ fn offers() -> Vec<Setting> {
     vec![
         Setting::within(
             "offers.lifetime",
-            "How long an offer stands",
+            "How long an offer is valid",
             TIME,
             permitted::OFFER_LIFETIME,
             |master| &mut master.broker.timing.offer_lifetime,
         ),
         Setting::within(
             "offers.full_round",
-            "Between two full rounds of the allocator while something waits",
+            "Interval between full allocation rounds while claims are waiting",
             TIME,
             permitted::FULL_ROUND,
             |master| &mut master.broker.timing.full_round,
@@ -149,29 +151,29 @@ fn liveness() -> Vec<Setting> {
     vec![
         Setting::within(
             "liveness.heartbeat",
-            "Between two heartbeats to a framework",
+            "Interval between heartbeats to a framework",
             TIME,
             permitted::HEARTBEAT,
             |master| &mut master.broker.timing.heartbeat,
         ),
         Setting::within(
             "liveness.beacon",
-            "Between two beacons to an agent",
+            "Interval between heartbeats to an agent",
             TIME,
             permitted::BEACON,
             |master| &mut master.broker.timing.beacon,
         ),
         Setting::within(
             "liveness.silence",
-            "After so long without a beacon an agent is unreachable; agents and frameworks have as \
-             long to come back to a new leader",
+            "Heartbeat timeout after which an agent is unreachable; also the time that agents and \
+             frameworks have to reconnect to a new leader",
             TIME,
             permitted::SILENCE,
             |master| &mut master.broker.timing.silence,
         ),
         Setting::within(
             "liveness.admissions_per_second",
-            "Streams of agents admitted per second; the others are told when to come again",
+            "Agent connections admitted per second; the others are told when to retry",
             COUNT,
             permitted::ADMISSIONS,
             |master| &mut master.broker.timing.admissions_per_second,
@@ -179,22 +181,23 @@ fn liveness() -> Vec<Setting> {
         .flag("admissions-per-second", "N"),
         Setting::within(
             "liveness.flap_losses",
-            "An agent that was lost so often gets no new work for a while; 0 = never",
+            "Number of connection losses after which a flapping agent temporarily gets no new \
+             work; 0 disables this",
             COUNT,
             permitted::FLAPS,
             |master| &mut master.broker.timing.flaps.losses,
         ),
         Setting::within(
             "liveness.flap_window",
-            "How long such a loss counts",
+            "Time window in which those losses are counted",
             TIME,
             permitted::FLAP_TIME,
             |master| &mut master.broker.timing.flaps.within,
         ),
         Setting::within(
             "liveness.flap_pause",
-            "How long it gets no new work the first time; twice as long each time after that, up \
-             to an hour",
+            "How long a flapping agent gets no new work the first time; doubles on each repeat, \
+             up to an hour",
             TIME,
             permitted::FLAP_TIME,
             |master| &mut master.broker.timing.flaps.pause,
@@ -206,42 +209,44 @@ fn calls() -> Vec<Setting> {
     vec![
         Setting::within(
             "calls.hold",
-            "How long a call or a stream is held while there is no leader",
+            "How long a call or stream waits while there is no leader",
             TIME,
             permitted::HOLD,
             |master| &mut master.broker.timing.hold,
         ),
         Setting::within(
             "calls.queue",
-            "Calls and events that may wait for the master's loop; above it the answer is BUSY",
+            "Maximum number of calls and events queued for the master's event loop; further calls \
+             get BUSY",
             LENGTH,
             permitted::QUEUE,
             |master| &mut master.broker.queue,
         ),
         Setting::within(
             "changes.held",
-            "How long changes are kept for those who watch or come back; the newest always are",
+            "How long changes are kept for watches and reconnecting clients; the newest are \
+             always kept",
             TIME,
             permitted::CHANGES_HELD,
             |master| &mut master.broker.changes.held,
         ),
         Setting::within(
             "changes.most",
-            "How many changes are kept at the most",
+            "Maximum number of changes that are kept",
             LENGTH,
             permitted::CHANGES,
             |master| &mut master.broker.changes.most,
         ),
         Setting::within(
             "pace.due_turn",
-            "Between two looks at what time makes necessary",
+            "Interval between checks for expired deadlines",
             TIME,
             permitted::TURN,
             |master| &mut master.broker.timing.due_turn,
         ),
         Setting::within(
             "pace.slow_turn",
-            "Between two looks at who is missing",
+            "Interval between checks for missing agents and frameworks",
             TIME,
             permitted::TURN,
             |master| &mut master.broker.timing.slow_turn,
@@ -254,36 +259,36 @@ fn elections() -> Vec<Setting> {
     vec![
         Setting::within(
             "raft.tick",
-            "One tick; this and all ticks below are to be the same on all masters",
+            "Length of a Raft tick; this and all tick counts below must be the same on all masters",
             TIME,
             permitted::TICK,
             |master| &mut master.broker.timing.tick,
         ),
         Setting::within(
             "raft.heartbeat_ticks",
-            "Between two heartbeats of the leader; at most half of election_ticks",
+            "Ticks between the leader's heartbeats; at most half of election_ticks",
             LENGTH,
             1..=1000,
             |master| &mut master.broker.replica.timers.heartbeat_ticks,
         ),
         Setting::within(
             "raft.election_ticks",
-            "Without a word from the leader for so long votes for another are listened to",
+            "Ticks without contact from the leader before a master accepts vote requests",
             LENGTH,
             2..=10_000,
             |master| &mut master.broker.replica.timers.election_ticks,
         ),
         Setting::within(
             "raft.first_stand_ticks",
-            "The first of the others stands for election after so long; 2 above election_ticks at \
-             least",
+            "Ticks before the first follower starts an election; at least election_ticks + 2",
             LENGTH,
             4..=20_000,
             |master| &mut master.broker.replica.timers.first_stand_ticks,
         ),
         Setting::within(
             "raft.stand_step_ticks",
-            "Each further one waits so much longer, so that no two stand at once",
+            "Extra ticks that each further follower waits, so that no two start an election at \
+             once",
             LENGTH,
             3..=1000,
             |master| &mut master.broker.replica.timers.stand_step_ticks,
@@ -296,35 +301,35 @@ fn log() -> Vec<Setting> {
     vec![
         Setting::within(
             "raft.uncommitted",
-            "What may wait for a majority; above it the answer is BUSY",
+            "Maximum size of uncommitted log entries; further calls get BUSY",
             SIZE,
             8 << 20..=1 << 30,
             |master| &mut master.broker.replica.uncommitted_bytes,
         ),
         Setting::within(
             "raft.snapshot_entries",
-            "A snapshot is taken when so many entries were applied since the last one",
+            "Take a snapshot after this many entries have been applied since the last one",
             COUNT,
             1000..=10_000_000,
             |master| &mut master.broker.replica.snapshot_entries,
         ),
         Setting::within(
             "raft.snapshot_log",
-            "Or when they have so many bytes",
+            "Take a snapshot after this many bytes of entries have been applied since the last one",
             SIZE,
             1 << 20..=4 << 30,
             |master| &mut master.broker.replica.snapshot_bytes,
         ),
         Setting::within(
             "raft.tail_entries",
-            "Entries that are kept below a snapshot for masters that are behind",
+            "Number of entries before a snapshot that are kept for lagging masters",
             COUNT,
             0..=1_000_000,
             |master| &mut master.broker.replica.tail_entries,
         ),
         Setting::within(
             "raft.tail",
-            "As long as they have no more bytes than this",
+            "Maximum size of the entries that are kept for lagging masters",
             ROOM,
             1 << 20..=1 << 30,
             |master| &mut master.broker.replica.tail_bytes,

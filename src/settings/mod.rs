@@ -114,7 +114,7 @@ impl<S> std::fmt::Debug for Setting<S> {
 fn single(given: &[String]) -> Result<&str, String> {
     match given {
         [one] => Ok(one),
-        _ => Err("it is one value, not a list".to_owned()),
+        _ => Err("expected one value, not a list".to_owned()),
     }
 }
 
@@ -166,7 +166,7 @@ impl<S: 'static> Setting<S> {
         let take = move |settings: &mut S, given: &[String]| {
             let value = (kind.read)(single(given)?)?;
             if !range.contains(&value) {
-                return Err(format!("it is within {least} to {most}"));
+                return Err(format!("must be between {least} and {most}"));
             }
             *at(settings) = value;
             Ok(())

@@ -111,13 +111,16 @@ fn framework() -> Vec<Setting> {
             |service| &mut service.name,
         )
         .flag("name", "NAME"),
-        Setting::one("framework.role", "Who is charged", ROLE, |service| {
-            &mut service.role
-        })
+        Setting::one(
+            "framework.role",
+            "Role that the tasks are charged to",
+            ROLE,
+            |service| &mut service.role,
+        )
         .flag("role", "NAME"),
         Setting::within(
             "framework.failover_timeout",
-            "How long its tasks live while it is away",
+            "How long tasks keep running while the framework is disconnected",
             TIME,
             span(least)..=span(most),
             |service| &mut service.failover_timeout,
@@ -129,7 +132,7 @@ fn task() -> Vec<Setting> {
     vec![
         Setting::within(
             "task.count",
-            "How many tasks",
+            "Number of tasks",
             FEW,
             1..=100_000,
             |service| &mut service.count,
@@ -155,8 +158,8 @@ fn task() -> Vec<Setting> {
         .flag("band", "BAND"),
         Setting::maybe(
             "task.replace_after",
-            "Start a task anew elsewhere when its node has been unreachable for so long; otherwise \
-             not before the node is back or gone",
+            "Replace a task when its node has been unreachable for this long; by default wait \
+             until the node returns or is removed",
             TIME,
             "5m",
             |service| &mut service.partition.replace_after,
@@ -164,15 +167,15 @@ fn task() -> Vec<Setting> {
         .flag("replace-after", "TIME"),
         Setting::one(
             "task.keep",
-            "Which task stays when a replaced one comes back: newest or oldest",
+            "Which task to keep when a replaced one returns: newest or oldest",
             KEEP,
             |service| &mut service.partition.keep,
         )
         .flag("keep", "WHICH"),
         Setting::maybe(
             "task.stop_if_silent",
-            "End a task when its node has not heard from a master for so long, also while the \
-             agent is down; at most the time after which it is replaced",
+            "Stop a task when its node has had no contact with a master for this long, even if \
+             the agent is down; must not exceed the replace-after time",
             TIME,
             "4m",
             |service| &mut service.partition.stop_if_silent,

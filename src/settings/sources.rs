@@ -123,7 +123,7 @@ fn of_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, Strin
             file::given(setting.form, value.get_ref())
         }
         Form::Many if matches!(setting.spoken, Spoken::Words(_)) => {
-            Err("it is a list in brackets, such as [\"sleep\", \"60\"]".to_owned())
+            Err("expected a list in brackets, such as [\"sleep\", \"60\"]".to_owned())
         }
         Form::Many | Form::Pairs => Ok(text.split(',').map(|one| one.trim().to_owned()).collect()),
     }
@@ -148,7 +148,7 @@ fn strangers(variables: &BTreeMap<String, String>, known: &[String]) -> Vec<Stri
     let said = strange.map(|name| {
         let near = nearest(name, &known)
             .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-        format!("{name} is no setting of any daemon{near}")
+        format!("{name} is not a setting of any daemon{near}")
     });
     said.collect()
 }
@@ -161,9 +161,9 @@ fn file_of<S: Daemon>(named: Option<&PathBuf>) -> Outcome<Option<(PathBuf, Strin
         None if usual.exists() => usual,
         None => return Ok(None),
     };
-    let text = text_file::read(&path, "file of settings").map_err(|error| {
+    let text = text_file::read(&path, "settings file").map_err(|error| {
         let example = format!("mete config default {}", S::NAME);
-        error.next(example, "see what one looks like")
+        error.next(example, "print an example file")
     })?;
     Ok(Some((path, text)))
 }
@@ -187,7 +187,7 @@ pub fn tell<S: Daemon>(flags: &Flags<S>) -> Outcome<Told<S>> {
     match told {
         Some(told) if wrong.is_empty() => Ok(told),
         Some(_) | None => {
-            let subject = format!("what this {} is told", S::NAME);
+            let subject = format!("the {} configuration", S::NAME);
             Err(refusal(&subject, "", wrong))
         }
     }

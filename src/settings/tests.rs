@@ -189,10 +189,10 @@ fn all_mistakes_are_told_at_once_each_with_its_place_and_what_is_permitted() {
     let lines: Vec<&str> = wrong.lines().collect();
     for (place, said) in [
         ("m.toml, line 1", "did you mean 'listen'?"),
-        ("m.toml, line 3", "within 1s to 30s"),
+        ("m.toml, line 3", "between 1s and 30s"),
         ("m.toml, line 5", "one value"),
         ("m.toml, line 7", "7d on every master"),
-        ("METE_CALLS__QUEUE", "within 1 to 1048576"),
+        ("METE_CALLS__QUEUE", "between 1 and 1048576"),
     ] {
         let found = lines.iter().find(|line| line.starts_with(place));
         assert!(
@@ -214,7 +214,7 @@ const REFUSED: [(&str, &str, &str); 14] = [
     (
         "batch",
         "[framework]\nname = \"\"\n",
-        "line 2: framework.name: it has 1 to 128",
+        "line 2: framework.name: must be 1 to 128",
     ),
     (
         "batch",
@@ -259,7 +259,7 @@ const REFUSED: [(&str, &str, &str); 14] = [
     (
         "agent",
         "[node]\ndevices = [\"a=1\", \"b=1\"]\n",
-        "line 2: node.devices: it names '1'",
+        "line 2: node.devices: device id '1'",
     ),
     (
         "agent",

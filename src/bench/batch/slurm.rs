@@ -32,7 +32,8 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
     }
     let slurm = Slurm::start(&home.join("slurm")).await?;
     let script = slurm.folder.join("task.sh");
-    std::fs::write(&script, SCRIPT).map_err(|error| failed("write a script", &error))?;
+    std::fs::write(&script, SCRIPT)
+        .map_err(|error| failed("cannot write the job script", &error))?;
     let script = script.display().to_string();
     let array = format!("--array=0-{}", tasks.saturating_sub(1));
     let begun = Instant::now();
@@ -50,7 +51,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
         if now < left {
             (left, moved) = (now, Instant::now());
         } else if moved.elapsed() > PATIENCE {
-            let sentence = format!("Slurm does not get on: {left} tasks are left");
+            let sentence = format!("Slurm makes no progress: {left} tasks are left");
             return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
@@ -67,14 +68,15 @@ impl Slurm {
     async fn start(folder: &Path) -> Outcome<Self> {
         let (state, spool) = (folder.join("state"), folder.join("spool"));
         for folder in [&state, &spool] {
-            std::fs::create_dir_all(folder).map_err(|error| failed("make a folder", &error))?;
+            std::fs::create_dir_all(folder)
+                .map_err(|error| failed("cannot create a directory", &error))?;
         }
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-        let host = host.map_err(|error| failed("read the host's name", &error))?;
+        let host = host.map_err(|error| failed("cannot read the host name", &error))?;
         let (control, node) = (free_port()?, free_port()?);
         let text = settings(folder, host.trim(), (control, node));
         let path = folder.join("slurm.conf");
-        std::fs::write(&path, text).map_err(|error| failed("write slurm.conf", &error))?;
+        std::fs::write(&path, text).map_err(|error| failed("cannot write slurm.conf", &error))?;
         let daemon = |name: &str, more: &[&str]| {
             let mut command = Command::new(name);
             command.arg("-D").arg("-f").arg(&path).args(more);
@@ -101,7 +103,7 @@ impl Slurm {
             .is_ok_and(|it| it.contains("idle"))
         {
             if begun.elapsed() > PATIENCE {
-                let sentence = "Slurm's node does not become idle";
+                let sentence = "the Slurm node did not become idle";
                 return Err(CliError::new(Code::TimedOut, sentence));
             }
             tokio::time::sleep(LOOK_AGAIN).await;

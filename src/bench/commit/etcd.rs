@@ -115,7 +115,7 @@ impl Etcd {
                 .stderr(Stdio::null())
                 .kill_on_drop(true)
                 .spawn();
-            let failed = |error| CliError::new(Code::File, format!("start etcd: {error}"));
+            let failed = |error| CliError::new(Code::File, format!("cannot start etcd: {error}"));
             members.push(member.map_err(failed)?);
         }
         let addresses = for_clients.iter().map(|port| format!("127.0.0.1:{port}"));
@@ -154,6 +154,6 @@ impl Etcd {
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
-        Err(CliError::new(Code::TimedOut, "etcd does not find a leader"))
+        Err(CliError::new(Code::TimedOut, "etcd did not elect a leader"))
     }
 }

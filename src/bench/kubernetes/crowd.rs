@@ -60,7 +60,8 @@ const NEVER: Duration = Duration::from_hours(24);
 /// An argument is out of range, a prerequisite is missing, or a component failed or timed out.
 pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
     if !(1..=MOST_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
-        let sentence = format!("--pods is within 1 to {MOST_PODS}, --rounds within 1 to 100");
+        let sentence =
+            format!("--pods must be between 1 and {MOST_PODS}, and --rounds between 1 and 100");
         return Err(usage(sentence));
     }
     let programs = Programs::find(&[])?;
@@ -147,7 +148,10 @@ impl Site<'_> {
         while !holds(self).await? {
             self.framework.check()?;
             if begun.elapsed() > PATIENCE {
-                let sentence = format!("waited {} s for {what}", PATIENCE.as_secs());
+                let sentence = format!(
+                    "timed out after {} s waiting for {what}",
+                    PATIENCE.as_secs()
+                );
                 return Err(self.framework.told(CliError::new(Code::TimedOut, sentence)));
             }
             tokio::time::sleep(LOOK_AGAIN).await;

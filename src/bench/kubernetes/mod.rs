@@ -49,7 +49,8 @@ pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
         return crowd::run(nodes, size).await;
     }
     if !(1..=MOST_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
-        let sentence = format!("--pods is within 1 to {MOST_PODS}, --rounds within 1 to 100");
+        let sentence =
+            format!("--pods must be between 1 and {MOST_PODS}, and --rounds between 1 and 100");
         return Err(usage(sentence));
     }
     containers::check()?;

@@ -68,7 +68,7 @@ impl Load<'_> {
         made?;
         let measured = watched.unwrap_or_else(|_late| {
             let sentence = format!(
-                "{} pods on {} do not run within {} s",
+                "{} pods on {} did not start within {} s",
                 self.count,
                 self.node,
                 PATIENCE.as_secs()
@@ -110,7 +110,7 @@ impl Load<'_> {
                     running += 1;
                 }
                 "Failed" | "Succeeded" => {
-                    let sentence = format!("pod {name} of the bench has ended: {phase}");
+                    let sentence = format!("benchmark pod {name} ended unexpectedly: {phase}");
                     return Err(CliError::new(Code::ExecFailed, sentence));
                 }
                 _ => {}

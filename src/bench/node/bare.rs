@@ -53,5 +53,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Outcome<T> {
     let done = tokio::task::spawn_blocking(work).await;
     let done = done.map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
-    done.map_err(|error| CliError::new(Code::ExecFailed, format!("start a process: {error}")))
+    done.map_err(|error| {
+        CliError::new(Code::ExecFailed, format!("cannot start a process: {error}"))
+    })
 }

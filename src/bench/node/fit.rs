@@ -94,7 +94,7 @@ pub(super) fn slowest_us() -> Outcome<f64> {
 fn internal(error: impl std::fmt::Display) -> CliError {
     CliError::new(
         Code::Internal,
-        format!("place a task on a machine that is made up: {error}"),
+        format!("cannot place a task on a simulated machine: {error}"),
     )
 }
 

@@ -39,7 +39,7 @@ const STEPS: u32 = 1_000_000;
 pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
     let rounds = flags.rounds;
     if !(1..=1000).contains(&rounds) {
-        return Err(usage("--rounds is within 1 to 1000"));
+        return Err(usage("--rounds must be between 1 and 1000"));
     }
     let machine = discover(&Roots::default(), &std::env::temp_dir());
     let machine = machine.map_err(|error| CliError::new(Code::File, error.to_string()))?;
@@ -49,7 +49,7 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
     let others = machine.cores.len().saturating_sub(own.len());
     if others == 0 {
         return Err(usage(
-            "a neighbour needs a core of its own, and this machine has one only",
+            "this benchmark needs at least two cores, but the machine has one",
         ));
     }
     let busy = machine.cores.len();
@@ -139,8 +139,12 @@ async fn pinned(side: &mut Side, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, 
         }
     }
     let text = std::fs::read_to_string(&noted);
-    let text = text
-        .map_err(|error| CliError::new(Code::File, format!("read {}: {error}", noted.display())))?;
+    let text = text.map_err(|error| {
+        CliError::new(
+            Code::File,
+            format!("cannot read {}: {error}", noted.display()),
+        )
+    })?;
     let mut times = text.lines().filter_map(|line| line.parse::<u64>().ok());
     let lost = Lost {
         waited_ns: times.next().unwrap_or(0),

@@ -84,7 +84,7 @@ impl Bundle {
             Some((program, arguments)) if program.contains('/') => (program, arguments),
             _ => return Err("busybox is not installed".to_owned()),
         };
-        let failed = |error: std::io::Error| format!("make a bundle: {error}");
+        let failed = |error: std::io::Error| format!("cannot create a bundle: {error}");
         let bundle = home.join("oci");
         std::fs::create_dir_all(bundle.join("rootfs")).map_err(failed)?;
         std::fs::copy(program, bundle.join("rootfs/busybox")).map_err(failed)?;
@@ -110,7 +110,7 @@ impl Bundle {
         let took = ms(begun.elapsed());
         finish(container)?;
         if told == 0 {
-            return Err(std::io::Error::other("the container said nothing"));
+            return Err(std::io::Error::other("the container printed nothing"));
         }
         Ok(took)
     }
@@ -136,7 +136,7 @@ fn finish(container: Child) -> std::io::Result<()> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&ended.stderr);
-    let last = said.lines().last().unwrap_or("no word");
+    let last = said.lines().last().unwrap_or("no error output");
     Err(std::io::Error::other(format!("runc: {last}")))
 }
 

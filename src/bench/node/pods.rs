@@ -37,7 +37,7 @@ pub(super) async fn measure(
 ) -> Outcome {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     let missing = match (image, Socket::default().find()) {
-        (None, _) => Some("not measured: --image names one that the node has".to_owned()),
+        (None, _) => Some("not measured: pass --image with an image that the node has".to_owned()),
         (_, None) => Some("not measured: no containerd, or not root".to_owned()),
         (Some(image), Some(socket)) => {
             let agent = Ours::open(side, &socket, image)?;
@@ -126,7 +126,7 @@ impl Ours {
             match side.event().await? {
                 RuntimeEvent::Started { .. } => to_start -= 1,
                 RuntimeEvent::Ended { ended, .. } => {
-                    let sentence = format!("a container of the bench ended as {ended:?}");
+                    let sentence = format!("a benchmark container ended unexpectedly: {ended:?}");
                     return Err(CliError::new(Code::ExecFailed, sentence));
                 }
                 RuntimeEvent::Prepared { .. }
@@ -200,7 +200,7 @@ impl ByHand {
                     scope.spawn(|| by_hand.crictl(&["run", "--no-pull", container, pod]))
                 });
                 let each: Vec<_> = each.collect();
-                let lost = || Err(std::io::Error::other("a thread of the bench is gone"));
+                let lost = || Err(std::io::Error::other("a benchmark thread panicked"));
                 let each = each
                     .into_iter()
                     .map(|one| one.join().unwrap_or_else(|_| lost()));
@@ -248,7 +248,7 @@ impl ByHand {
             return Ok(done);
         }
         let said = String::from_utf8_lossy(&done.stderr);
-        let last = said.lines().last().unwrap_or("no word");
+        let last = said.lines().last().unwrap_or("no error output");
         Err(std::io::Error::other(format!("crictl: {last}")))
     }
 

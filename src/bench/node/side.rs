@@ -84,7 +84,7 @@ fn failed(what: &str, path: &Path, error: &std::io::Error) -> CliError {
 impl Side {
     fn open(home: &Path, records: &Path, isolation: Arc<Isolation>) -> Outcome<Self> {
         let (checkpoint, _fresh) = Checkpoint::open(home, Uuid::nil(), Uuid::new_v4())
-            .map_err(|error| failed("open a checkpoint in", home, &error))?;
+            .map_err(|error| failed("cannot open a checkpoint in", home, &error))?;
         let mut config = ProcessConfig::new(records.to_owned(), Uuid::nil().to_string());
         // The agent's default.
         config.own_view = view::enforcement(View::Own).level == EnforcementLevel::Enforced;
@@ -133,7 +133,7 @@ impl Side {
         let Some(mut checkpoint) = self.checkpoint.take() else {
             return Err(CliError::new(
                 Code::Internal,
-                "the checkpoint is lost with an earlier write",
+                "the checkpoint was lost in an earlier failed write",
             ));
         };
         let written = tokio::task::spawn_blocking(move || {
@@ -145,7 +145,7 @@ impl Side {
             .await
             .map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
         self.checkpoint = Some(checkpoint);
-        result.map_err(|error| failed("write a checkpoint in", &self.home, &error))?;
+        result.map_err(|error| failed("cannot write a checkpoint in", &self.home, &error))?;
         Ok(took)
     }
 
@@ -178,7 +178,7 @@ impl Side {
             }
         }
         if to_start > 0 {
-            let sentence = format!("{to_start} starts were never told");
+            let sentence = format!("{to_start} tasks never reported their start");
             return Err(CliError::new(Code::Internal, sentence));
         }
         Ok(took)
@@ -190,7 +190,10 @@ impl Side {
     /// `TIMED_OUT`.
     pub(super) async fn event(&mut self) -> Outcome<RuntimeEvent> {
         let late = || {
-            let sentence = format!("waited {}s for a task of this node", PATIENCE.as_secs());
+            let sentence = format!(
+                "timed out after {}s waiting for a task event",
+                PATIENCE.as_secs()
+            );
             CliError::new(Code::TimedOut, sentence)
         };
         let event = tokio::time::timeout(PATIENCE, self.events.recv()).await;
@@ -203,6 +206,6 @@ pub(super) fn ended_well(ended: &Ended) -> Outcome {
     if ended.ending == Ending::Code(0) {
         return Ok(());
     }
-    let sentence = format!("a task of the bench ended as {ended:?}");
+    let sentence = format!("a benchmark task ended unexpectedly: {ended:?}");
     Err(CliError::new(Code::Internal, sentence))
 }

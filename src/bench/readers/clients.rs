@@ -54,7 +54,7 @@ pub(super) struct Readers(Child);
 fn failed(error: &dyn std::fmt::Display) -> CliError {
     CliError::new(
         Code::ExecFailed,
-        format!("the process of the readers: {error}"),
+        format!("the readers' process failed: {error}"),
     )
 }
 

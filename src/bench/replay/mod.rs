@@ -52,7 +52,7 @@ pub fn run(flags: &Replay) -> Outcome<Figures> {
             .enable_all()
             .start_paused(true)
             .build()
-            .map_err(|error| internal(format!("start a runtime: {error}")))?;
+            .map_err(|error| internal(format!("cannot start a runtime: {error}")))?;
         runtime.block_on(play(&flags))
     });
     played
@@ -127,7 +127,7 @@ impl Stage {
             tracing::error!(
                 ?violation,
                 step = self.steps,
-                "the ledger is not as it must be"
+                "a state invariant is violated"
             );
         }
         self.violations += violations.len();
@@ -157,7 +157,7 @@ impl Stage {
             last = now;
         }
         Err(internal(format!(
-            "nothing came to rest: {} placed, {} running",
+            "the cluster did not settle: {} placed, {} running",
             last.0, last.1
         )))
     }
@@ -180,7 +180,7 @@ async fn admin(broker: &TestBroker) -> Outcome<AdminServiceClient<Channel>> {
     let channel = broker
         .channel()
         .await
-        .map_err(|error| internal(format!("reach the master: {error}")))?;
+        .map_err(|error| internal(format!("cannot reach the master: {error}")))?;
     Ok(AdminServiceClient::new(channel).max_decoding_message_size(4 << 20))
 }
 
@@ -348,7 +348,7 @@ async fn figures(
             waiting.without,
             pods.len()
         );
-        return Err(internal(format!("the replay broke a promise: {text}")));
+        return Err(internal(format!("the replay failed its checks: {text}")));
     }
     Ok(figures)
 }

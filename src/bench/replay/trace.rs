@@ -149,7 +149,7 @@ impl Cells<'_> {
 
     fn number<T: std::str::FromStr>(&self, at: usize) -> Outcome<T> {
         let text = self.text(at);
-        let wrong = format!("'{text}' in column {} is no number of its kind", at + 1);
+        let wrong = format!("'{text}' in column {} is not a valid number", at + 1);
         text.parse().map_err(|_| bad(self.path, self.index, &wrong))
     }
 
@@ -194,7 +194,8 @@ pub(super) fn pods(path: &Path) -> Outcome<Vec<Pod>> {
             let model = match cells.text(5) {
                 "" => None,
                 several if several.contains('|') => {
-                    let what = "one of several GPU models: only one, or any, can be asked for";
+                    let what = "the pod accepts several GPU models; only one model or any model is \
+                         supported";
                     return Err(bad(path, index, what));
                 }
                 one => Some(one.to_owned()),

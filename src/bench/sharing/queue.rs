@@ -52,7 +52,7 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Listing> {
         trace.cut
     );
     if jobs.len() < 100 {
-        footer += "; too few to say anything";
+        footer += "; too few for a meaningful result";
     }
     Ok(Listing {
         kind: "BenchSwf",

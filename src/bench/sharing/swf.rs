@@ -132,7 +132,11 @@ impl Line<'_> {
             return Ok(None);
         }
         let number = text.parse::<u32>().map(|number| Some(u64::from(number)));
-        number.map_err(|_| self.fault(&format!("'{text}' in column {column} is no whole number")))
+        number.map_err(|_| {
+            self.fault(&format!(
+                "'{text}' in column {column} is not a whole number"
+            ))
+        })
     }
 }
 

@@ -53,7 +53,7 @@ pub async fn run(nodes: u32) -> Outcome {
     if let Some(cleared) = leftovers::clear().await {
         note(&cleared);
     }
-    say("A control plane of Kubernetes, a container runtime, and a cluster of mete's own.")?;
+    say("Starting a Kubernetes control plane, a container runtime and a mete cluster.")?;
     let began = Instant::now();
     let home = Home::make()?;
     let mut plane = ControlPlane::start(programs, &home.path().join("plane")).await?;
@@ -73,18 +73,20 @@ pub async fn run(nodes: u32) -> Outcome {
     let asking = cluster.client(CALL);
     let story = async {
         let ready = ["wait", "--for=condition=Ready", "--timeout=5s", "node/n1"];
-        plane.until("the agents to be nodes", &ready).await?;
+        plane
+            .until("the agents to register as Kubernetes nodes", &ready)
+            .await?;
         say(&format!("  ready in {:.1}s", began.elapsed().as_secs_f64()))?;
         tell(&asking, &cluster.address, &plane).await
     };
     let framework = mete_kubernetes::run(config, listener, || (), std::future::pending());
     let told = tokio::select! {
         told = tokio::time::timeout(LONGEST, Box::pin(story)) => told.unwrap_or_else(|_late| {
-            let sentence = format!("the story took more than {}s", LONGEST.as_secs());
+            let sentence = format!("the demo did not finish within {}s", LONGEST.as_secs());
             Err(CliError::new(Code::TimedOut, sentence))
         }),
         ended = Box::pin(framework) => Err(match ended {
-            Ok(()) => CliError::new(Code::Internal, "the Kubernetes framework ended by itself"),
+            Ok(()) => CliError::new(Code::Internal, "the Kubernetes framework exited unexpectedly"),
             Err(error) => CliError::new(error.code(), error.to_string()),
         }),
         () = stop_signal() => Err(CliError::new(Code::TimedOut, "stopped")),
@@ -207,7 +209,7 @@ async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome
     let Parts { all, owned, .. } = parts;
     kubectl(plane, &["get", "nodes"]).await?;
 
-    say("\nPods and batch own half of the cluster each; what is not used is lent.")?;
+    say("\nPods and batch jobs are each guaranteed half of the cluster. Unused capacity is lent.")?;
     for role in ["batch", ROLE] {
         own(cluster, role, parts.of(owned)).await?;
         let amount = MilliCpu(parts.of(owned));
@@ -218,7 +220,7 @@ async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome
     deploy(plane, parts, owned).await?;
     until_used(cluster, ROLE, parts.of(owned)).await?;
     say(&format!(
-        "\nA Deployment of {owned} pods grows to {all}: batch rests, and lends."
+        "\nA Deployment scales from {owned} pods to {all} by borrowing batch's idle half."
     ))?;
     scale(plane, all).await?;
     until_used(cluster, ROLE, parts.of(all)).await?;
@@ -228,13 +230,13 @@ async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome
     mete(address, &["top", "--once"]).await?;
 
     say(&format!(
-        "\nThe owner comes back: a user submits an array of {owned}."
+        "\nBatch needs its half back: a user submits a job array of {owned} elements."
     ))?;
     let asked = Instant::now();
     let job = submit(cluster, parts, owned).await?;
     let ticket = until(|| async { open_ticket(cluster).await }).await?;
     say(&format!(
-        "  {job}: ticket {} asks {} pods to make room within {GRACE}",
+        "  {job}: ticket {} preempts {} pods with a grace period of {GRACE}",
         ticket.id,
         ends(&ticket).len()
     ))?;
@@ -242,24 +244,25 @@ async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome
     let took = asked.elapsed();
     expect(
         took < Duration::from(GRACE) + HEADROOM,
-        "the owner has its part back in time",
+        "batch gets its guarantee back in time",
     )?;
     let left = numbers(cluster, ROLE).await?.used;
-    expect(left == parts.of(owned), "pods keep what they own")?;
+    expect(left == parts.of(owned), "pods keep their guarantee")?;
     say(&format!(
-        "  {:.1}s later all {owned} elements run; the pods were evicted, and their successors wait",
+        "  {:.1}s later all {owned} elements are running; the evicted pods' replacements are \
+         pending",
         took.as_secs_f64()
     ))?;
     let pod = until(|| async { waiting(plane).await }).await?;
     mete(address, &["why", "pod", &pod]).await?;
     mete(address, &["top", "--once"]).await?;
 
-    say("\nThe array is over: the pods are back.")?;
+    say("\nThe job array is cancelled, and the pending pods start.")?;
     cancel(cluster, job).await?;
     until_used(cluster, ROLE, parts.of(all)).await?;
     plane.kubectl(&rollout).await?;
     kubectl(plane, &["get", "deployment", "web"]).await?;
     plane.kubectl(&["delete", "deployment", "web"]).await?;
     until_used(cluster, ROLE, 0).await?;
-    say("  everything as promised; bye")
+    say("  all checks passed")
 }

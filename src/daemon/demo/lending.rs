@@ -46,7 +46,7 @@ pub(super) struct Parts {
 pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     let parts = parts(cluster).await?;
     let Parts { all, owned, .. } = parts;
-    say("\nBatch and the services own half of the cluster each; what is not used is lent.")?;
+    say("\nBatch and service are each guaranteed half of the cluster. Unused capacity is lent.")?;
     pool.remove("web");
     until_used(cluster, "service", 0).await?;
     for role in ["batch", "service"] {
@@ -65,25 +65,24 @@ pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     })
     .await?;
     say(&format!(
-        "  the services rest: batch runs {all} tasks, {borrowed} of them on what it borrowed"
+        "  the service is idle: batch runs {all} tasks, {borrowed} of them on borrowed capacity"
     ))?;
 
     let some = owned.saturating_sub(1);
     want(pool, parts, some)?;
     let ticket = until(|| async { open_ticket(cluster).await }).await?;
     say(&format!(
-        "  {some} services are wanted: ticket {} asks {} tasks to make room within {GRACE}",
+        "  the service needs {some} tasks: ticket {} preempts {} batch tasks with a grace period \
+         of {GRACE}",
         ticket.id,
         ends(&ticket).len()
     ))?;
     until_used(cluster, "service", parts.of(some)).await?;
     let evicted = evicted(cluster, &ticket.id).await?;
-    expect(
-        evicted == some,
-        "as many tasks were taken back as were needed",
-    )?;
+    expect(evicted == some, "only as many tasks are evicted as needed")?;
     say(&format!(
-        "  {evicted} worked until they were evicted; what they left was kept: {some} services run"
+        "  {evicted} batch tasks were evicted at the deadline; {some} service tasks run in their \
+         place"
     ))?;
 
     want(pool, parts, owned.saturating_add(3))?;
@@ -91,13 +90,18 @@ pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     tokio::time::sleep(STILL).await;
     for role in ["batch", "service"] {
         let used = numbers(cluster, role).await?.used;
-        expect(used == parts.of(owned), "each role has what it owns")?;
+        expect(
+            used == parts.of(owned),
+            "each role uses exactly its guarantee",
+        )?;
     }
-    say("  4 more are wanted: one is still owned, 3 wait, and nobody is disturbed for them")?;
+    say(
+        "  the service needs 4 more: 1 fits its guarantee, and 3 wait without preempting anything",
+    )?;
 
     pool.remove("web");
     until_used(cluster, "batch", parts.of(all)).await?;
-    say("  the services leave: what was taken from batch runs again")?;
+    say("  the service stops: the preempted batch tasks run again")?;
     cancel(cluster, job).await?;
     until_used(cluster, "batch", 0).await
 }
@@ -232,6 +236,6 @@ pub(super) fn expect(kept: bool, promise: &str) -> Outcome {
     if kept {
         return Ok(());
     }
-    let sentence = format!("a promise was not kept: {promise}");
+    let sentence = format!("demo check failed: {promise}");
     Err(CliError::new(Code::Internal, sentence))
 }

@@ -145,13 +145,13 @@ impl Reader<'_> {
         for (key, value) in document {
             if key.get_ref() == "then" {
                 let Some(moments) = value.get_ref().as_array() else {
-                    self.say(value, "then is a list of what happens: [[then]]");
+                    self.say(value, "then must be a list of steps: [[then]]");
                     continue;
                 };
                 for moment in moments {
                     match moment.get_ref().as_table() {
                         Some(table) => self.moment(table, false),
-                        None => self.say(moment, "what happens is a table: [[then]]"),
+                        None => self.say(moment, "each step must be a table: [[then]]"),
                     }
                 }
             }
@@ -160,7 +160,7 @@ impl Reader<'_> {
         let last = last.map_or(Span::ZERO, |moment| moment.at);
         let until = match self.until {
             Some((at, until)) if until < last => {
-                let fault = format!("until is {until}, and something happens at {last}");
+                let fault = format!("until is {until}, but the last step is at {last}");
                 self.mistakes.say(at, fault);
                 until
             }
@@ -239,7 +239,10 @@ impl Reader<'_> {
             Ok(true)
         });
         if !has_time && let Some((_, first)) = in_order(table).first() {
-            self.say(first, "when does it happen? Give at, such as at = \"10s\"");
+            self.say(
+                first,
+                "this step has no time; add one, such as at = \"10s\"",
+            );
         }
         let deeds = deeds.in_order();
         self.file.scenario.moments.push(Moment { at, deeds });
@@ -251,7 +254,7 @@ impl Reader<'_> {
         let before = before.filter(|before| at < *before);
         before.map_or(Ok(()), |before| {
             Err(format!(
-                "{at} is before what stands above it, at {before}; put them in order"
+                "{at} is before the previous step at {before}; put the steps in order"
             ))
         })
     }
@@ -266,7 +269,7 @@ impl Reader<'_> {
                 }
             };
             let Some(table) = value.get_ref().as_table() else {
-                self.say(value, format!("a role is a table: [roles.{name}]"));
+                self.say(value, format!("a role must be a table: [roles.{name}]"));
                 continue;
             };
             let patch = self.role(table);
@@ -292,7 +295,7 @@ impl Reader<'_> {
             let number = || {
                 text()?
                     .parse()
-                    .map_err(|_| "it is a whole number".to_owned())
+                    .map_err(|_| "expected a whole number".to_owned())
             };
             match key {
                 "guarantee" => entries(value, Setting::Guarantee, &mut role)?,
@@ -301,7 +304,7 @@ impl Reader<'_> {
                 "weight" => patch.weight_milli = Some(values::weight(&text()?)?),
                 "tier" => {
                     let tier = text()?.parse();
-                    patch.tier = Some(tier.map_err(|_| "it is a whole number")?);
+                    patch.tier = Some(tier.map_err(|_| "expected a whole number")?);
                 }
                 "grace" => patch.grace = Some(time()?),
                 "min_runtime" => patch.min_runtime = Some(time()?),
@@ -334,7 +337,7 @@ impl Reader<'_> {
     /// Registers a group of nodes.
     pub(super) fn new_nodes(&mut self, name: &str, nodes: Vec<String>) -> Result<(), String> {
         if self.nodes.contains_key(name) {
-            return Err(format!("there are nodes of the name '{name}' already"));
+            return Err(format!("nodes named '{name}' already exist"));
         }
         self.nodes.insert(name.to_owned(), nodes);
         Ok(())
@@ -431,18 +434,18 @@ pub(super) fn in_order<'a, 'b>(table: &'a DeTable<'b>) -> Vec<(&'a str, &'a Valu
 /// A table of things with names.
 pub(super) fn named<'a, 'b>(value: &'a Value<'b>, what: &str) -> Result<&'a DeTable<'b>, String> {
     let table = value.get_ref().as_table();
-    table.ok_or_else(|| format!("it is a table: [{what}.NAME]"))
+    table.ok_or_else(|| format!("expected a table: [{what}.NAME]"))
 }
 
 fn schema(value: &Value<'_>) -> Result<(), String> {
     match plain(value.get_ref())? {
         text if text == SCHEMA => Ok(()),
-        text => Err(format!("'{text}' is not known, it is \"{SCHEMA}\"")),
+        text => Err(format!("unknown schema '{text}'; expected \"{SCHEMA}\"")),
     }
 }
 
 fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
-    let form = "it has overcommit = true, insist = true and count = { licence = 10 }";
+    let form = "expected keys such as overcommit = true, insist = true or count = { licence = 10 }";
     let root = &mut change.root;
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
         match key.get_ref().as_ref() {
@@ -467,11 +470,11 @@ fn each_amount<T>(
     value: &Value<'_>,
     read: fn(&str) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
-    let form = "it is a table of amounts, such as { cpu = 8, mem = \"16GiB\", gpu = 2 }";
+    let form = "expected a table of amounts, such as { cpu = 8, mem = \"16GiB\", gpu = 2 }";
     let table = value.get_ref().as_table().ok_or(form)?;
     let amounts = table.iter().map(|(kind, value)| {
         let text = format!("{}={}", kind.get_ref(), plain(value.get_ref())?);
-        read(&text).map_err(|fault| format!("{text} is no amount: {fault}"))
+        read(&text).map_err(|fault| format!("{text} is not a valid amount: {fault}"))
     });
     amounts.collect()
 }
@@ -513,9 +516,7 @@ pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
         .parse()
         .map_err(|bad| format!("{bad}"))?;
     if span > LONGEST {
-        return Err(format!(
-            "{span} is longer than {LONGEST}, the most there is"
-        ));
+        return Err(format!("{span} exceeds the maximum of {LONGEST}"));
     }
     Ok(span)
 }
@@ -523,11 +524,11 @@ pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
 /// A boolean.
 pub(super) fn yes(value: &Value<'_>) -> Result<bool, String> {
     let is = value.get_ref().as_bool();
-    is.ok_or_else(|| "it is true or false".to_owned())
+    is.ok_or_else(|| "expected true or false".to_owned())
 }
 
 fn names(value: &Value<'_>) -> Result<Vec<String>, String> {
-    let form = || "it is a list of names, such as [\"first\"]".to_owned();
+    let form = || "expected a list of names, such as [\"first\"]".to_owned();
     let list = value.get_ref().as_array().ok_or_else(form)?;
     let names = list.iter().map(|name| plain(name.get_ref()));
     names.collect()
@@ -536,7 +537,7 @@ fn names(value: &Value<'_>) -> Result<Vec<String>, String> {
 /// The error for an unknown name, with suggestions.
 fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     if known.is_empty() {
-        return format!("there is no {what} '{name}', and none at all above it");
+        return format!("there is no {what} '{name}'; none is defined before this point");
     }
     let near = crate::cli::support::print::nearest(name, known);
     let near = near.map_or_else(String::new, |near| format!("; did you mean '{near}'?"));

@@ -48,7 +48,7 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
 /// # Errors
 /// `FILE` and `USAGE`, with all its mistakes.
 pub fn roles(path: &Path) -> Outcome<Change> {
-    let text = text_file::read(path, "file of roles")?;
+    let text = text_file::read(path, "roles file")?;
     let shown = path.display().to_string();
     let change = file::read_tree(&text);
     let change = change.map_err(|wrong| refusal(&shown, &format!("{shown}, "), wrong))?;
@@ -86,7 +86,7 @@ fn check(shown: &str, unmet: Vec<String>) -> Outcome {
     };
     let sentence = match unmet.len() {
         1 => format!("{shown}, {first}"),
-        count => format!("{shown}: {count} things are not as expected; {first}"),
+        count => format!("{shown}: {count} expectations are not met; {first}"),
     };
     let mut error = CliError::new(Code::CheckFailed, sentence);
     error.facts = unmet.into_iter().skip(1).collect();

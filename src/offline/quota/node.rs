@@ -79,7 +79,7 @@ pub(super) fn read_all(
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "nodes")?) {
         let Some(table) = value.get_ref().as_table() else {
-            reader.say(value, format!("nodes are a table: [nodes.{name}]"));
+            reader.say(value, format!("nodes must be a table: [nodes.{name}]"));
             continue;
         };
         let mut node = read(reader, table);
@@ -115,7 +115,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>) -> Node {
             "count" => {
                 let count = values::some(&text()?)?;
                 if count > MOST {
-                    return Err(format!("{count} nodes are more than {MOST}, the most"));
+                    return Err(format!("{count} nodes exceed the limit of {MOST}"));
                 }
                 node.count = Some(count);
             }
@@ -125,7 +125,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>) -> Node {
             "gpus" => node.devices.push(values::gpus(&text()?)?),
             "devices" => node.devices.extend(devices(value)?),
             "labels" => {
-                let form = "it is a table, such as { rack = \"r3\" }";
+                let form = "expected a table, such as { rack = \"r3\" }";
                 for (name, value) in value.get_ref().as_table().ok_or(form)? {
                     let (name, value) = (name.get_ref().to_string(), plain(value.get_ref())?);
                     node.labels.insert(name, value);
@@ -149,7 +149,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>) -> Node {
 
 /// `{ fpga = 1, "gpu/a100" = 4 }`.
 pub(super) fn devices(value: &Value<'_>) -> Result<Vec<DeviceCount>, String> {
-    let form = "it is a table, such as { \"gpu/a100\" = 4, fpga = 1 }";
+    let form = "expected a table, such as { \"gpu/a100\" = 4, fpga = 1 }";
     let table = value.get_ref().as_table().ok_or(form)?;
     let devices = table.iter().map(|(class, count)| {
         let count = plain(count.get_ref())?;

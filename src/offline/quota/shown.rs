@@ -126,7 +126,7 @@ fn happens(step: &Step, role: &RolePath) -> String {
     let notices = notices.map(|notice| {
         let (tasks, claim) = (notice.tasks.tasks, &notice.tasks.claim);
         let (cause, by) = (notice.cause.label(), when(notice.deadline));
-        format!("{tasks} of {claim} to make room by {by}: {cause}")
+        format!("{tasks} of {claim} to be preempted by {by}: {cause}")
     });
     let all = started
         .map(|tasks| of(tasks, "start"))

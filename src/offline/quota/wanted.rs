@@ -76,7 +76,7 @@ pub(super) fn read_all(
     wanted: &mut Vec<Wanted>,
 ) -> Result<(), String> {
     let table = value.get_ref().as_table();
-    let table = table.ok_or("it is a table, such as [expect]")?;
+    let table = table.ok_or("expected a table, such as [expect]")?;
     reader.keys(table, &KEYS, |reader, key, value| {
         let word = match key {
             "target" => Word::Target,
@@ -108,7 +108,7 @@ pub(super) fn read_all(
             }
             _ => return Ok(false),
         };
-        let form = "it is a table by role, such as { ml = { cpu = 8 } }";
+        let form = "expected a table by role, such as { ml = { cpu = 8 } }";
         for (name, value) in in_order(value.get_ref().as_table().ok_or(form)?) {
             let role = reader.known_role(name)?;
             for (kind, amount) in amounts(value)? {
@@ -124,7 +124,7 @@ pub(super) fn read_all(
 
 fn tasks(value: &Value<'_>) -> Result<u32, String> {
     let tasks = plain(value.get_ref())?.parse();
-    tasks.map_err(|_| "it is a number of tasks".to_owned())
+    tasks.map_err(|_| "expected a number of tasks".to_owned())
 }
 
 /// `30`, or by rule: `{ R1 = 29, R1L = 1 }`.
@@ -136,7 +136,7 @@ fn reclaimed(value: &Value<'_>) -> Result<Vec<(Option<Cause>, u32)>, String> {
         let mut rules = Cause::ALL.into_iter();
         let rule = rules.find(|rule| rule.as_str() == name);
         let known = Cause::ALL.map(Cause::as_str).join(", ");
-        let rule = rule.ok_or_else(|| format!("'{name}' is no rule; there are {known}"))?;
+        let rule = rule.ok_or_else(|| format!("unknown rule '{name}'; the rules are {known}"))?;
         Ok((Some(rule), tasks(value)?))
     });
     rules.collect()
@@ -179,8 +179,13 @@ pub(super) fn unmet(wanted: &[Wanted], step: &Step) -> Vec<String> {
         wanted.any(|wanted| matches!(wanted.what, What::Refused(other) if other == code))
     };
     let refused = step.refused.iter().filter(|refused| !expects(refused.code));
-    let refused =
-        refused.map(|refused| format!("at {} it was refused: {}", when(step.at), refused.detail));
+    let refused = refused.map(|refused| {
+        format!(
+            "at {} a change was refused: {}",
+            when(step.at),
+            refused.detail
+        )
+    });
     unmet.chain(refused).collect()
 }
 
@@ -222,7 +227,7 @@ impl What {
             Self::Asked(claim, wanted) => {
                 let found = step.asked.get(claim).copied().unwrap_or(0);
                 (found != *wanted).then(|| {
-                    format!("{found} tasks of '{claim}' are asked to make room, not {wanted}")
+                    format!("{found} tasks of '{claim}' have a preemption notice, not {wanted}")
                 })
             }
             Self::Reclaimed(rule, wanted) => {
@@ -231,7 +236,7 @@ impl What {
                 let found: u32 = counted.map(|(_, tasks)| *tasks).sum();
                 let by = rule.map_or_else(String::new, |rule| format!(" by {rule}"));
                 (found != *wanted)
-                    .then(|| format!("{found} tasks were taken back{by}, not {wanted}"))
+                    .then(|| format!("{found} tasks were preempted{by}, not {wanted}"))
             }
             Self::Refused(code) => {
                 let mut refused = step.refused.iter();

@@ -60,7 +60,7 @@ pub(super) fn read_all(
             }
         };
         let Some(table) = value.get_ref().as_table() else {
-            reader.say(value, format!("a claim is a table: [claims.{name}]"));
+            reader.say(value, format!("a claim must be a table: [claims.{name}]"));
             continue;
         };
         match read(reader, table, id.clone()) {
@@ -109,7 +109,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
             "licences" => said.shape.counted = licences(value)?,
             "priority" => {
                 let priority = text()?.parse();
-                said.priority = priority.map_err(|_| "it is a whole number")?;
+                said.priority = priority.map_err(|_| "expected a whole number")?;
             }
             "min" => said.terms.min = values::some(&text()?)?,
             "band" => said.terms.band = values::band(&text()?)?,
@@ -135,7 +135,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
         Ok(true)
     });
     if !has_role {
-        return Err("has no role: who is charged?".to_owned());
+        return Err("has no role; set role to the one that is charged".to_owned());
     }
     said.work(id)
 }
@@ -151,7 +151,7 @@ fn parse_all<T: FromStr<Err = BadText>>(value: &Value<'_>) -> Result<Vec<T>, Str
 /// `{ matlab = 2 }`.
 fn licences(value: &Value<'_>) -> Result<Counts, String> {
     let table = value.get_ref().as_table();
-    let table = table.ok_or("it is a table, such as { matlab = 2 }")?;
+    let table = table.ok_or("expected a table, such as { matlab = 2 }")?;
     let licences = table.iter().map(|(name, count)| {
         let count = plain(count.get_ref())?;
         values::licence(&format!("{}={count}", name.get_ref()))
@@ -164,14 +164,17 @@ impl Said {
         if self.pinned {
             let cpu = self.shape.cpu.0;
             if cpu == 0 || !cpu.is_multiple_of(1000) {
-                return Err("has pinned CPUs, which are whole: cpus = 2".to_owned());
+                return Err(
+                    "is pinned, so it needs a whole number of CPUs, such as cpus = 2".to_owned(),
+                );
             }
             self.shape.cores = u32::try_from(cpu / 1000).unwrap_or(u32::MAX);
             self.shape.cpu = mete_model::MilliCpu(0);
         }
         for device in &self.devices {
             let want = job::want(device);
-            let class = ClassPath::new(&want.class).map_err(|bad| format!("has no {bad}"))?;
+            let class = ClassPath::new(&want.class)
+                .map_err(|bad| format!("has an invalid device class: {bad}"))?;
             self.shape.devices.push(DeviceWant {
                 class,
                 count: want.count,

@@ -155,7 +155,7 @@ impl World {
         process.failures = 0;
         process.try_again = now + process.dice.below(100) * MILLISECOND;
         let phase = process.dice.below(TICK);
-        self.say(|| format!("agent {agent} starts, life {life}"));
+        self.say(|| format!("agent {agent} starts, generation {life}"));
         self.carry_out_actions(agent, actions);
         // The boot counts as seen once what it ended is on the disk.
         if let Some(process) = self.agents.get_mut(agent).filter(|it| it.core.is_some()) {

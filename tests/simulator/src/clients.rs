@@ -397,7 +397,7 @@ impl World {
             return;
         };
         self.trace.say(now, || {
-            format!("client {client} hears of {key}: {answer:?}")
+            format!("client {client} gets the answer to {key}: {answer:?}")
         });
         match answer {
             Ok(answer) => {

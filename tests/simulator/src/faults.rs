@@ -44,7 +44,7 @@ impl World {
             self.goes(Fault::Syncs);
         }
         if let Some(wrong) = self.plan.choose(&mut dice) {
-            self.say(|| format!("wrong: {wrong:?}"));
+            self.say(|| format!("fault: {wrong:?}"));
             self.go_wrong(wrong);
         }
         let wait = self.dice.between(50_000, self.plan.pace);
@@ -182,7 +182,7 @@ impl World {
             return;
         }
         if self.is_birth_known(node) && self.dice.chance(500) {
-            self.say(|| format!("master {node} begins again on an empty disk, as if it were new"));
+            self.say(|| format!("master {node} restarts on an empty disk under its old id"));
             self.begin_again(node);
             self.facts.impostors += 1;
             self.operator.wish(Wish::Replace(node));
@@ -445,7 +445,7 @@ impl World {
         if self.quiet {
             return;
         }
-        self.say(|| "wrong: frameworks lose their streams, then all masters go".to_owned());
+        self.say(|| "fault: frameworks lose their streams, then all masters crash".to_owned());
         let until = self.now() + lasts;
         for client in 0..self.clients.len() {
             if let Some(stream) = self.clients.get(client).and_then(|it| it.stream) {
@@ -475,7 +475,7 @@ impl World {
     /// Stops injecting faults and restarts everything that can restart.
     pub(crate) fn calm_down(&mut self) {
         self.quiet = true;
-        self.say(|| "from here on nothing goes wrong".to_owned());
+        self.say(|| "fault injection ends".to_owned());
         self.network.heal_all();
         let lies = self.variant == Some(Variant::AcknowledgeBeforeDurable);
         for (node, process) in &mut self.masters {

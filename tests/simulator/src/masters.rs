@@ -243,7 +243,10 @@ impl World {
             level,
         };
         if let Err(error) = MemoryStore::found_born(&process.disk, CLUSTER, node, birth) {
-            self.violated("store", format!("found master {node}: {error}"));
+            self.violated(
+                "store",
+                format!("cannot create the store of master {node}: {error}"),
+            );
             return;
         }
         let process = process.lying(self.variant);
@@ -300,7 +303,7 @@ impl World {
         let (feed, follower) = Feed::new(Default::default());
         master.follow_with_log(Box::new(follower));
         process.running = Some(Running::new(master, now, sent, told, feed));
-        self.say(|| format!("master {node} starts, life {life}"));
+        self.say(|| format!("master {node} starts, generation {life}"));
         self.hear(node);
         let phase = dice.between(1, TICK);
         self.agenda
@@ -350,7 +353,7 @@ impl World {
     pub(crate) fn pause_master(&mut self, node: u64, until: Time) {
         if let Some(running) = self.running(node) {
             running.blocked_until = running.blocked_until.max(until);
-            self.say(|| format!("master {node} stands still"));
+            self.say(|| format!("master {node} pauses"));
         }
     }
 
@@ -546,7 +549,7 @@ impl World {
         self.report_taken(node);
         self.empty_outboxes(node);
         if let Some(by) = removed {
-            self.say(|| format!("master {node} ends: removed, says {by:?}"));
+            self.say(|| format!("master {node} exits: {by:?} reports that it was removed"));
             self.crash_master(node);
             self.retire(node);
         }

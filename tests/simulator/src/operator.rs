@@ -209,7 +209,7 @@ impl World {
         }
         match answer {
             Ok(answer) => {
-                self.say(|| format!("the operator has {:?}", self.operator.action));
+                self.say(|| format!("the operator completed {:?}", self.operator.action));
                 if let Reply::Applied { revision, verdict } = &answer.reply {
                     let history = &mut self.checkers.history;
                     history.acknowledged((None, 0, 0), *revision, Some(verdict));

@@ -453,7 +453,7 @@ impl World {
             }
         }
         if accept.launches.len() != verdicts.len() {
-            let detail = format!("client {client} got another number of verdicts than launches");
+            let detail = format!("client {client} did not get one verdict per launch");
             self.violated("history", detail);
         }
     }

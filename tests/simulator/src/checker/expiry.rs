@@ -76,7 +76,7 @@ impl Expiries {
         let in_time = end.is_some_and(|end| end <= done.at);
         (!in_time).then(|| {
             format!(
-                "index {} ends framework {framework} at {}, and by the log it is {facts:?}",
+                "index {} expires framework {framework} too early, at {}; the log shows {facts:?}",
                 done.revision, done.at.0
             )
         })

@@ -136,7 +136,7 @@ impl History {
             found.extend(tickets.follow(&founded));
             if result != done.result {
                 found.push(format!(
-                    "applied anew, index {index} gives {result:?}, it gave {:?}",
+                    "on replay, index {index} gives {result:?}; it originally gave {:?}",
                     done.result
                 ));
                 break;
@@ -205,7 +205,7 @@ impl History {
             let has_number = name.2 != 0;
             if *changed && has_number && effects.get(name) != Some(revision) {
                 found.push(format!(
-                    "call {name:?} was answered as done at {revision}, its effect is at {:?}",
+                    "call {name:?} was acknowledged at {revision}, but its effect is at {:?}",
                     effects.get(name)
                 ));
             }

@@ -31,7 +31,7 @@ impl Ledger {
         let mut found = Vec::new();
         if let Some(before) = self.begun.insert(key.clone(), agent) {
             found.push(format!(
-                "{key} begins on machine {agent}, and began on {before}"
+                "{key} starts on machine {agent}, but already started on {before}"
             ));
         }
         let mut sum = resources.clone();
@@ -108,7 +108,7 @@ pub(crate) fn unlawful(
         let run = &task.run;
         if !is_ready {
             found.push(format!(
-                "{run} was granted on agent {agent}, which is not there"
+                "{run} was granted on agent {agent}, which is not ready"
             ));
         }
         if let Err(shortage) = left.subtract(&task.resources) {

@@ -107,7 +107,7 @@ impl Linear {
         wrong
             .map(|((framework, key), operations)| {
                 format!(
-                    "the operations on key {key} of framework {framework} have no order: \
+                    "the operations on key {key} of framework {framework} are not linearizable: \
                      {operations:#?}"
                 )
             })

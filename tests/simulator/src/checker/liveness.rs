@@ -18,7 +18,7 @@ impl World {
     /// Runs until the cluster has recovered, then makes the final checks.
     pub(crate) fn recover(&mut self) {
         let end = self.now() + Self::patience();
-        let mut unmet = vec!["nothing was looked at".to_owned()];
+        let mut unmet = vec!["the recovery check never ran".to_owned()];
         while self.checkers.found.is_empty() && !unmet.is_empty() && self.now() < end {
             let next = self.now() + 200 * MILLISECOND;
             self.run_until(next);
@@ -34,7 +34,7 @@ impl World {
             self.violated("liveness", detail);
             return;
         }
-        self.say(|| "all is well".to_owned());
+        self.say(|| "the cluster has recovered".to_owned());
         self.hiccup();
         if self.checkers.found.is_empty() {
             self.last_look();
@@ -92,11 +92,11 @@ impl World {
         let mut unmet = Vec::new();
         for (agent, process) in self.agents.iter().enumerate() {
             if !process.is_linked() {
-                unmet.push(format!("agent {agent} is not back"));
+                unmet.push(format!("agent {agent} has not reconnected"));
             }
         }
         if !self.operator.is_settled() {
-            unmet.push("the operator still waits for something".to_owned());
+            unmet.push("the operator has unfinished requests".to_owned());
         }
         for framework in 0..self.plan.frameworks {
             let served = self.newest_client(framework).is_some_and(|client| {
@@ -109,7 +109,7 @@ impl World {
                 self.clients[client].closing && last.iter().any(is_up)
             });
             if !served {
-                unmet.push(format!("framework {framework} does not get what fits"));
+                unmet.push(format!("framework {framework} has not got its final task"));
             }
         }
         match self.leader() {
@@ -135,7 +135,7 @@ impl World {
         let wished = (seats(Seat::Voter), seats(Seat::Learner));
         let is = (members.voters.clone(), members.learners.clone());
         let settled = !members.changing && wished == is && seats(Seat::Leaving).is_empty();
-        (!settled).then(|| format!("the seats are {is:?} and shall be {wished:?}"))
+        (!settled).then(|| format!("the Raft members are {is:?}, but should be {wished:?}"))
     }
 
     /// Each replica's status, for a message.
@@ -198,8 +198,8 @@ impl World {
         let last = self.plan.frameworks;
         if (live, alive, held, open) != (last, last, last, 0) {
             unmet.push(format!(
-                "{last} runs shall live: the state has {live}, machines have {alive}, agents \
-                 hold {held}, statuses of {open} are not acknowledged"
+                "expected {last} live runs: the state has {live}, machines have {alive}, agents \
+                 hold {held}, and {open} runs have unacknowledged statuses"
             ));
         }
     }
@@ -232,11 +232,12 @@ impl World {
         self.run_until(until + 500 * MILLISECOND);
         let stood = self.running(node).is_some_and(|running| running.stood);
         if stood {
-            let detail = format!("master {node} stood for election after a short stop");
+            let detail = format!("master {node} started an election after a short pause");
             self.violated("liveness", detail);
         }
         if self.checkers.found.is_empty() && term(self) != before {
-            let detail = format!("master {leader} lost its leadership to a stop of master {node}");
+            let detail =
+                format!("master {leader} lost its leadership because master {node} paused");
             self.violated("liveness", detail);
         }
     }

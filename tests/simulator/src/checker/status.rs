@@ -79,7 +79,7 @@ impl Statuses {
         let known = known.or_default();
         if sequence > *known + 1 && !status.coalesced {
             found.push(format!(
-                "client {client} was told status {sequence} of {name} and knew {known} only"
+                "client {client} received status {sequence} of {name}, but had only seen {known}"
             ));
         }
         *known = (*known).max(sequence);
@@ -117,7 +117,7 @@ impl Statuses {
         if !explained {
             let reason = status.reason.map_or("without a reason", Code::as_str);
             found.push(format!(
-                "{name} is {phase} ({reason}: {}), and nobody asked for it",
+                "{name} is {phase} ({reason}: {}), but no kill or fault explains that",
                 status.message
             ));
         }
@@ -150,7 +150,7 @@ impl Statuses {
             let last = facts.told.last_key_value().map(|(_, phase)| *phase);
             if phase.is_terminal() && last != Some(phase) {
                 found.push(format!(
-                    "{name} is {phase}, and the last that was told is {last:?}"
+                    "{name} is {phase}, but the last delivered phase is {last:?}"
                 ));
             }
         }

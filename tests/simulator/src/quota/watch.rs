@@ -243,7 +243,10 @@ impl<'a> Watch<'a> {
         if let Some(places) = places(state)
             && self.rest.is_back(places)
         {
-            self.violated("rest", "everything is again where it once was".to_owned());
+            self.violated(
+                "rest",
+                "the cluster returned to an earlier placement".to_owned(),
+            );
         }
     }
 

@@ -35,8 +35,8 @@ pub enum Stuck {
 impl fmt::Display for Stuck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Master(why) => write!(f, "the simulated master has ended: {why}"),
-            Self::Restless(at) => write!(f, "at {at} the simulated cluster did not come to rest"),
+            Self::Master(why) => write!(f, "the simulated master failed: {why}"),
+            Self::Restless(at) => write!(f, "the simulated cluster did not settle at {at}"),
         }
     }
 }

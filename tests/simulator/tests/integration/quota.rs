@@ -83,9 +83,9 @@ fn every_owner_gets_his_own_back_and_nobody_more() {
         }
         (tickets, reclaimed) = (tickets + one.tickets, reclaimed + one.reclaimed);
     }
-    println!("{count} clusters, {tickets} tickets, {reclaimed} tasks taken back, {bad} broken");
+    println!("{count} clusters, {tickets} tickets, {reclaimed} tasks preempted, {bad} broken");
     assert_eq!(bad, 0, "promises were broken");
-    assert!(tickets > 0 && reclaimed > 0, "nothing was ever taken back");
+    assert!(tickets > 0 && reclaimed > 0, "no task was ever preempted");
 }
 
 #[test]

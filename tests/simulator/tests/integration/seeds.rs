@@ -20,7 +20,7 @@ fn expect_sound(report: &Report) {
     }
     let found: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     panic!(
-        "seed {} went wrong:\n  {}\nit is shown again by: {}",
+        "seed {} failed:\n  {}\nreplay it with: {}",
         report.seed,
         found.join("\n  "),
         report.replay()
