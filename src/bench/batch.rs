@@ -18,27 +18,27 @@ use mete_proto::types::v1 as wire;
 use tokio::process::{Child, Command};
 
 use super::masters::{Fakes, Masters};
-use super::{Figures, Home, decimal, float};
+use super::{Figures, ScratchDir, decimal, float};
 use crate::args::bench::Batch;
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
 
-const MOST: u32 = 1_000_000;
+const MAX_TASKS: u32 = 1_000_000;
 
 /// Timeout for a daemon to become ready.
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between status polls.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The benchmark fails if an array makes no progress for this long.
-pub(super) const STUCK: Duration = Duration::from_secs(60);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tasks for xargs, enough to measure its rate.
-const FOR_XARGS: u32 = 10_000;
+const XARGS_TASKS: u32 = 10_000;
 
 /// Tasks for Slurm, likewise.
-const FOR_SLURM: u32 = 2_000;
+const SLURM_TASKS: u32 = 2_000;
 
 /// Grants of the array whose elements reuse them.
 const REUSE: u32 = 32;
@@ -48,17 +48,17 @@ const REUSE: u32 = 32;
 /// # Errors
 /// An argument is out of range, or a component failed.
 pub async fn run(flags: &Batch) -> Outcome<Figures> {
-    if flags.tasks == 0 || flags.tasks > MOST {
+    if flags.tasks == 0 || flags.tasks > MAX_TASKS {
         return Err(super::usage(format!(
-            "--tasks must be between 1 and {MOST}"
+            "--tasks must be between 1 and {MAX_TASKS}"
         )));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let mut figures = Figures::default();
     figures.put("tasks", flags.tasks);
     own(flags, &home.0, &mut figures).await?;
     if flags.agents == 0 {
-        let rate = slurm::rate(&home.0, flags.tasks.min(FOR_SLURM)).await?;
+        let rate = slurm::rate(&home.0, flags.tasks.min(SLURM_TASKS)).await?;
         figures.put("slurm_tasks_per_s", rate.map(decimal));
     }
     Ok(figures)
@@ -70,7 +70,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     let client = masters.client();
     let begun = Instant::now();
     // Where an agent keeps the records of its runs unless it is told otherwise.
-    let runs = Home::below(Path::new("/dev/shm")).or_else(|_| Home::make())?;
+    let runs = ScratchDir::below(Path::new("/dev/shm")).or_else(|_| ScratchDir::make())?;
     let (_fakes, _agent);
     if flags.agents > 0 {
         _fakes = Fakes::start(&masters, flags.agents, FakeTask::default()).await?;
@@ -88,7 +88,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     if flags.agents == 0 {
         // This array runs first, or it would pay for removing the other's directories. xargs runs
         // before and after it because a shared machine's speed drifts; its faster run counts.
-        let floor = || xargs(flags.tasks.min(FOR_XARGS));
+        let floor = || xargs(flags.tasks.min(XARGS_TASKS));
         let before = floor().await?;
         let (_, rate) = array(&client, flags, REUSE).await?;
         figures.put("reuse_tasks_per_s", decimal(rate));
@@ -129,7 +129,7 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
     let (mut done, mut moved) = (0, Instant::now());
     while done < flags.tasks {
         // Polling costs throughput; this interval sees the end at most 0.5% late.
-        tokio::time::sleep(LOOK_AGAIN.max(begun.elapsed() / 200)).await;
+        tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 200)).await;
         let request = GetRequest {
             job: job.clone(),
             page_size: 1,
@@ -147,8 +147,9 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
         }
         if row.completed > done {
             (done, moved) = (row.completed, Instant::now());
-        } else if moved.elapsed() > STUCK {
-            let sentence = format!("no task has ended for {STUCK:?}; {done} have completed");
+        } else if moved.elapsed() > STALL_TIMEOUT {
+            let sentence =
+                format!("no task has ended for {STALL_TIMEOUT:?}; {done} have completed");
             return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
@@ -234,10 +235,10 @@ async fn until(
         if holds(&client.call(call).await?) {
             return Ok(());
         }
-        if begun.elapsed() > READY {
+        if begun.elapsed() > READY_TIMEOUT {
             return Err(CliError::new(Code::TimedOut, sentence));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use mete_model::task::FakeTask;
 
-use super::commit::{Ours, PAYLOAD, Size as Writes};
+use super::commit::{MeteClients, PAYLOAD, Size as Writes};
 use super::failover::load;
 use super::masters::{Fakes, Masters};
-use super::{Figures, Home, usage};
+use super::{Figures, ScratchDir, usage};
 use crate::cli::support::error::Outcome;
 
 /// Parameters of the benchmark.
@@ -27,7 +27,7 @@ pub struct Size {
 }
 
 /// Interval between samples of disk and memory use.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Simulated agents that the short tasks run on.
 const AGENTS: u32 = 100;
@@ -46,7 +46,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
             "--writes must be at least 1, --clients between 1 and 4096, and --masters 1, 3, 5 or 7",
         ));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     measure(size, &home.0).await
 }
 
@@ -55,11 +55,11 @@ async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
     let masters = Masters::start(home, count).await?;
     masters.make_role().await?;
     let _fakes = Fakes::start(&masters, AGENTS, FakeTask::default()).await?;
-    let writers = Ours::connect(&masters, size.clients).await?;
+    let writers = MeteClients::connect(&masters, size.clients).await?;
     let load = load(masters.addresses.clone()).await?;
     let round = Writes {
         clients: size.clients,
-        round: LOOK_EVERY,
+        round: SAMPLE_INTERVAL,
         rounds: 1,
     };
     let (mut written, mut looks) = (0_u64, Vec::new());

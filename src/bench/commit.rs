@@ -22,7 +22,7 @@ use serde_json::Value;
 use tonic::transport::Channel;
 
 use super::masters::Masters;
-use super::{Figures, Home, cpu_seconds_of, decimal, float, percentile, usage};
+use super::{Figures, ScratchDir, cpu_seconds_of, decimal, float, percentile, usage};
 use crate::cli::support::error::{CliError, Outcome};
 use etcd::Etcd;
 
@@ -88,15 +88,15 @@ pub async fn run(size: Size) -> Outcome<Figures> {
             "--clients must be between 1 and 4096, and --rounds and --seconds at least 1",
         ));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     measure(size, &home.0).await
 }
 
 async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
     let masters = Masters::start(home, MEMBERS).await?;
     masters.make_role().await?;
-    let ours = Ours::connect(&masters, size.clients).await?;
-    let theirs = Theirs::start(home, size.clients).await?;
+    let ours = MeteClients::connect(&masters, size.clients).await?;
+    let theirs = EtcdClients::start(home, size.clients).await?;
     let term = masters.settled().await?;
     let (mut own, mut other, mut ratios) = (Round::default(), Round::default(), Vec::new());
     for _ in 0..size.rounds {
@@ -195,13 +195,13 @@ fn failed(error: &impl std::fmt::Display) -> CliError {
 
 /// Clients of our masters: each connection is a framework that writes into its own store.
 #[derive(Debug)]
-pub(super) struct Ours {
+pub(super) struct MeteClients {
     stores: Vec<Store>,
     /// The frameworks' event streams, kept open but unread.
     _events: Vec<Events>,
 }
 
-impl Ours {
+impl MeteClients {
     /// Connects as many as the clients need.
     ///
     /// # Errors
@@ -250,12 +250,12 @@ fn key(client: usize, number: u64) -> Vec<u8> {
 }
 
 /// Clients of etcd.
-struct Theirs {
+struct EtcdClients {
     members: Etcd,
     clients: Vec<Channel>,
 }
 
-impl Theirs {
+impl EtcdClients {
     async fn start(home: &Path, clients: u32) -> Outcome<Option<Self>> {
         let Some(members) = Etcd::start(home, MEMBERS).await? else {
             return Ok(None);

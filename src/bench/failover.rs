@@ -17,9 +17,9 @@ use mete_model::task::FakeTask;
 use mete_sdk::store::Write;
 use mete_sdk::{Claim, Session, SessionConfig, TaskSpec};
 
+use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
-use super::subject::Subject;
-use super::{Figures, Home, decimal, percentile, usage};
+use super::{Figures, ScratchDir, decimal, percentile, usage};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch::from_sdk;
 
@@ -50,7 +50,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
             "--rounds and --agents must be at least 1, and --masters 3, 5 or 7",
         ));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     measure(size, &home.0).await
 }
 
@@ -64,7 +64,7 @@ async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
 
     let load = load(all.clone()).await?;
     let writer = Writer::start(all.clone())?;
-    let mut probe = Subject::connect(all, "probe").await?;
+    let mut probe = BenchFramework::connect(all, "probe").await?;
     let mut times = Vec::new();
     let spec = TaskSpec::command("probe", ["simulated"]);
     for round in 0..size.rounds {
@@ -109,8 +109,8 @@ pub(super) fn may_lose_one(masters: u32) -> bool {
 ///
 /// # Errors
 /// Why they do not run.
-pub(super) async fn standing(masters: Vec<String>, tasks: u32) -> Outcome<Subject> {
-    let mut standing = Subject::connect(masters, "standing").await?;
+pub(super) async fn standing(masters: Vec<String>, tasks: u32) -> Outcome<BenchFramework> {
+    let mut standing = BenchFramework::connect(masters, "standing").await?;
     let spec = TaskSpec::command("standing", ["simulated"]);
     let claim = Claim::cpu_milli(10).memory_mib(16).count(tasks);
     standing.want("standing", claim).await?;
@@ -131,7 +131,7 @@ pub(super) struct Load {
 /// # Errors
 /// The session cannot be opened.
 pub(super) async fn load(masters: Vec<String>) -> Outcome<Load> {
-    let mut subject = Subject::connect(masters, "load").await?;
+    let mut subject = BenchFramework::connect(masters, "load").await?;
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let running = tokio::spawn(async move {
         let mut launched = 0_u64;

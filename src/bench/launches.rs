@@ -20,9 +20,9 @@ use mete_proto::admin::v1::{GetRaftRequest, GetStatusRequest};
 use mete_sdk::{Claim, TaskSpec};
 use tokio::process::{Child, Command};
 
+use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
-use super::subject::{Start, Subject};
-use super::{Figures, Home, decimal, percentile, readers};
+use super::{Figures, ScratchDir, decimal, percentile, readers};
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
 
@@ -39,10 +39,10 @@ const BUNDLES: usize = 5;
 const PROCESSES: usize = 100;
 
 /// Tasks at the most.
-const MOST_TASKS: u32 = 1_000_000;
+const MAX_TASKS: u32 = 1_000_000;
 
 /// Readers at the most.
-const MOST_READERS: u32 = 1_000;
+const MAX_READERS: u32 = 1_000;
 
 /// What one claim may ask for.
 const TASKS_OF_A_CLAIM: u32 = 100_000;
@@ -54,10 +54,10 @@ const DEVICE: &str = "bench/process";
 const AGENT_READY: Duration = Duration::from_secs(15);
 
 /// Interval between polls.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A call of the bench.
-const CALL: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Parameters of the benchmark.
 #[derive(Clone, Debug)]
@@ -77,20 +77,20 @@ pub struct Size {
 /// # Errors
 /// An argument is out of range, or a component failed.
 pub async fn run(size: Size) -> Outcome<Figures> {
-    if size.agents == 0 || size.tasks == 0 || size.tasks > MOST_TASKS {
+    if size.agents == 0 || size.tasks == 0 || size.tasks > MAX_TASKS {
         return Err(super::usage(format!(
-            "--agents must be at least 1, and --tasks between 1 and {MOST_TASKS}"
+            "--agents must be at least 1, and --tasks between 1 and {MAX_TASKS}"
         )));
     }
-    if size.readers > MOST_READERS {
+    if size.readers > MAX_READERS {
         return Err(super::usage(format!(
-            "--readers must be at most {MOST_READERS}"
+            "--readers must be at most {MAX_READERS}"
         )));
     }
     if size.masters.is_multiple_of(2) || size.masters > 7 {
         return Err(super::usage("--masters must be 1, 3, 5 or 7"));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let mut figures = Figures::default();
     measure(&size, &home.0, &mut figures).await?;
     Ok(figures)
@@ -122,13 +122,13 @@ impl Site {
     }
 
     fn client(&self) -> Cluster {
-        Cluster::new(self.masters.addresses.clone(), CALL)
+        Cluster::new(self.masters.addresses.clone(), CALL_TIMEOUT)
     }
 }
 
 async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let site = Site::start(size, home).await?;
-    let mut subject = Subject::connect(site.masters.addresses.clone(), "bench").await?;
+    let mut subject = BenchFramework::connect(site.masters.addresses.clone(), "bench").await?;
     let before = flushes(&site).await?;
 
     let spec = TaskSpec::command("task", ["simulated"]);
@@ -194,7 +194,7 @@ async fn flushes(site: &Site) -> Outcome<u64> {
 }
 
 /// Milliseconds from declaring one claim to its first offer, so many times.
-async fn probe(subject: &mut Subject, times: usize) -> Outcome<Vec<f64>> {
+async fn probe(subject: &mut BenchFramework, times: usize) -> Outcome<Vec<f64>> {
     let mut all = Vec::with_capacity(times);
     for number in 0..times {
         all.push(offer_time(subject, &format!("probe-{number}")).await?);
@@ -206,13 +206,13 @@ async fn probe(subject: &mut Subject, times: usize) -> Outcome<Vec<f64>> {
 ///
 /// # Errors
 /// `TIMED_OUT`, or the session has ended.
-pub(super) async fn offer_time(subject: &mut Subject, claim: &str) -> Outcome<f64> {
+pub(super) async fn offer_time(subject: &mut BenchFramework, claim: &str) -> Outcome<f64> {
     let one = Claim::cpu_milli(100).memory_mib(64).count(1);
     time_to_offer(subject, claim, one).await
 }
 
 /// Milliseconds from declaring a claim for tasks that start together to its whole bundle.
-async fn bundles(subject: &mut Subject, tasks: u32) -> Outcome<Vec<f64>> {
+async fn bundles(subject: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> {
     let mut all = Vec::with_capacity(BUNDLES);
     for number in 0..BUNDLES {
         let gang = Claim::cpu_milli(100).memory_mib(64);
@@ -222,7 +222,7 @@ async fn bundles(subject: &mut Subject, tasks: u32) -> Outcome<Vec<f64>> {
     Ok(all)
 }
 
-async fn time_to_offer(subject: &mut Subject, claim: &str, wanted: Claim) -> Outcome<f64> {
+async fn time_to_offer(subject: &mut BenchFramework, claim: &str, wanted: Claim) -> Outcome<f64> {
     let began = Instant::now();
     subject.want(claim, wanted).await?;
     let offers = subject.first_offer(claim).await?;
@@ -236,7 +236,7 @@ async fn time_to_offer(subject: &mut Subject, claim: &str, wanted: Claim) -> Out
 type Stage = fn(&Start) -> f64;
 
 /// From an offer in hand to a real process that runs, one after another.
-async fn measure_real(subject: &mut Subject, figures: &mut Figures) -> Outcome {
+async fn measure_real(subject: &mut BenchFramework, figures: &mut Figures) -> Outcome {
     let mut all = Vec::with_capacity(PROCESSES);
     for number in 0..PROCESSES {
         let claim = format!("real-{number}");
@@ -331,7 +331,7 @@ impl RealAgent {
                 let sentence = "the benchmark's real agent did not register";
                 return Err(CliError::new(Code::TimedOut, sentence).fact(said.trim()));
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -23,13 +23,13 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::machine;
 
 /// Timeout for any wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between polls.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest interval between polls.
-const LOOK_AT_LEAST: Duration = Duration::from_millis(200);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A cluster of masters.
 #[derive(Debug)]
@@ -172,7 +172,7 @@ impl Masters {
     /// `TIMED_OUT`.
     pub(super) async fn settled(&self) -> Outcome<usize> {
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < TIMEOUT {
             if let Some(leader) = self.leader().await
                 && let Some(raft) = self.raft(leader).await
                 && raft.answering == raft.voters
@@ -180,7 +180,7 @@ impl Masters {
             {
                 return Ok(leader);
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let sentence = "the masters did not form a healthy cluster in time";
         Err(CliError::new(Code::TimedOut, sentence))
@@ -199,7 +199,7 @@ impl Masters {
     /// # Errors
     /// The master rejected the request.
     pub(super) async fn make_role_of(&self, role: &str) -> Outcome {
-        let cluster = Cluster::new(self.addresses.clone(), PATIENCE);
+        let cluster = Cluster::new(self.addresses.clone(), TIMEOUT);
         let request = SetRoleRequest {
             path: role.to_owned(),
             ..SetRoleRequest::default()
@@ -213,7 +213,7 @@ impl Masters {
 
     /// A client of all of them.
     pub(super) fn client(&self) -> Cluster {
-        Cluster::new(self.addresses.clone(), PATIENCE)
+        Cluster::new(self.addresses.clone(), TIMEOUT)
     }
 }
 
@@ -234,7 +234,7 @@ impl Drop for Fakes {
 }
 
 /// The default start delay of a simulated task.
-pub(super) const SOON: Duration = Duration::from_millis(5);
+pub(super) const START_DELAY: Duration = Duration::from_millis(5);
 
 impl Fakes {
     /// Starts so many, and waits until all are registered.
@@ -242,7 +242,13 @@ impl Fakes {
     /// # Errors
     /// `TIMED_OUT`.
     pub(super) async fn start(masters: &Masters, count: u32, unsaid: FakeTask) -> Outcome<Self> {
-        Self::start_with(masters, count, (SOON, unsaid), machine::imagined).await
+        Self::start_with(
+            masters,
+            count,
+            (START_DELAY, unsaid),
+            machine::simulated_node,
+        )
+        .await
     }
 
     /// Like [`Self::start`], with a start delay and the inventory `has(n)` for node `n`, from 1.
@@ -291,7 +297,7 @@ impl Fakes {
     /// `TIMED_OUT`.
     pub(super) async fn ready(&self, masters: &Masters, count: u32) -> Outcome<Duration> {
         let (begun, client) = (Instant::now(), masters.client());
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < TIMEOUT {
             let asked = Instant::now();
             let call = |channel| async move {
                 admin(channel).get_status(GetStatusRequest::default()).await
@@ -307,7 +313,7 @@ impl Fakes {
             // A status call scans all nodes, so leave most of the master's time for registering
             // them. The pause is capped because a call may have waited for an election.
             let pause = asked.elapsed().saturating_mul(4);
-            let pause = pause.clamp(LOOK_AGAIN, LOOK_AT_LEAST);
+            let pause = pause.clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
             tokio::time::sleep(pause).await;
         }
         let sentence = format!("{count} simulated agents did not register in time");

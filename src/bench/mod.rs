@@ -18,6 +18,7 @@ pub mod churn;
 pub mod commands;
 pub mod commit;
 pub mod failover;
+mod framework;
 pub mod kubernetes;
 pub mod launches;
 mod masters;
@@ -30,7 +31,6 @@ pub mod replay;
 pub mod sessions;
 pub mod sharing;
 pub mod snapshot;
-mod subject;
 
 /// The named results of one benchmark.
 #[derive(Clone, Debug, Default)]
@@ -80,9 +80,9 @@ fn shown(value: &Value) -> String {
 
 /// A benchmark's temporary directory, removed when dropped.
 #[derive(Debug)]
-struct Home(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Home {
+impl ScratchDir {
     fn make() -> Outcome<Self> {
         Self::below(&std::env::temp_dir())
     }
@@ -101,7 +101,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // What is left of it is in a temporary directory.
         let _ = std::fs::remove_dir_all(&self.0);

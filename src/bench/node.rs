@@ -15,13 +15,13 @@ use crate::cli::support::error::Outcome;
 
 mod bare;
 mod fit;
+mod local;
 pub mod neighbour;
 mod oci;
 pub(super) mod pods;
-mod side;
 
+use self::local::{LocalNode, ms};
 use self::oci::Oci;
-use self::side::{Side, ms};
 
 /// Runs the benchmark.
 ///
@@ -34,7 +34,7 @@ pub async fn run(size: &Node) -> Outcome<Figures> {
             "--starts and --at-once must be between 1 and 10000",
         ));
     }
-    side::with_one(async |side| measure(side, size).await).await
+    local::with_one(async |side| measure(side, size).await).await
 }
 
 /// Milliseconds, each kind in the order of measuring.
@@ -57,7 +57,7 @@ struct AtOnce {
     oci_rate: Option<f64>,
 }
 
-async fn measure(side: &mut Side, size: &Node) -> Outcome<Figures> {
+async fn measure(side: &mut LocalNode, size: &Node) -> Outcome<Figures> {
     let command = bare::command();
     let oci = Oci::make(&side.home, &command).await;
     let mut times = Times::default();
@@ -96,7 +96,7 @@ async fn measure(side: &mut Side, size: &Node) -> Outcome<Figures> {
 }
 
 async fn measure_at_once(
-    side: &mut Side,
+    side: &mut LocalNode,
     count: u32,
     command: &[String],
     oci: Option<&Oci>,

@@ -7,7 +7,7 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 /// Bytes of an answer at the most.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Calls what `path` names, `/package.Service/Method`.
 ///
@@ -22,7 +22,7 @@ where
     Q: prost::Message + Send + Sync + 'static,
     A: prost::Message + Default + Send + Sync + 'static,
 {
-    let mut client = Grpc::new(channel).max_decoding_message_size(MOST_BYTES);
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let ready = client.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(path);

@@ -21,9 +21,9 @@ use tokio::time::MissedTickBehavior;
 
 use self::clients::{READ_EVERY, Readers};
 use self::heartbeats::Heartbeats;
+use super::framework::BenchFramework;
 use super::launches::offer_time;
 use super::masters::Masters;
-use super::subject::Subject;
 use super::{Figures, decimal, percentile};
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::Outcome;
@@ -42,14 +42,14 @@ const ASK_EVERY: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A master that follows, on a CPU of its own until this is dropped.
-struct Apart {
+struct PinnedFollower {
     address: String,
     cpus: CpuSet,
     /// All processes of the bench, and where they could run before.
     before: (Vec<u32>, CpuSet),
 }
 
-impl Apart {
+impl PinnedFollower {
     /// `None` = there is one master, or one CPU.
     fn set(masters: &Masters, leader: usize) -> Option<Self> {
         let at = usize::from(leader == 0);
@@ -72,7 +72,7 @@ impl Apart {
     }
 }
 
-impl Drop for Apart {
+impl Drop for PinnedFollower {
     fn drop(&mut self) {
         let (pids, all) = &self.before;
         pids.iter().for_each(|pid| place(*pid, all));
@@ -100,7 +100,7 @@ struct Times {
 
 async fn measure_into(
     times: &mut Times,
-    subject: &mut Subject,
+    subject: &mut BenchFramework,
     cluster: &Cluster,
     heartbeats: &Heartbeats,
 ) -> Outcome {
@@ -138,13 +138,13 @@ async fn measure_into(
 /// # Errors
 /// A call that failed.
 pub(super) async fn measure(
-    subject: &mut Subject,
+    subject: &mut BenchFramework,
     masters: &Masters,
     count: u32,
     figures: &mut Figures,
 ) -> Outcome {
     let leader = masters.settled().await?;
-    let apart = Apart::set(masters, leader);
+    let apart = PinnedFollower::set(masters, leader);
     let at_leader = masters.addresses.get(leader).cloned().unwrap_or_default();
     let asked = apart.as_ref().map_or(&at_leader, |apart| &apart.address);
     let cluster = &Cluster::new(vec![at_leader.clone()], masters.client().timeout());

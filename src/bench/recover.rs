@@ -8,9 +8,9 @@ use mete_model::task::FakeTask;
 use mete_sdk::Claim;
 
 use super::failover::{may_lose_one, standing};
+use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
-use super::subject::Subject;
-use super::{Figures, Home, cpu_seconds_of, decimal, usage};
+use super::{Figures, ScratchDir, cpu_seconds_of, decimal, usage};
 use crate::cli::support::error::Outcome;
 
 /// Parameters of the benchmark.
@@ -34,7 +34,7 @@ pub async fn run(size: Size) -> Outcome<Figures> {
             "--agents and --tasks must be at least 1, and --masters 3, 5 or 7",
         ));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     measure(size, &home.0).await
 }
 
@@ -45,7 +45,7 @@ async fn measure(size: Size, home: &Path) -> Outcome<Figures> {
     let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
     let all = masters.addresses.clone();
     let standing = standing(all.clone(), size.tasks).await?;
-    let mut asking = Subject::connect(all, "asking").await?;
+    let mut asking = BenchFramework::connect(all, "asking").await?;
 
     let leader = masters.settled().await?;
     let began = Instant::now();

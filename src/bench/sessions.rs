@@ -14,9 +14,9 @@ use mete_proto::batch::v1::{CancelRequest, GetRequest, JobSpec, Session, SubmitR
 use mete_proto::types::v1 as wire;
 use tonic::transport::Channel;
 
-use super::batch::{LOOK_AGAIN, STUCK, daemon, started, until_ready};
+use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, started, until_ready};
 use super::masters::Masters;
-use super::{Figures, Home, decimal, float, rate};
+use super::{Figures, ScratchDir, decimal, float, rate};
 use crate::args::bench::Sessions;
 use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::{CliError, Outcome};
@@ -47,7 +47,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
             "--tasks must be between 1 and 10000".to_owned(),
         ));
     }
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let masters = Masters::start(&home.0, 1).await?;
     masters.make_role().await?;
     let cluster = masters.client();
@@ -192,7 +192,7 @@ impl Site {
     async fn shared(&mut self, job: &str) -> Outcome {
         let (mut done, mut moved, mut has_come) = (0, Instant::now(), false);
         while done < self.tasks {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let request = GetRequest {
                 job: job.to_owned(),
                 page_size: 1,
@@ -202,7 +202,7 @@ impl Site {
             let row = row.unwrap_or_default();
             if row.completed > done {
                 (done, moved) = (row.completed, Instant::now());
-            } else if row.failed > 0 || moved.elapsed() > STUCK {
+            } else if row.failed > 0 || moved.elapsed() > STALL_TIMEOUT {
                 let sentence =
                     format!("{job} failed or stalled after {done} tasks: {}", row.reason);
                 return Err(CliError::new(Code::Internal, sentence));

@@ -194,7 +194,7 @@ impl Filled {
                 agent: agent_id(agent),
                 node_key: NodeKey(Uuid::from_u128(u128::from(agent) + 1)),
                 node_name: format!("f{agent:06}"),
-                inventory: machine::imagined(1),
+                inventory: machine::simulated_node(1),
                 held: Vec::new(),
             }))?;
             filled.launch(agent, &role, &spec)?;
@@ -234,7 +234,7 @@ impl Filled {
             caller: self.caller,
             role: role.clone(),
             agent: agent_id(agent),
-            topology_epoch: machine::imagined(1).topology_epoch,
+            topology_epoch: machine::simulated_node(1).topology_epoch,
             tasks: runs(agent)?.into_iter().map(task).collect(),
             each_alone: false,
         };

@@ -19,7 +19,7 @@ use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::words;
 
 /// Timeout for probing whether a master of the old cluster is still running.
-const STILL_THERE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Extends the running checksum `before` with `bytes`.
 #[must_use]
@@ -170,7 +170,7 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     let backup = read(&flags.file)?;
     let old = Uuid::from_bytes(backup.head.cluster);
     if !flags.force {
-        alone(&backup, old).await?;
+        check_old_cluster_is_down(&backup, old).await?;
     }
     let directory = flags.state_dir;
     make_directory(&directory)?;
@@ -220,13 +220,13 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
 
 /// Fails while any master of the backup's cluster answers, because two clusters would compete for
 /// the same agents.
-async fn alone(backup: &Backup, old: Uuid) -> Outcome {
+async fn check_old_cluster_is_down(backup: &Backup, old: Uuid) -> Outcome {
     let old = old.to_string();
     let mut asking = tokio::task::JoinSet::new();
     for master in backup.state.masters() {
         let (node, address) = (master.node, master.address.clone());
         asking.spawn(async move {
-            let cluster = Cluster::new(vec![address.clone()], STILL_THERE);
+            let cluster = Cluster::new(vec![address.clone()], PROBE_TIMEOUT);
             let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
             // No answer, or one from another service, is the expected case.
             let answer = cluster.read(call).await.ok()?;

@@ -19,13 +19,13 @@ use crate::cli::support::error::{Outcome, exit};
 use crate::cli::support::print::Style;
 use crate::settings::agent::Agent;
 use crate::settings::flags::Flags;
-use crate::settings::sources::{load, tell};
+use crate::settings::sources::{load, load_local};
 
 /// How long a master may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The largest clock skew that passes. More makes task timestamps misleading.
-const MOST_OFF: Span = Span(500);
+const MAX_CLOCK_SKEW: Span = Span(500);
 
 /// Runs all checks. The exit code is 0 if an agent would start here.
 ///
@@ -34,7 +34,7 @@ const MOST_OFF: Span = Span(500);
 pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outcome<u8> {
     let told = match load(flags, globals) {
         // A missing master address is reported as a failed check.
-        Err(error) if error.is(Code::NoContext) => tell(flags)?,
+        Err(error) if error.is(Code::NoContext) => load_local(flags)?,
         told => told?,
     };
     let settings = told.settings;
@@ -114,8 +114,8 @@ async fn ask(address: String) -> Result<Answer, String> {
         let ahead = there.saturating_sub(here);
         Ok(Answer { raft, took, ahead })
     };
-    let late = |_late| format!("no answer within {PATIENCE:?}");
-    timeout(PATIENCE, asked).await.map_err(late)?
+    let late = |_late| format!("no answer within {ANSWER_TIMEOUT:?}");
+    timeout(ANSWER_TIMEOUT, asked).await.map_err(late)?
 }
 
 /// One row for each master, and one for the clock.
@@ -174,7 +174,7 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
     if masters.is_empty() {
         return None;
     }
-    let cluster = Cluster::new(masters.to_vec(), PATIENCE);
+    let cluster = Cluster::new(masters.to_vec(), ANSWER_TIMEOUT);
     match cluster.get(Kind::Node, name).await {
         // The lookup also matches prefixes.
         Ok((_, object)) => Some(node::of(object).filter(|node| node.name == name)),
@@ -261,7 +261,7 @@ fn judge(answer: &Answer) -> Check {
         "ahead of"
     };
     let fact = format!("{off} {way} {whose}");
-    if off > MOST_OFF {
+    if off > MAX_CLOCK_SKEW {
         let fix = "run timedatectl set-ntp true on both machines";
         Check::new("clock", Found::Warn, fact, fix)
     } else {

@@ -9,7 +9,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::Style;
 use crate::settings::flags::Flags;
 use crate::settings::master::Master;
-use crate::settings::sources::{load, tell};
+use crate::settings::sources::{load, load_local};
 
 /// `mete dev`.
 ///
@@ -40,16 +40,16 @@ pub async fn demo(flags: flags::Demo) -> Outcome {
     if flags.kubernetes {
         return Box::pin(demo::kubernetes::run(flags.nodes.unwrap_or(2))).await;
     }
-    let story = demo::Story {
+    let options = demo::Options {
         nodes: flags.nodes.unwrap_or(2),
         seconds: flags.seconds.unwrap_or(0),
         state_directory: flags.state_dir,
     };
     // Boxed because the future holds a whole cluster.
-    Box::pin(demo::run(story)).await
+    Box::pin(demo::run(options)).await
 }
 
-fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
+fn init_mode(flags: flags::MasterInit) -> Outcome<master::InitMode> {
     let needs = |what: &str, why: &str| {
         CliError::new(Code::Usage, format!("{what} is required {why}")).next(
             "mete master init --help",
@@ -63,7 +63,7 @@ fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
                 "with --join, so that the other masters can reach this one",
             )
         };
-        return Ok(master::Beginning::Joins {
+        return Ok(master::InitMode::Join {
             at,
             advertise: flags.advertise.ok_or_else(missing)?,
             learner: flags.learner,
@@ -72,15 +72,15 @@ fn beginning(flags: flags::MasterInit) -> Outcome<master::Beginning> {
     }
     if !flags.founders.is_empty() {
         let missing = || needs("--node", "with --masters");
-        return Ok(master::Beginning::Founder {
+        return Ok(master::InitMode::Bootstrap {
             masters: flags.founders,
             node: flags.node.ok_or_else(missing)?,
             cluster: flags.cluster,
         });
     }
     match (flags.node, flags.cluster) {
-        (None, None) => Ok(master::Beginning::Alone),
-        (Some(node), Some(cluster)) => Ok(master::Beginning::TakenIn { node, cluster }),
+        (None, None) => Ok(master::InitMode::Single),
+        (Some(node), Some(cluster)) => Ok(master::InitMode::AlreadyAdded { node, cluster }),
         (Some(_), None) => Err(needs("--cluster", "with --node, unless --masters is given")),
         (None, Some(_)) => Err(needs("--node", "with --cluster")),
     }
@@ -95,11 +95,15 @@ pub async fn master(flags: flags::Master, style: &Style) -> Outcome {
         flags::Master::Init(flags) => {
             let directory = match &flags.state_dir {
                 Some(directory) => directory.clone(),
-                None => tell::<Master>(&Flags::default())?.settings.state_directory,
+                None => {
+                    load_local::<Master>(&Flags::default())?
+                        .settings
+                        .state_directory
+                }
             };
-            master::init(&directory, beginning(flags)?, style).await
+            master::init(&directory, init_mode(flags)?, style).await
         }
-        flags::Master::Start(flags) => master::start(&tell(&flags)?.settings).await,
+        flags::Master::Start(flags) => master::start(&load_local(&flags)?.settings).await,
     }
 }
 
@@ -114,6 +118,6 @@ pub async fn kube(flags: flags::Kube, globals: &Globals, style: &Style) -> Outco
             kube::start(&told.settings).await.map(|()| 0)
         }
         flags::Kube::Manifests(flags) => kube::manifests(&flags, style).map(|()| 0),
-        flags::Kube::Check(flags) => kube::check(&tell(&flags)?.settings, style).await,
+        flags::Kube::Check(flags) => kube::check(&load_local(&flags)?.settings, style).await,
     }
 }

@@ -31,14 +31,14 @@ const SERVICES: (u32, u32) = (3, 5);
 const ELEMENTS: u32 = 12;
 
 /// Timeout for the whole demo.
-const LONGEST: Duration = Duration::from_secs(120);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout for one API call.
-const CALL: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Options of the demo.
 #[derive(Clone, Debug)]
-pub struct Story {
+pub struct Options {
     /// Number of real agents.
     pub nodes: u32,
     /// Extra seconds for which both frameworks run before the demo continues.
@@ -51,10 +51,10 @@ pub struct Story {
 ///
 /// # Errors
 /// A component or one of the demo's checks failed.
-pub async fn run(story: Story) -> Outcome {
+pub async fn run(options: Options) -> Outcome {
     let settings = Settings {
-        nodes: story.nodes,
-        state_directory: story.state_directory,
+        nodes: options.nodes,
+        state_directory: options.state_directory,
         ..Settings::default()
     };
     if let Some(cleared) = leftovers::clear().await {
@@ -68,9 +68,9 @@ pub async fn run(story: Story) -> Outcome {
         cluster.address
     ))?;
     let (pool, serving) = services(cluster.address.clone())?;
-    let asking = cluster.client(CALL);
-    let longest = LONGEST + Duration::from_secs(story.seconds);
-    let telling = tokio::time::timeout(longest, tell(&asking, &pool, story.seconds));
+    let asking = cluster.client(CALL_TIMEOUT);
+    let longest = DEMO_TIMEOUT + Duration::from_secs(options.seconds);
+    let telling = tokio::time::timeout(longest, narrate(&asking, &pool, options.seconds));
     let told = tokio::select! {
         told = telling => told.unwrap_or_else(|_late| {
             let sentence = format!("the demo did not finish within {}s", longest.as_secs());
@@ -114,7 +114,7 @@ fn services(address: String) -> Outcome<(PoolHandle, impl Future<Output = mete_s
     mete_service::prepare(config).map_err(|error| batch::from_sdk(&error))
 }
 
-async fn tell(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
+async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
     say(&format!(
         "\nThe service framework keeps {} 'web' tasks running.",
         SERVICES.0
@@ -161,7 +161,7 @@ async fn tell(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
     say(&format!("  $ mete logs {job}/0\n  {line}"))?;
     show_roles(cluster).await?;
 
-    lending::tell(cluster, pool).await?;
+    lending::narrate(cluster, pool).await?;
     pool.set("web", wanted(SERVICES.1))
         .map_err(|error| batch::from_sdk(&error))?;
     wait_for_services(cluster, SERVICES.1).await?;

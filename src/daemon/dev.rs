@@ -24,8 +24,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::leave::leave_nothing;
-use super::leftovers::{self, Home};
+use super::leftovers::{self, TempStateDir};
+use super::teardown::tear_down;
 use super::{bind, machine, make_directory, stop_signal};
 use crate::args::fake_size::FakeSize;
 use crate::cli::support::client::{Cluster, admin};
@@ -34,17 +34,17 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{note, out};
 
 /// Timeout for the cluster to become ready.
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bounds of the interval between readiness polls.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for one API call during shutdown.
-const CALL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Default behaviour of a task on a simulated agent.
-const PRETENDED: FakeTask = FakeTask {
+const DEFAULT_FAKE_TASK: FakeTask = FakeTask {
     run: Span::seconds(2),
     exit_code: 0,
 };
@@ -111,7 +111,7 @@ pub struct DevCluster {
     parts: JoinSet<Outcome>,
     stop: watch::Sender<Stop>,
     /// The temporary directory, if there is no state directory. It is removed at shutdown.
-    temporary: Option<Home>,
+    temporary: Option<TempStateDir>,
 }
 
 impl DevCluster {
@@ -142,7 +142,7 @@ impl DevCluster {
             temporary,
         };
         cluster.spawn_master(settings, &home, listener);
-        let asking = Cluster::new(vec![address], READY);
+        let asking = Cluster::new(vec![address], READY_TIMEOUT);
         cluster
             .wait_for("the master to become leader", &asking, |status| {
                 status.term > 0
@@ -179,7 +179,7 @@ impl DevCluster {
     pub async fn stop(mut self) -> Outcome {
         self.stop.send_replace(Stop::Frameworks);
         if self.temporary.is_some() {
-            leave_nothing(&self.client(CALL)).await;
+            tear_down(&self.client(CALL_TIMEOUT)).await;
         }
         self.stop.send_replace(Stop::All);
         let ending = async {
@@ -291,7 +291,7 @@ impl DevCluster {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: size.map_or_else(|| machine::imagined(number), machine::sized),
+                inventory: size.map_or_else(|| machine::simulated_node(number), machine::sized),
                 masters: vec![self.address.clone()],
                 dial: dial.clone(),
                 start_delay: Duration::from_millis(5),
@@ -301,7 +301,7 @@ impl DevCluster {
             let stopped = self.stopped(Stop::All);
             self.parts.spawn(async move {
                 let changes = watch::Sender::new(AgentState::default());
-                agent.run_playing(PRETENDED, changes, stopped).await;
+                agent.run_playing(DEFAULT_FAKE_TASK, changes, stopped).await;
                 Ok(())
             });
         }
@@ -340,7 +340,7 @@ impl DevCluster {
         asking: &Cluster,
         wanted: impl Fn(&GetStatusResponse) -> bool,
     ) -> Outcome<GetStatusResponse> {
-        let deadline = tokio::time::Instant::now() + READY;
+        let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
             let began = Instant::now();
             let asked = asking.call(|channel| async move {
@@ -357,19 +357,22 @@ impl DevCluster {
                 }
             }
             if tokio::time::Instant::now() >= deadline {
-                let sentence = format!("timed out after {}s waiting for {what}", READY.as_secs());
+                let sentence = format!(
+                    "timed out after {}s waiting for {what}",
+                    READY_TIMEOUT.as_secs()
+                );
                 return Err(CliError::new(Code::TimedOut, sentence)
                     .next("mete dev -v", "show the components' logs"));
             }
             // A status call scans all nodes, so leave most of the master's time for registering
             // them.
-            let pause = began.elapsed().saturating_mul(4).min(LONGEST_PAUSE);
-            tokio::time::sleep(pause.max(SHORTEST_PAUSE)).await;
+            let pause = began.elapsed().saturating_mul(4).min(MAX_POLL_INTERVAL);
+            tokio::time::sleep(pause.max(MIN_POLL_INTERVAL)).await;
         }
     }
 }
 
-fn home(settings: &Settings) -> Outcome<(PathBuf, Option<Home>)> {
+fn home(settings: &Settings) -> Outcome<(PathBuf, Option<TempStateDir>)> {
     match &settings.state_directory {
         Some(directory) => {
             make_directory(directory)?;
@@ -377,7 +380,7 @@ fn home(settings: &Settings) -> Outcome<(PathBuf, Option<Home>)> {
             Ok((directory.clone(), None))
         }
         None => {
-            let home = Home::make()?;
+            let home = TempStateDir::make()?;
             Ok((home.path.clone(), Some(home)))
         }
     }
@@ -508,7 +511,7 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
         note(&format!(
             "             simulated agents run no commands: their tasks end after {} with exit \
              code {}",
-            PRETENDED.run, PRETENDED.exit_code
+            DEFAULT_FAKE_TASK.run, DEFAULT_FAKE_TASK.exit_code
         ));
     }
     note(&format!(
@@ -533,7 +536,7 @@ async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcom
         return Ok(None);
     }
     // All real agents of one cluster have equal parts of the machine.
-    let (_, object) = cluster.client(CALL).get(Kind::Node, "n1").await?;
+    let (_, object) = cluster.client(CALL_TIMEOUT).get(Kind::Node, "n1").await?;
     let total = match object.object {
         Some(Row::Node(node)) => node.total.unwrap_or_default(),
         _ => return Ok(None),

@@ -29,20 +29,20 @@ const NAME: &str = "mete-dev-";
 const HOLDER: &str = "mete dev";
 
 /// Timeout for stopping the tasks of one agent.
-const LONGEST: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// From SIGTERM to SIGKILL, in ms.
 const GRACE_MS: u64 = 500;
 
 /// A dev cluster's temporary directory, locked for as long as the cluster runs.
 #[derive(Debug)]
-pub struct Home {
+pub struct TempStateDir {
     /// Where it is.
     pub path: PathBuf,
     _lock: DirectoryLock,
 }
 
-impl Home {
+impl TempStateDir {
     /// Creates and locks a directory, then renames it into place so that it is never seen unlocked.
     ///
     /// # Errors
@@ -102,7 +102,7 @@ pub async fn clear() -> Option<String> {
 }
 
 /// Finds and locks this user's directories whose lock file exists and is free.
-fn dead(folder: &Path) -> Vec<Home> {
+fn dead(folder: &Path) -> Vec<TempStateDir> {
     let user = rustix::process::geteuid().as_raw();
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let ours = entries.filter(|entry| {
@@ -120,12 +120,12 @@ fn dead(folder: &Path) -> Vec<Home> {
         let path = entry.path();
         // One that cannot be taken has a living owner.
         let lock = DirectoryLock::take(&path, HOLDER).ok()?;
-        Some(Home { path, _lock: lock })
+        Some(TempStateDir { path, _lock: lock })
     })
     .collect()
 }
 
-async fn clear_one(home: &Home) -> Result<usize, String> {
+async fn clear_one(home: &TempStateDir) -> Result<usize, String> {
     let told = |error: std::io::Error| error.to_string();
     let mut ended: usize = 0;
     let shared = runtime_directory_of(&home.path).map_err(told)?;
@@ -176,7 +176,7 @@ async fn end_tasks(home: &Path, runs: &Path) -> Result<usize, String> {
         }
     };
     // After a timeout the directory stays, so the next dev cluster retries.
-    let in_time = tokio::time::timeout(LONGEST, ending).await.is_ok();
+    let in_time = tokio::time::timeout(STOP_TIMEOUT, ending).await.is_ok();
     if !in_time {
         return Err(format!("{left} tasks did not end in time"));
     }

@@ -68,7 +68,7 @@ pub fn divide(home: &Path, nodes: u32) -> Outcome<Vec<Part>> {
 
 /// A node of a simulated cluster: 16 CPUs and 64 GiB, every fourth one with four GPUs.
 #[must_use]
-pub fn imagined(number: u32) -> Inventory {
+pub fn simulated_node(number: u32) -> Inventory {
     let class = ClassPath::new("gpu/t4").ok();
     let devices: Vec<Device> = match class {
         Some(class) if number.is_multiple_of(4) => (0..4)

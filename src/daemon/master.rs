@@ -22,11 +22,11 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a master's state directory is initialized.
 #[derive(Clone, Debug)]
-pub enum Beginning {
+pub enum InitMode {
     /// Bootstrap a single-master cluster.
-    Alone,
+    Single,
     /// Bootstrap a cluster together with other masters.
-    Founder {
+    Bootstrap {
         /// The addresses of all initial masters, ordered by id.
         masters: Vec<String>,
         /// Which of them this one is, counted from 1.
@@ -35,14 +35,14 @@ pub enum Beginning {
         cluster: Option<Uuid>,
     },
     /// Join a cluster that has already added this master.
-    TakenIn {
+    AlreadyAdded {
         /// The id that the cluster assigned.
         node: u64,
         /// The cluster's id.
         cluster: Uuid,
     },
     /// Ask a running cluster to add this master.
-    Joins {
+    Join {
         /// A master of the cluster.
         at: String,
         /// Where the others will dial this one.
@@ -58,28 +58,28 @@ pub enum Beginning {
 ///
 /// # Errors
 /// `STATE_DIRECTORY` if the directory is not empty, or the cluster's error for a rejected join.
-pub async fn init(directory: &Path, beginning: Beginning, style: &Style) -> Outcome {
+pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outcome {
     super::make_directory(directory)?;
     let shown = directory.display().to_string();
-    let begun = match beginning {
-        Beginning::Alone => {
+    let begun = match init_mode {
+        InitMode::Single => {
             let mut config = config_of(directory);
             config.founders = vec![1];
             let cluster = found(&config, None)?;
             let text = format!("initialized a single-master cluster in {shown}");
             (1, cluster, text, Vec::new())
         }
-        Beginning::Founder {
+        InitMode::Bootstrap {
             masters,
             node,
             cluster,
         } => found_together(directory, &masters, node, cluster)?,
-        Beginning::TakenIn { node, cluster } => {
+        InitMode::AlreadyAdded { node, cluster } => {
             prepare(directory, cluster, node)?;
             let text = format!("{shown} is ready for master m{node}");
             (node, cluster, text, Vec::new())
         }
-        Beginning::Joins {
+        InitMode::Join {
             at,
             advertise,
             learner,
@@ -111,14 +111,14 @@ pub async fn init(directory: &Path, beginning: Beginning, style: &Style) -> Outc
     Ok(())
 }
 
-type Begun = (u64, Uuid, String, Vec<String>);
+type Initialized = (u64, Uuid, String, Vec<String>);
 
 fn found_together(
     directory: &Path,
     masters: &[String],
     node: u64,
     cluster: Option<Uuid>,
-) -> Outcome<Begun> {
+) -> Outcome<Initialized> {
     let addresses: BTreeMap<u64, String> = (1..).zip(masters.iter().cloned()).collect();
     let distinct: BTreeSet<&String> = masters.iter().collect();
     if distinct.len() != masters.len() {

@@ -19,12 +19,12 @@ pub mod commands;
 pub mod demo;
 pub mod dev;
 pub mod kube;
-pub mod leave;
 pub mod leftovers;
 mod logging;
 pub mod machine;
 pub mod master;
 pub mod service;
+pub mod teardown;
 
 pub use logging::start_log;
 

@@ -21,10 +21,10 @@ use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::whole_file::Target;
 
 /// Size limit per file. The kernel's hardware files are only a few bytes long.
-const MOST_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Limit on files per archive. The largest machines have tens of thousands.
-const MOST_FILES: usize = 1_000_000;
+const MAX_FILES: usize = 1_000_000;
 
 /// Writes what an agent reads of this machine's hardware.
 ///
@@ -72,7 +72,7 @@ fn unpack(archive: impl Read) -> io::Result<Captured> {
     for entry in tar::Archive::new(archive).entries()? {
         // The library's error would quote raw bytes from the file.
         let entry = entry.map_err(|_bytes| io::Error::other("not a complete tar archive"))?;
-        if !entry.header().entry_type().is_file() || entry.size() > MOST_BYTES {
+        if !entry.header().entry_type().is_file() || entry.size() > MAX_FILE_BYTES {
             continue;
         }
         let path = entry.path()?.to_string_lossy().into_owned();
@@ -85,8 +85,8 @@ fn unpack(archive: impl Read) -> io::Result<Captured> {
         };
         let name = name.join("/");
         let mut bytes = Vec::new();
-        entry.take(MOST_BYTES).read_to_end(&mut bytes)?;
-        if files.len() >= MOST_FILES {
+        entry.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+        if files.len() >= MAX_FILES {
             return Err(io::Error::other("the archive has too many files"));
         }
         files.insert(name, String::from_utf8_lossy(&bytes).into_owned());

@@ -11,7 +11,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, Style, note, out};
 
 /// How many further failed seeds the error lists.
-const TOLD: usize = 5;
+const MAX_LISTED_FAILURES: usize = 5;
 
 /// `mete simulate`.
 ///
@@ -85,7 +85,7 @@ fn error(first: &Report, failed: &[Report]) -> CliError {
         Code::Internal,
         format!("seed {} failed: {what}", first.seed),
     );
-    for report in failed.iter().skip(1).take(TOLD) {
+    for report in failed.iter().skip(1).take(MAX_LISTED_FAILURES) {
         let what = report.violations.first().map(ToString::to_string);
         error = error.fact(format!(
             "seed {}: {}",

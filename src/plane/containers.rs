@@ -10,7 +10,7 @@ use mete_model::Code;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::part::Part;
+use super::process::LoggedProcess;
 use super::programs::installed;
 use super::{make, unmount_below, write};
 use crate::cli::support::error::{CliError, Outcome};
@@ -25,7 +25,7 @@ const PAUSE: &str = "mete.local/pause:1";
 const NAMESPACE: &str = "k8s.io";
 
 /// Timeout for containerd to become ready.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Programs, and the packages of Debian that they are in.
 const WANTED: [(&str, &str); 4] = [
@@ -47,7 +47,7 @@ const TOOLS: [&str; 12] = [
 #[derive(Debug)]
 pub struct Containers {
     directory: PathBuf,
-    process: Option<Part>,
+    process: Option<LoggedProcess>,
 }
 
 fn missing(what: &str, package: &str) -> CliError {
@@ -114,17 +114,21 @@ impl Containers {
             .arg(self.directory.join("config.toml"))
             // It looks for runc there.
             .env("PATH", format!("{path}:/usr/sbin"));
-        self.process = Some(Part::begin("containerd", &self.directory, &mut command)?);
+        self.process = Some(LoggedProcess::begin(
+            "containerd",
+            &self.directory,
+            &mut command,
+        )?);
         self.until("answer", |it| it.ctr(&["version"]).is_ok())
             .await
     }
 
     async fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Outcome {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !holds(self) {
-            self.process.iter_mut().try_for_each(Part::check)?;
+            self.process.iter_mut().try_for_each(LoggedProcess::check)?;
             if Instant::now() > until {
-                let sentence = format!("containerd did not {what} in {} s", PATIENCE.as_secs());
+                let sentence = format!("containerd did not {what} in {} s", TIMEOUT.as_secs());
                 return Err(CliError::new(Code::TimedOut, sentence));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -11,13 +11,13 @@ use mete_model::Code;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::part::Part;
+use super::process::LoggedProcess;
 use super::programs::Programs;
 use super::{certificates, free_port, make, write};
 use crate::cli::support::error::{CliError, Outcome};
 
 /// For everything to be ready.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The API server's fixed flags.
 const SERVER: [(&str, &str); 17] = [
@@ -58,7 +58,7 @@ const CONTROLLERS: [(&str, &str); 9] = [
 #[derive(Debug)]
 pub struct ControlPlane {
     /// In start order. They stop in reverse, since each needs the earlier ones.
-    parts: Vec<Part>,
+    parts: Vec<LoggedProcess>,
     programs: Programs,
     directory: PathBuf,
 }
@@ -110,7 +110,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn scheduler(&self, extender: Option<&str>) -> Outcome<Part> {
+    pub fn scheduler(&self, extender: Option<&str>) -> Outcome<LoggedProcess> {
         let kubeconfig = self.kubeconfig().display().to_string();
         let asked = format!("http://{}", extender.unwrap_or_default());
         let mut configuration = manifests::scheduler(&asked, &kubeconfig);
@@ -137,13 +137,13 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn part(&self, program: &'static str, flags: &[(&str, String)]) -> Outcome<Part> {
+    fn part(&self, program: &'static str, flags: &[(&str, String)]) -> Outcome<LoggedProcess> {
         let flags = flags
             .iter()
             .map(|(name, value)| format!("--{name}={value}"));
         let mut command = Command::new(self.programs.path(program));
         command.args(flags).current_dir(&self.directory);
-        Part::begin(program, &self.directory, &mut command)
+        LoggedProcess::begin(program, &self.directory, &mut command)
     }
 
     fn begin_store(&mut self, port: u16) -> Outcome {
@@ -217,7 +217,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// kubectl failed.
-    pub async fn fed(&self, arguments: &[&str], input: &str) -> Outcome<String> {
+    pub async fn kubectl_with_input(&self, arguments: &[&str], input: &str) -> Outcome<String> {
         let failed = |why: String| {
             let sentence = format!("kubectl {}: {}", arguments.join(" "), why.trim());
             CliError::new(Code::ExecFailed, sentence)
@@ -241,7 +241,7 @@ impl ControlPlane {
     /// # Errors
     /// kubectl failed.
     pub async fn kubectl(&self, arguments: &[&str]) -> Outcome<String> {
-        self.fed(arguments, "").await
+        self.kubectl_with_input(arguments, "").await
     }
 
     /// Makes these objects, or brings them up to date.
@@ -250,7 +250,9 @@ impl ControlPlane {
     /// The API server refuses one.
     pub async fn apply(&self, objects: &Value) -> Outcome {
         let objects = objects.to_string();
-        self.fed(&["apply", "-f", "-"], &objects).await.map(drop)
+        self.kubectl_with_input(&["apply", "-f", "-"], &objects)
+            .await
+            .map(drop)
     }
 
     /// Repeats a kubectl command until it succeeds.
@@ -258,17 +260,15 @@ impl ControlPlane {
     /// # Errors
     /// A part has ended, or `TIMED_OUT`.
     pub async fn until(&mut self, what: &str, arguments: &[&str]) -> Outcome {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let Err(error) = self.kubectl(arguments).await else {
                 return Ok(());
             };
-            self.parts.iter_mut().try_for_each(Part::check)?;
+            self.parts.iter_mut().try_for_each(LoggedProcess::check)?;
             if Instant::now() > until {
-                let sentence = format!(
-                    "timed out after {} s waiting for {what}",
-                    PATIENCE.as_secs()
-                );
+                let sentence =
+                    format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
                 return Err(CliError::new(Code::TimedOut, sentence).fact(error.sentence));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

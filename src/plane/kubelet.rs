@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::control::ControlPlane;
-use super::part::Part;
+use super::process::LoggedProcess;
 use super::{free_port, make, own_address, unmount_below, write};
 use crate::cli::support::error::Outcome;
 
@@ -19,7 +19,7 @@ const GROUPS: &str = "kubepods";
 /// A running kubelet.
 #[derive(Debug)]
 pub struct Kubelet {
-    process: Option<Part>,
+    process: Option<LoggedProcess>,
     directory: PathBuf,
     /// The `kubepods` cgroups existed before, so they belong to another kubelet.
     is_guest: bool,
@@ -69,7 +69,7 @@ impl Kubelet {
             .arg(format!("--hostname-override={name}"))
             .arg(format!("--node-ip={address}"));
         let is_guest = groups().iter().any(|group| group.exists());
-        let process = Part::begin(PROGRAM, directory, &mut command)?;
+        let process = LoggedProcess::begin(PROGRAM, directory, &mut command)?;
         Ok(Self {
             process: Some(process),
             directory: directory.to_owned(),
@@ -77,12 +77,12 @@ impl Kubelet {
         })
     }
 
-    /// See [`Part::check`].
+    /// See [`LoggedProcess::check`].
     ///
     /// # Errors
     /// It has ended.
     pub fn check(&mut self) -> Outcome {
-        self.process.iter_mut().try_for_each(Part::check)
+        self.process.iter_mut().try_for_each(LoggedProcess::check)
     }
 }
 

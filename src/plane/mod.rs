@@ -6,7 +6,7 @@ mod certificates;
 pub mod containers;
 pub mod control;
 pub mod kubelet;
-pub mod part;
+pub mod process;
 pub mod programs;
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -21,9 +21,9 @@ use crate::cli::support::error::{CliError, Outcome};
 
 /// A temporary directory for all of it, gone with its owner.
 #[derive(Debug)]
-pub struct Home(PathBuf);
+pub struct ScratchDir(PathBuf);
 
-impl Home {
+impl ScratchDir {
     /// Makes it.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // What is left of it is in a temporary directory.
         let _kept = mete_agent::removal::remove_all(&self.0);

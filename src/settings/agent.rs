@@ -12,10 +12,10 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 use mete_proto::dial::TcpDial;
 
 use super::kinds::{
-    ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNTER, CPU_SET, DEVICE, DEVICE_PART, DIRECTORY, DRAW,
-    FEW, LISTENER, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
+    DIRECTORY, DRAW, LISTENER, NODE, PAGES, PLUGINS, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
-use super::{Daemon, alike};
+use super::{Daemon, common};
 use crate::args::values::Share;
 use crate::cli::support::error::{CliError, Outcome};
 
@@ -261,7 +261,7 @@ impl Daemon for Agent {
 
 fn process() -> Vec<Setting> {
     vec![
-        alike::masters(|agent| &mut agent.agent.masters),
+        common::masters(|agent| &mut agent.agent.masters),
         Setting::one(
             "state_dir",
             "Directory for the checkpoint, task directories and logs; created if missing",
@@ -292,7 +292,7 @@ fn process() -> Vec<Setting> {
             |agent| &mut agent.listen,
         )
         .flag("listen", "ADDR"),
-        alike::insecure(|agent| &mut agent.insecure),
+        common::insecure(|agent| &mut agent.insecure),
     ]
 }
 
@@ -475,14 +475,14 @@ fn tasks() -> Vec<Setting> {
         Setting::within(
             "tasks.log_files",
             "Number of log files kept per task, unless the task sets its own",
-            FEW,
+            COUNT_U32,
             permitted::LOG_FILES,
             |agent| &mut agent.agent.log_files,
         ),
         Setting::within(
             "tasks.pids_limit",
             "Maximum number of processes and threads per task; 0 means half of the kernel's limit",
-            FEW,
+            COUNT_U32,
             permitted::PIDS_LIMIT,
             |agent| &mut agent.agent.pids_limit,
         ),

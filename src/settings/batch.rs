@@ -6,10 +6,10 @@ use mete_batch::queue::LostNodes;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::kinds::{DURATION, FRAMEWORK, Kind, LISTENER, ROLE, TIME};
-use super::{Daemon, alike};
+use super::{Daemon, common};
 
 /// The permitted range of a framework's failover timeout.
-pub(super) const WITHOUT_FRAMEWORK: (Duration, Duration) =
+pub(super) const FAILOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 86_400));
 
 /// Whether jobs on a lost node fail.
@@ -91,9 +91,9 @@ impl Daemon for Batch {
     const NAME: &'static str = "batch";
 
     fn settings() -> Vec<Setting> {
-        let (least, most) = WITHOUT_FRAMEWORK;
+        let (least, most) = FAILOVER_TIMEOUT_RANGE;
         vec![
-            alike::masters(|batch| &mut batch.masters),
+            common::masters(|batch| &mut batch.masters),
             Setting::one(
                 "listen",
                 "Listen address of the batch API; port 0 picks a free port",
@@ -101,7 +101,7 @@ impl Daemon for Batch {
                 |batch| &mut batch.listen,
             )
             .flag("listen", "ADDR"),
-            alike::insecure(|batch| &mut batch.insecure),
+            common::insecure(|batch| &mut batch.insecure),
             Setting::one(
                 "framework.name",
                 "Name of the framework",

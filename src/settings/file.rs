@@ -179,9 +179,9 @@ fn explained<S>(setting: &Setting<S>, has_default: bool) -> String {
     if !has_default {
         about = format!("{about}. Not set by default");
     }
-    match setting.spoken {
-        super::Spoken::Flag(name, _) => format!("{about}. Flag: --{name}"),
-        super::Spoken::Not | super::Spoken::Words(_) => about,
+    match setting.cli_form {
+        super::CliForm::Flag(name, _) => format!("{about}. Flag: --{name}"),
+        super::CliForm::Not | super::CliForm::Words(_) => about,
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 
-use super::{Daemon, Form, Setting, Spoken};
+use super::{CliForm, Daemon, Form, Setting};
 use crate::args::values;
 
 /// The name and clap id of the `--config` flag.
@@ -41,14 +41,14 @@ impl<S> Flags<S> {
 
 fn argument<S: Daemon>(setting: &Setting<S>, defaults: &mut S) -> Option<Arg> {
     let argument = Arg::new(setting.key);
-    let argument = match setting.spoken {
-        Spoken::Not => return None,
-        Spoken::Words(value) => argument
+    let argument = match setting.cli_form {
+        CliForm::Not => return None,
+        CliForm::Words(value) => argument
             .value_name(value)
             .last(true)
             .num_args(1..)
             .action(ArgAction::Append),
-        Spoken::Flag(name, value) => match setting.form {
+        CliForm::Flag(name, value) => match setting.form {
             Form::Switch => {
                 let flag = argument.long(name).action(ArgAction::SetTrue);
                 return Some(flag.help(setting.about));
@@ -61,8 +61,8 @@ fn argument<S: Daemon>(setting: &Setting<S>, defaults: &mut S) -> Option<Arg> {
         },
     };
     let shown = setting.shown(defaults).map(|value| value.join(","));
-    let again = match (setting.form, setting.spoken) {
-        (Form::Many | Form::Pairs, Spoken::Flag(..)) => "; may be repeated",
+    let again = match (setting.form, setting.cli_form) {
+        (Form::Many | Form::Pairs, CliForm::Flag(..)) => "; may be repeated",
         _ => "",
     };
     let help = match shown {
@@ -109,13 +109,13 @@ impl<S: Daemon> clap::FromArgMatches for Flags<S> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut flags = Self::with_file(matches.get_one::<PathBuf>(FILE).cloned());
         for setting in S::settings() {
-            let given: Vec<String> = match (setting.spoken, setting.form) {
-                (Spoken::Not, _) => continue,
-                (Spoken::Flag(..), Form::Switch) => {
+            let given: Vec<String> = match (setting.cli_form, setting.form) {
+                (CliForm::Not, _) => continue,
+                (CliForm::Flag(..), Form::Switch) => {
                     let is_set = matches.get_flag(setting.key);
                     is_set.then(|| "true".to_owned()).into_iter().collect()
                 }
-                (Spoken::Flag(..) | Spoken::Words(_), _) => {
+                (CliForm::Flag(..) | CliForm::Words(_), _) => {
                     let given = matches.get_many::<String>(setting.key);
                     given.into_iter().flatten().cloned().collect()
                 }

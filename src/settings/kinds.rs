@@ -67,16 +67,16 @@ pub const NODE: Kind<String> = Kind {
 
 /// The name of a built-in framework, which also appears in its tasks' names.
 pub const FRAMEWORK: Kind<String> = Kind {
-    read: |text| match is_printable(text, LONGEST_FRAMEWORK) {
+    read: |text| match is_printable(text, MAX_FRAMEWORK_NAME_LEN) {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "must be 1 to {LONGEST_FRAMEWORK} printable bytes without white space"
+            "must be 1 to {MAX_FRAMEWORK_NAME_LEN} printable bytes without white space"
         )),
     },
     show: Clone::clone,
 };
 
-const LONGEST_FRAMEWORK: usize = 128;
+const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 
 /// What tasks see of their node.
 pub const VIEW: Kind<View> = Kind {
@@ -157,7 +157,7 @@ pub const SIZE: Kind<u64> = Kind {
 };
 
 /// A byte size as a `usize`.
-pub const ROOM: Kind<usize> = Kind {
+pub const SIZE_USIZE: Kind<usize> = Kind {
     read: |text| {
         let Bytes(bytes) = values::bytes(text)?;
         usize::try_from(bytes).map_err(|_| "is too large for this machine".to_owned())
@@ -192,13 +192,13 @@ pub const COUNT: Kind<u64> = Kind {
 };
 
 /// A count as a `usize`.
-pub const LENGTH: Kind<usize> = Kind {
+pub const COUNT_USIZE: Kind<usize> = Kind {
     read: whole,
     show: ToString::to_string,
 };
 
 /// A count as a `u32`.
-pub const FEW: Kind<u32> = Kind {
+pub const COUNT_U32: Kind<u32> = Kind {
     read: whole,
     show: ToString::to_string,
 };
@@ -309,7 +309,7 @@ pub const PLUGINS: Kind<Plugins> = Kind {
 
 /// Where Kubernetes nodes serve the kubelet API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum KubeletListen {
     /// On the local address from which the API server is reached.
     Auto,
     /// Nowhere.
@@ -318,20 +318,20 @@ pub enum Door {
     At(std::net::SocketAddr),
 }
 
-/// See [`Door`].
-pub const DOOR: Kind<Door> = Kind {
+/// See [`KubeletListen`].
+pub const KUBELET_LISTEN: Kind<KubeletListen> = Kind {
     read: |text| match text {
-        "auto" => Ok(Door::Auto),
-        "off" => Ok(Door::Off),
-        address => address.parse().map(Door::At).map_err(|_| {
+        "auto" => Ok(KubeletListen::Auto),
+        "off" => Ok(KubeletListen::Off),
+        address => address.parse().map(KubeletListen::At).map_err(|_| {
             "expected auto, off or IP:PORT, such as 10.0.0.1:10250; port 0 picks free ports"
                 .to_owned()
         }),
     },
-    show: |door| match door {
-        Door::Auto => "auto".to_owned(),
-        Door::Off => "off".to_owned(),
-        Door::At(address) => address.to_string(),
+    show: |kubelet_listen| match kubelet_listen {
+        KubeletListen::Auto => "auto".to_owned(),
+        KubeletListen::Off => "off".to_owned(),
+        KubeletListen::At(address) => address.to_string(),
     },
 };
 

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use mete_kubernetes::{Config, Interface};
 
-use super::batch::{WITHOUT_FRAMEWORK, faults_of};
-use super::kinds::{DIRECTORY, DOOR, DURATION, Door, FEW, FRAMEWORK, LISTENER, ROLE, TEXT};
-use super::{Daemon, alike};
+use super::batch::{FAILOVER_TIMEOUT_RANGE, faults_of};
+use super::kinds::{
+    COUNT_U32, DIRECTORY, DURATION, FRAMEWORK, KUBELET_LISTEN, KubeletListen, LISTENER, ROLE, TEXT,
+};
+use super::{Daemon, common};
 use crate::args::values;
 
 type Setting = super::Setting<Kube>;
@@ -45,7 +47,7 @@ pub struct Kube {
     /// The cluster's DNS domain.
     pub domain: String,
     /// Where nodes serve the kubelet API.
-    pub door: Door,
+    pub kubelet_listen: KubeletListen,
     /// The kubelet API's certificate file.
     pub certificate: Option<PathBuf>,
     /// File with its key.
@@ -71,7 +73,7 @@ impl Default for Kube {
             pods: 110,
             dns: Vec::new(),
             domain: "cluster.local".to_owned(),
-            door: Door::Auto,
+            kubelet_listen: KubeletListen::Auto,
             certificate: None,
             key: None,
             client_authority: None,
@@ -106,10 +108,10 @@ impl Kube {
     }
 
     fn interface(&self) -> Option<Interface> {
-        let listen = match self.door {
-            Door::Off => return None,
-            Door::Auto => None,
-            Door::At(address) => Some(address),
+        let listen = match self.kubelet_listen {
+            KubeletListen::Off => return None,
+            KubeletListen::Auto => None,
+            KubeletListen::At(address) => Some(address),
         };
         Some(Interface {
             listen,
@@ -124,7 +126,7 @@ impl Daemon for Kube {
 
     fn settings() -> Vec<Setting> {
         let mut all = vec![
-            alike::masters(|kube: &mut Self| &mut kube.masters),
+            common::masters(|kube: &mut Self| &mut kube.masters),
             Setting::one(
                 "listen",
                 "Listen address of the extender that the kube-scheduler calls",
@@ -132,7 +134,7 @@ impl Daemon for Kube {
                 |kube| &mut kube.listen,
             )
             .flag("listen", "ADDR"),
-            alike::insecure(|kube| &mut kube.insecure),
+            common::insecure(|kube| &mut kube.insecure),
         ];
         all.extend(framework());
         all.extend(cluster());
@@ -172,7 +174,7 @@ impl Daemon for Kube {
 }
 
 fn framework() -> Vec<Setting> {
-    let (least, most) = WITHOUT_FRAMEWORK;
+    let (least, most) = FAILOVER_TIMEOUT_RANGE;
     vec![
         Setting::one(
             "framework.name",
@@ -240,7 +242,7 @@ fn cluster() -> Vec<Setting> {
         Setting::within(
             "cluster.pods",
             "Maximum number of pods per node",
-            FEW,
+            COUNT_U32,
             1..=10_000,
             |kube| &mut kube.pods,
         ),
@@ -268,8 +270,8 @@ fn nodes() -> Vec<Setting> {
             "Listen address of the kubelet API (logs and exec); each node gets its own port, \
              starting with this one. off disables it, and auto uses the local address that \
              reaches the API server",
-            DOOR,
-            |kube| &mut kube.door,
+            KUBELET_LISTEN,
+            |kube| &mut kube.kubelet_listen,
         )
         .flag("nodes-listen", "ADDR"),
         Setting::maybe(

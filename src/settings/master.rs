@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use mete_broker::config::{Config, Storage, permitted};
 use mete_state::limits;
 
-use super::kinds::{ADDRESS, COUNT, DIRECTORY, LENGTH, LISTENER, ROOM, SIZE, TIME};
-use super::{Daemon, alike};
+use super::kinds::{ADDRESS, COUNT, COUNT_USIZE, DIRECTORY, LISTENER, SIZE, SIZE_USIZE, TIME};
+use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;
 
@@ -124,7 +124,7 @@ fn process() -> Vec<Setting> {
             |master| &mut master.advertise,
         )
         .flag("advertise", "HOST:PORT"),
-        alike::insecure(|master| &mut master.broker.insecure),
+        common::insecure(|master| &mut master.broker.insecure),
     ]
 }
 
@@ -218,7 +218,7 @@ fn calls() -> Vec<Setting> {
             "calls.queue",
             "Maximum number of calls and events queued for the master's event loop; further calls \
              get BUSY",
-            LENGTH,
+            COUNT_USIZE,
             permitted::QUEUE,
             |master| &mut master.broker.queue,
         ),
@@ -233,7 +233,7 @@ fn calls() -> Vec<Setting> {
         Setting::within(
             "changes.most",
             "Maximum number of changes that are kept",
-            LENGTH,
+            COUNT_USIZE,
             permitted::CHANGES,
             |master| &mut master.broker.changes.most,
         ),
@@ -267,21 +267,21 @@ fn elections() -> Vec<Setting> {
         Setting::within(
             "raft.heartbeat_ticks",
             "Ticks between the leader's heartbeats; at most half of election_ticks",
-            LENGTH,
+            COUNT_USIZE,
             1..=1000,
             |master| &mut master.broker.replica.timers.heartbeat_ticks,
         ),
         Setting::within(
             "raft.election_ticks",
             "Ticks without contact from the leader before a master accepts vote requests",
-            LENGTH,
+            COUNT_USIZE,
             2..=10_000,
             |master| &mut master.broker.replica.timers.election_ticks,
         ),
         Setting::within(
             "raft.first_stand_ticks",
             "Ticks before the first follower starts an election; at least election_ticks + 2",
-            LENGTH,
+            COUNT_USIZE,
             4..=20_000,
             |master| &mut master.broker.replica.timers.first_stand_ticks,
         ),
@@ -289,7 +289,7 @@ fn elections() -> Vec<Setting> {
             "raft.stand_step_ticks",
             "Extra ticks that each further follower waits, so that no two start an election at \
              once",
-            LENGTH,
+            COUNT_USIZE,
             3..=1000,
             |master| &mut master.broker.replica.timers.stand_step_ticks,
         ),
@@ -330,7 +330,7 @@ fn log() -> Vec<Setting> {
         Setting::within(
             "raft.tail",
             "Maximum size of the entries that are kept for lagging masters",
-            ROOM,
+            SIZE_USIZE,
             1 << 20..=1 << 30,
             |master| &mut master.broker.replica.tail_bytes,
         ),

@@ -18,8 +18,8 @@ use crate::args::{Globals, values};
 use crate::cli::support::error::Outcome;
 
 pub mod agent;
-mod alike;
 pub mod batch;
+mod common;
 pub mod file;
 pub mod flags;
 pub mod kinds;
@@ -74,7 +74,7 @@ pub enum Form {
 
 /// How a setting appears on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spoken {
+pub enum CliForm {
     /// Not at all.
     Not,
     /// As `--name VALUE`.
@@ -96,7 +96,7 @@ pub struct Setting<S> {
     /// How it is written.
     pub form: Form,
     /// How it appears on the command line.
-    pub spoken: Spoken,
+    pub cli_form: CliForm,
     /// The minimum and maximum, if it has bounds.
     pub range: Option<(String, String)>,
     /// An example value, shown if there is no default.
@@ -130,7 +130,7 @@ impl<S: 'static> Setting<S> {
             key,
             about,
             form,
-            spoken: Spoken::Not,
+            cli_form: CliForm::Not,
             range: None,
             example: Vec::new(),
             take,
@@ -250,15 +250,15 @@ impl<S: 'static> Setting<S> {
     /// Adds a command-line flag.
     #[must_use]
     pub fn flag(self, name: &'static str, value: &'static str) -> Self {
-        let spoken = Spoken::Flag(name, value);
-        Self { spoken, ..self }
+        let cli_form = CliForm::Flag(name, value);
+        Self { cli_form, ..self }
     }
 
     /// Also accepts the value as the arguments after `--`.
     #[must_use]
     pub fn words(self, value: &'static str) -> Self {
-        let spoken = Spoken::Words(value);
-        Self { spoken, ..self }
+        let cli_form = CliForm::Words(value);
+        Self { cli_form, ..self }
     }
 
     fn such_as(self, example: &[&str]) -> Self {

@@ -5,9 +5,9 @@ use mete_model::{Bytes, MilliCpu, Partition, Span};
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::Config;
 
-use super::batch::{WITHOUT_FRAMEWORK, faults_of};
-use super::kinds::{BAND, BYTES, CPUS, FEW, FRAMEWORK, KEEP, ROLE, TEXT, TIME};
-use super::{Daemon, alike};
+use super::batch::{FAILOVER_TIMEOUT_RANGE, faults_of};
+use super::kinds::{BAND, BYTES, COUNT_U32, CPUS, FRAMEWORK, KEEP, ROLE, TEXT, TIME};
+use super::{Daemon, common};
 
 type Setting = super::Setting<Service>;
 
@@ -100,10 +100,10 @@ impl Daemon for Service {
 }
 
 fn framework() -> Vec<Setting> {
-    let (least, most) = WITHOUT_FRAMEWORK;
+    let (least, most) = FAILOVER_TIMEOUT_RANGE;
     let span = |time: std::time::Duration| Span::seconds(time.as_secs());
     vec![
-        alike::masters(|service| &mut service.masters),
+        common::masters(|service| &mut service.masters),
         Setting::one(
             "framework.name",
             "Name of the framework and of its tasks",
@@ -133,7 +133,7 @@ fn task() -> Vec<Setting> {
         Setting::within(
             "task.count",
             "Number of tasks",
-            FEW,
+            COUNT_U32,
             1..=100_000,
             |service| &mut service.count,
         )

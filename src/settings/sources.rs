@@ -9,7 +9,7 @@ use mete_model::Code;
 use toml::de::DeValue;
 
 use super::flags::Flags;
-use super::{Daemon, Form, Setting, Shown, Spoken, file};
+use super::{CliForm, Daemon, Form, Setting, Shown, file};
 use crate::args::Globals;
 use crate::cli::support::context;
 use crate::cli::support::error::{CliError, Outcome};
@@ -46,14 +46,14 @@ impl fmt::Display for Origin {
 
 /// Merged settings with their origins. A key without an origin has its default.
 #[derive(Clone, Debug)]
-pub struct Told<S> {
+pub struct Resolved<S> {
     /// The settings.
     pub settings: S,
     /// By key.
     pub origins: BTreeMap<&'static str, Origin>,
 }
 
-impl<S: Daemon> Told<S> {
+impl<S: Daemon> Resolved<S> {
     /// Merges a file, environment variables and flags.
     ///
     /// # Errors
@@ -86,11 +86,11 @@ impl<S: Daemon> Told<S> {
                     Err(fault) => wrong.push(format!("{variable}: {fault}")),
                 }
             }
-            let spoken = flags.given.iter().find(|(key, _)| *key == setting.key);
-            if let Some((_, given)) = spoken {
-                let name = match setting.spoken {
-                    Spoken::Flag(name, _) => name,
-                    Spoken::Not | Spoken::Words(_) => "",
+            let cli_form = flags.given.iter().find(|(key, _)| *key == setting.key);
+            if let Some((_, given)) = cli_form {
+                let name = match setting.cli_form {
+                    CliForm::Flag(name, _) => name,
+                    CliForm::Not | CliForm::Words(_) => "",
                 };
                 match setting.take(&mut told.settings, given) {
                     Ok(()) => drop(told.origins.insert(setting.key, Origin::Flag(name))),
@@ -122,7 +122,7 @@ fn of_variable<S>(setting: &Setting<S>, text: &str) -> Result<Vec<String>, Strin
             let value = DeValue::parse(text).map_err(|error| error.message().to_owned())?;
             file::given(setting.form, value.get_ref())
         }
-        Form::Many if matches!(setting.spoken, Spoken::Words(_)) => {
+        Form::Many if matches!(setting.cli_form, CliForm::Words(_)) => {
             Err("expected a list in brackets, such as [\"sleep\", \"60\"]".to_owned())
         }
         Form::Many | Form::Pairs => Ok(text.split(',').map(|one| one.trim().to_owned()).collect()),
@@ -172,14 +172,14 @@ fn file_of<S: Daemon>(named: Option<&PathBuf>) -> Outcome<Option<(PathBuf, Strin
 ///
 /// # Errors
 /// `USAGE` with all errors, or `FILE`.
-pub fn tell<S: Daemon>(flags: &Flags<S>) -> Outcome<Told<S>> {
+pub fn load_local<S: Daemon>(flags: &Flags<S>) -> Outcome<Resolved<S>> {
     let file = file_of::<S>(flags.file.as_ref())?;
     let file = file
         .as_ref()
         .map(|(path, text)| (path.as_path(), text.as_str()));
     let variables = variables();
     let strange = strangers(&variables, &super::variables());
-    let (told, mut wrong) = match Told::gather(file, &variables, flags) {
+    let (told, mut wrong) = match Resolved::gather(file, &variables, flags) {
         Ok(told) => (Some(told), Vec::new()),
         Err(wrong) => (None, wrong),
     };
@@ -197,9 +197,9 @@ pub fn tell<S: Daemon>(flags: &Flags<S>) -> Outcome<Told<S>> {
 /// file; the user's current context does not.
 ///
 /// # Errors
-/// As [`tell`], and `NO_CONTEXT` when a daemon that needs masters knows none.
-pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Told<S>> {
-    let mut told = tell(flags)?;
+/// As [`load_local`], and `NO_CONTEXT` when a daemon that needs masters knows none.
+pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<S>> {
+    let mut told = load_local(flags)?;
     if let Some(masters) = told.settings.masters()
         && (!globals.masters.is_empty() || globals.context.is_some() || masters.is_empty())
     {
@@ -225,7 +225,7 @@ fn with_key(error: CliError, name: &str) -> CliError {
 pub fn show<S: Daemon>(file: Option<PathBuf>, globals: &Globals) -> Outcome<Shown> {
     let flags = Flags::with_file(file);
     let mut told = match load::<S>(&flags, globals) {
-        Err(error) if error.is(Code::NoContext) => tell(&flags)?,
+        Err(error) if error.is(Code::NoContext) => load_local(&flags)?,
         told => told?,
     };
     let settings = S::settings().into_iter();

@@ -9,7 +9,7 @@ use super::batch::Batch;
 use super::flags::Flags;
 use super::master::Master;
 use super::service::Service;
-use super::sources::{Origin, Told};
+use super::sources::{Origin, Resolved};
 use super::{DAEMONS, Daemon, Form, Setting, file};
 
 /// The default file with its keys uncommented; keys without a default only if `also_unset`.
@@ -144,7 +144,11 @@ fn no_setting_has_a_variable_that_means_something_else_already() {
     }
 }
 
-fn gather(file: &str, variables: &[(&str, &str)], flags: &[&str]) -> Result<Told<Master>, String> {
+fn gather(
+    file: &str,
+    variables: &[(&str, &str)],
+    flags: &[&str],
+) -> Result<Resolved<Master>, String> {
     let variables: BTreeMap<String, String> = variables
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
@@ -154,7 +158,7 @@ fn gather(file: &str, variables: &[(&str, &str)], flags: &[&str]) -> Result<Told
     let matches = command.try_get_matches_from(words).expect("good flags");
     let flags = <Flags<Master> as clap::FromArgMatches>::from_arg_matches(&matches);
     let path = Path::new("m.toml");
-    Told::gather(Some((path, file)), &variables, &flags.expect("flags"))
+    Resolved::gather(Some((path, file)), &variables, &flags.expect("flags"))
         .map_err(|wrong| wrong.join("\n"))
 }
 

@@ -14,10 +14,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::plane::free_port;
 
 /// Timeout for the node to become idle, and for the next task to end.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Each poll starts a process, which takes CPU time from Slurm.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const SCRIPT: &str = "#!/bin/sh\ntrue\n";
 
@@ -42,7 +42,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
         .await?;
     let (mut left, mut moved) = (usize::MAX, Instant::now());
     while left > 0 {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = slurm
             .ask("squeue", &["-h", "-r", "-o", "%T"])
             .await?
@@ -50,7 +50,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
             .count();
         if now < left {
             (left, moved) = (now, Instant::now());
-        } else if moved.elapsed() > PATIENCE {
+        } else if moved.elapsed() > TIMEOUT {
             let sentence = format!("Slurm makes no progress: {left} tasks are left");
             return Err(CliError::new(Code::TimedOut, sentence));
         }
@@ -102,11 +102,11 @@ impl Slurm {
             .await
             .is_ok_and(|it| it.contains("idle"))
         {
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 let sentence = "the Slurm node did not become idle";
                 return Err(CliError::new(Code::TimedOut, sentence));
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(slurm)
     }

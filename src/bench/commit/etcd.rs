@@ -15,10 +15,10 @@ use crate::bench::raw_call::raw_call;
 use crate::cli::support::error::{CliError, Outcome};
 
 /// Longest time until the members have a leader.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between polls.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The fields of etcd's messages that are used, with the tags of its published API.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -137,7 +137,7 @@ impl Etcd {
     /// `TIMED_OUT`.
     pub(super) async fn leader(&self) -> Outcome<String> {
         let begun = Instant::now();
-        while begun.elapsed() < READY {
+        while begun.elapsed() < READY_TIMEOUT {
             for address in &self.addresses {
                 let Ok(channel) = dial(address).await else {
                     continue;
@@ -152,7 +152,7 @@ impl Etcd {
                     return Ok(address.clone());
                 }
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(CliError::new(Code::TimedOut, "etcd did not elect a leader"))
     }

@@ -6,13 +6,13 @@
 //! its reporting `Running`. Throughput is that of many pods created at once, from the first
 //! creation until the last one runs. Calling the container runtime directly is a further baseline.
 //!
-//! `--fake-nodes` benchmarks the scheduler on a large cluster instead ([`crowd`]).
+//! `--fake-nodes` benchmarks the scheduler on a large cluster instead ([`large_cluster`]).
 
 use std::path::Path;
 
 use mete_model::Code;
 
-use super::node::pods::ByHand;
+use super::node::pods::Crictl;
 use super::{Figures, decimal, percentile, usage};
 use crate::args::bench::Kubernetes;
 use crate::cli::support::error::{CliError, Outcome};
@@ -22,23 +22,23 @@ use crate::plane::containers::{Containers, IMAGE};
 use crate::plane::control::ControlPlane;
 use crate::plane::kubelet::{self, Kubelet};
 use crate::plane::programs::Programs;
-use crate::plane::{Home, containers, free_port};
+use crate::plane::{ScratchDir, containers, free_port};
 
-mod crowd;
-mod ours;
+mod large_cluster;
+mod mete_node;
 mod pods;
 
-use self::ours::Ours;
+use self::mete_node::MeteNode;
 use self::pods::{Load, Measured};
 
 /// The nodes.
 const NODES: [&str; 2] = ["kubelet", "mete"];
 
 /// Below the limit of 110 pods per node on both sides.
-const MOST_PODS: u32 = 100;
+const MAX_PODS: u32 = 100;
 
 /// Containers that `crictl` starts at once; more are no faster.
-const BY_HAND: u32 = 16;
+const CRICTL_CONCURRENCY: u32 = 16;
 
 /// Runs the benchmark.
 ///
@@ -46,16 +46,16 @@ const BY_HAND: u32 = 16;
 /// An argument is out of range, a prerequisite is missing, or a component failed.
 pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
     if let Some(nodes) = size.fake_nodes {
-        return crowd::run(nodes, size).await;
+        return large_cluster::run(nodes, size).await;
     }
-    if !(1..=MOST_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
+    if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
         let sentence =
-            format!("--pods must be between 1 and {MOST_PODS}, and --rounds between 1 and 100");
+            format!("--pods must be between 1 and {MAX_PODS}, and --rounds between 1 and 100");
         return Err(usage(sentence));
     }
     containers::check()?;
     let programs = Programs::find(&[kubelet::PROGRAM])?;
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     tokio::select! {
         measured = Box::pin(measure(programs, home.path(), size)) => measured,
         () = stop_signal() => Err(CliError::new(Code::TimedOut, "stopped")),
@@ -65,7 +65,7 @@ pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
 /// All processes of the benchmark, in the order in which they are dropped.
 struct Sides {
     kubelet: Kubelet,
-    ours: Ours,
+    ours: MeteNode,
     containers: [Containers; 2],
     plane: ControlPlane,
 }
@@ -77,7 +77,7 @@ impl Sides {
         let own = Containers::start(&home.join("ours"), 202).await?;
         let extender = format!("127.0.0.1:{}", free_port()?);
         let [kubelet, mete] = NODES;
-        let mut ours = Ours::start(&plane, home, (mete, &own.socket()), &extender).await?;
+        let mut ours = MeteNode::start(&plane, home, (mete, &own.socket()), &extender).await?;
         plane.schedule(&extender)?;
         let at = home.join(kubelet);
         let mut kubelet = Kubelet::start(&plane, &at, (kubelet, &theirs.socket()))?;
@@ -107,7 +107,7 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
     let mut by_hand = Vec::new();
     // Use mete's runtime, because a kubelet kills containers that it does not know.
     let [_, own] = &sides.containers;
-    let hand = ByHand::new(home, &own.socket(), IMAGE, true);
+    let hand = Crictl::new(home, &own.socket(), IMAGE, true);
     for round in 0..=size.rounds {
         for (side, node) in NODES.into_iter().enumerate() {
             // The first round is a warm-up.
@@ -127,7 +127,7 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
             sides.ours.check()?;
         }
         if let Ok(hand) = &hand {
-            by_hand.push(hand.rate(BY_HAND).await?);
+            by_hand.push(hand.rate(CRICTL_CONCURRENCY).await?);
         }
     }
     let middle = |values: &mut Vec<f64>| percentile(values, 50);

@@ -17,7 +17,7 @@ use crate::plane::containers::IMAGE;
 use crate::plane::control::ControlPlane;
 
 /// For all pods of a load to run, or to be gone.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What a line of the watch has: name, node, phase.
 const COLUMNS: &str = "custom-columns=N:.metadata.name,S:.spec.nodeName,P:.status.phase";
@@ -62,8 +62,8 @@ impl Load<'_> {
             watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))?;
         let (create, pods) = (["create", "-f", "-"], self.pods(&mark).to_string());
         let (watched, made) = tokio::join!(
-            timeout(PATIENCE, self.watch(&mut watch)),
-            plane.fed(&create, &pods)
+            timeout(TIMEOUT, self.watch(&mut watch)),
+            plane.kubectl_with_input(&create, &pods)
         );
         made?;
         let measured = watched.unwrap_or_else(|_late| {
@@ -71,12 +71,12 @@ impl Load<'_> {
                 "{} pods on {} did not start within {} s",
                 self.count,
                 self.node,
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             );
             Err(CliError::new(Code::TimedOut, sentence))
         });
         let _gone = watch.kill().await;
-        let limit = format!("--timeout={}s", PATIENCE.as_secs());
+        let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         let delete = ["delete", "pods", "-l", &label, "--wait", &limit];
         plane.kubectl(&delete).await?;
         measured

@@ -14,7 +14,7 @@ use mete_agent::isolate::Limits;
 use mete_agent::runtime::{Launch, Runtime, RuntimeEvent, Stop};
 use mete_model::Code;
 
-use super::side::{self, Side, ended_well, ms};
+use super::local::{self, LocalNode, ended_well, ms};
 use crate::args::bench::Neighbour;
 use crate::bench::{Figures, decimal, percentile, usage};
 use crate::cli::support::error::{CliError, Outcome};
@@ -53,7 +53,7 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
         ));
     }
     let busy = machine.cores.len();
-    side::with_one(async |side| measure(side, rounds, &own, busy).await).await
+    local::with_one(async |side| measure(side, rounds, &own, busy).await).await
 }
 
 /// Time that a task which was ready to run did not run.
@@ -79,7 +79,7 @@ impl Lost {
     }
 }
 
-async fn measure(side: &mut Side, rounds: u32, own: &[u32], busy: usize) -> Outcome<Figures> {
+async fn measure(side: &mut LocalNode, rounds: u32, own: &[u32], busy: usize) -> Outcome<Figures> {
     let (mut quiet, mut noisy, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     let (mut quiet_lost, mut noisy_lost) = (Lost::default(), Lost::default());
     for round in 0..rounds {
@@ -111,7 +111,7 @@ async fn measure(side: &mut Side, rounds: u32, own: &[u32], busy: usize) -> Outc
     Ok(figures)
 }
 
-fn launch(side: &Side, name: &str, words: &[&str]) -> Outcome<Launch> {
+fn launch(side: &LocalNode, name: &str, words: &[&str]) -> Outcome<Launch> {
     let program = std::env::current_exe();
     let program = program.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     let mut command = vec![program.to_string_lossy().into_owned(), WORK.to_owned()];
@@ -120,7 +120,7 @@ fn launch(side: &Side, name: &str, words: &[&str]) -> Outcome<Launch> {
 }
 
 /// Times of one phase of the task with these CPUs for itself, in milliseconds.
-async fn pinned(side: &mut Side, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, Lost)> {
+async fn pinned(side: &mut LocalNode, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, Lost)> {
     let mut launch = launch(side, name, &["note"])?;
     launch.cores = own.to_vec();
     launch.limits = Limits {
@@ -155,7 +155,7 @@ async fn pinned(side: &mut Side, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, 
 }
 
 /// Starts the noisy neighbour.
-async fn burn(side: &mut Side, name: &str, threads: usize) -> Outcome<Launch> {
+async fn burn(side: &mut LocalNode, name: &str, threads: usize) -> Outcome<Launch> {
     let launch = launch(side, name, &["burn", &threads.to_string()])?;
     side.runtime.prepare(launch.clone());
     loop {
@@ -170,7 +170,7 @@ async fn burn(side: &mut Side, name: &str, threads: usize) -> Outcome<Launch> {
     }
 }
 
-async fn end(side: &mut Side, burner: Launch) -> Outcome {
+async fn end(side: &mut LocalNode, burner: Launch) -> Outcome {
     let (grace_ms, signal) = (0, 0);
     side.runtime.stop(&burner.run, Stop { grace_ms, signal });
     loop {

@@ -12,11 +12,11 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::bare::blocking;
-use super::side::{MEMORY, ms};
+use super::local::{MEMORY, ms};
 use crate::cli::support::error::Outcome;
 
 /// Maximum length of a reason in the results.
-const LONGEST: usize = 120;
+const MAX_REASON_LEN: usize = 120;
 
 /// An OCI bundle and `runc`'s state directory.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Oci {
         });
         let made = made.await.map_err(|error| error.to_string());
         let made = made.and_then(|made| made).map_err(|why| {
-            let why: String = why.chars().take(LONGEST).collect();
+            let why: String = why.chars().take(MAX_REASON_LEN).collect();
             format!("not measured: {why}")
         });
         made.map(|bundle| Self(Arc::new(bundle)))

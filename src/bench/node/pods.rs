@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use uuid::Uuid;
 
 use super::bare::blocking;
-use super::side::{Side, ms};
+use super::local::{LocalNode, ms};
 use crate::bench::{Figures, decimal};
 use crate::cli::support::error::{CliError, Outcome};
 
@@ -31,7 +31,7 @@ const COMMAND: [&str; 2] = ["sleep", "1000"];
 /// # Errors
 /// A container that does not start, or does not end.
 pub(super) async fn measure(
-    side: &mut Side,
+    side: &mut LocalNode,
     image: Option<&str>,
     figures: &mut Figures,
 ) -> Outcome {
@@ -40,8 +40,8 @@ pub(super) async fn measure(
         (None, _) => Some("not measured: pass --image with an image that the node has".to_owned()),
         (_, None) => Some("not measured: no containerd, or not root".to_owned()),
         (Some(image), Some(socket)) => {
-            let agent = Ours::open(side, &socket, image)?;
-            let by_hand = ByHand::new(&side.home, &socket, image, false);
+            let agent = AgentRuntime::open(side, &socket, image)?;
+            let by_hand = Crictl::new(&side.home, &socket, image, false);
             for count in AT_ONCE {
                 ours.push(agent.rate(side, count).await?);
                 if let Ok(by_hand) = &by_hand {
@@ -75,13 +75,13 @@ fn per_second(count: u32, begun: Instant) -> f64 {
 }
 
 /// The runtime of an agent.
-struct Ours {
+struct AgentRuntime {
     runtime: CriRuntime,
     group: Arc<ContainerGroup>,
 }
 
-impl Ours {
-    fn open(side: &Side, socket: &Path, image: &str) -> Outcome<Self> {
+impl AgentRuntime {
+    fn open(side: &LocalNode, socket: &Path, image: &str) -> Outcome<Self> {
         let records = side.home.join("containers");
         let boot_id = Uuid::nil().to_string();
         let config = CriConfig {
@@ -108,7 +108,7 @@ impl Ours {
         Ok(Self { runtime, group })
     }
 
-    async fn rate(&self, side: &mut Side, count: u32) -> Outcome<f64> {
+    async fn rate(&self, side: &mut LocalNode, count: u32) -> Outcome<f64> {
         let launches: Vec<_> = (0..count)
             .map(|number| {
                 let mut launch = side.launch(&format!("pod-{count}-{number}"), &[]);
@@ -154,7 +154,7 @@ impl Ours {
 
 /// `crictl run`, one process for each container.
 #[derive(Clone, Debug)]
-pub(in crate::bench) struct ByHand {
+pub(in crate::bench) struct Crictl {
     directory: PathBuf,
     endpoint: String,
     image: String,
@@ -163,7 +163,7 @@ pub(in crate::bench) struct ByHand {
     own_network: bool,
 }
 
-impl ByHand {
+impl Crictl {
     /// # Errors
     /// `crictl` is missing, for the table.
     pub(in crate::bench) fn new(

@@ -22,7 +22,7 @@ use crate::cli::support::error::{CliError, Outcome};
 pub const READ: &str = "__read";
 
 /// For one page.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a reader lists, all of it.
 const KINDS: [Kind; 5] = [
@@ -99,7 +99,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     for _ in 0..count {
         // A connection of its own for each.
         runtime.spawn(read(
-            Cluster::new(vec![master.clone()], PATIENCE),
+            Cluster::new(vec![master.clone()], TIMEOUT),
             Arc::clone(&rows),
         ));
     }

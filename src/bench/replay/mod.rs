@@ -5,8 +5,8 @@
 //!   fragmentation with first fit and best fit.
 //! - `live` starts and ends pods on a sample of the nodes, with time compressed.
 
-mod plain;
-mod player;
+mod baseline;
+mod framework;
 mod trace;
 
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ use mete_proto::types::v1::Resources;
 use mete_testing::TestBroker;
 use tonic::transport::Channel;
 
-use self::plain::{Policy, Room, fragmentation, told};
-use self::player::Player;
+use self::baseline::{FreeCapacity, Policy, fragmentation, told};
+use self::framework::ReplayFramework;
 use self::trace::{Node, Pod};
 use super::{Figures, decimal, float, rate};
 use crate::args::bench::{Replay, ReplayMode};
@@ -36,10 +36,10 @@ const SAMPLE: u32 = 80;
 const SECONDS_PER_MS: u64 = 10;
 
 /// In `live` no gap between two pods is longer than this.
-const LONGEST_GAP: Duration = Duration::from_secs(5);
+const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// Maximum number of polls for the cluster to settle, each 10 ms of virtual time.
-const MOST_LOOKS: u32 = 3_000;
+const MAX_POLLS: u32 = 3_000;
 
 /// Runs a replay on a thread and a clock of its own.
 ///
@@ -80,8 +80,8 @@ async fn play(flags: &Replay) -> Outcome<Figures> {
     make_roles(&broker).await?;
     let stage = Stage {
         players: [
-            Player::join(&broker, "service").await?,
-            Player::join(&broker, "batch").await?,
+            ReplayFramework::join(&broker, "service").await?,
+            ReplayFramework::join(&broker, "batch").await?,
         ],
         broker,
         steps: 0,
@@ -100,13 +100,13 @@ async fn play(flags: &Replay) -> Outcome<Figures> {
 /// The cluster and its two frameworks.
 struct Stage {
     broker: TestBroker,
-    players: [Player; 2],
+    players: [ReplayFramework; 2],
     steps: u32,
     violations: usize,
 }
 
 impl Stage {
-    fn player(&self, pod: &Pod) -> &Player {
+    fn player(&self, pod: &Pod) -> &ReplayFramework {
         if pod.best_effort {
             &self.players[1]
         } else {
@@ -135,16 +135,16 @@ impl Stage {
     }
 
     fn placed(&self) -> usize {
-        self.players.iter().map(Player::placed).sum()
+        self.players.iter().map(ReplayFramework::placed).sum()
     }
 
     /// Waits until nothing moves: nothing out on offer, nothing newly placed.
     async fn settle(&self) -> Outcome {
         let mut last = (usize::MAX, usize::MAX);
         let mut still = 0;
-        for _ in 0..MOST_LOOKS {
+        for _ in 0..MAX_POLLS {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            let running: usize = self.players.iter().map(Player::running).sum();
+            let running: usize = self.players.iter().map(ReplayFramework::running).sum();
             let now = (self.placed(), running);
             still = if now == last && now.0 == now.1 {
                 still + 1
@@ -205,7 +205,7 @@ async fn live(mut stage: Stage, pods: &[Pod]) -> Outcome<Stage> {
         let gap = Duration::from_millis(pod.created.saturating_sub(last) / SECONDS_PER_MS);
         last = pod.created;
         if !gap.is_zero() {
-            tokio::time::sleep(gap.min(LONGEST_GAP)).await;
+            tokio::time::sleep(gap.min(MAX_GAP)).await;
             stage.check().await?;
         }
         let life = Span((pod.ended.saturating_sub(pod.created) / SECONDS_PER_MS).max(1));
@@ -273,7 +273,7 @@ async fn waiting(broker: &TestBroker) -> Outcome<Waiting> {
 struct Held {
     granted: [u64; 3],
     total: [u64; 3],
-    rooms: Vec<Room>,
+    rooms: Vec<FreeCapacity>,
 }
 
 async fn held(broker: &TestBroker) -> Outcome<Held> {
@@ -354,14 +354,14 @@ async fn figures(
 }
 
 /// What is free on a node.
-fn room(all: &Resources, taken: &Resources) -> Room {
+fn room(all: &Resources, taken: &Resources) -> FreeCapacity {
     let gpus = all.devices.iter().map(|gpu| {
         let taken = taken.devices.iter().filter(|other| other.id == gpu.id);
         gpu.milli
             .saturating_sub(taken.map(|taken| taken.milli).sum())
     });
     let class = all.devices.first().map_or("", |gpu| gpu.class.as_str());
-    Room {
+    FreeCapacity {
         cpu_milli: all.cpu_milli.saturating_sub(taken.cpu_milli),
         memory_bytes: all.memory_bytes.saturating_sub(taken.memory_bytes),
         gpus: gpus.collect(),

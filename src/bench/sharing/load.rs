@@ -17,10 +17,10 @@ use mete_sdk::{Claim, Runner};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
-use super::super::masters::{Fakes, Masters, SOON};
-use super::super::{Figures, Home, decimal};
-use super::leaf::Leaf;
-use super::plain::{Job, Policy, Ran, mean_wait, schedule, summary};
+use super::super::masters::{Fakes, Masters, START_DELAY};
+use super::super::{Figures, ScratchDir, decimal};
+use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
+use super::framework::RoleFramework;
 use crate::args::bench::Sharing;
 use crate::cli::support::client::admin;
 use crate::cli::support::error::Outcome;
@@ -49,7 +49,7 @@ const RACK: u32 = 64;
 const TICK: Duration = Duration::from_millis(10);
 
 /// The benchmark gives up when no job has ended for this long.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Tasks of one size; the size's number is their priority.
 struct Size {
@@ -145,7 +145,7 @@ pub(super) fn claim(number: usize, job: &Job, with_racks: bool) -> Claim {
 /// # Errors
 /// A component failed.
 pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let masters = Masters::start(&home.0, 1).await?;
     make_roles(&masters).await?;
     let (nodes, has): (u32, fn(u32) -> Inventory) = if flags.topology {
@@ -153,7 +153,7 @@ pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     } else {
         (u32::try_from(PARENTS).unwrap_or(0), of_a_parent)
     };
-    let fakes = Fakes::start_with(&masters, nodes, (SOON, FakeTask::default()), has).await?;
+    let fakes = Fakes::start_with(&masters, nodes, (START_DELAY, FakeTask::default()), has).await?;
     let roles = PARENTS * LEAVES;
     let jobs: Vec<Vec<Job>> = (0..roles).map(|role| asked(role, flags.seconds)).collect();
     let before = masters.cpu_seconds();
@@ -255,7 +255,7 @@ async fn play(
     let (tell, mut told) = mpsc::channel(left.max(1));
     let stop = watch::Sender::new(());
     for (role, jobs) in jobs.iter().enumerate() {
-        let leaf = Leaf::new((role, jobs), with_racks, Arc::clone(&began), tell.clone());
+        let leaf = RoleFramework::new((role, jobs), with_racks, Arc::clone(&began), tell.clone());
         let runner = Runner::new(masters.addresses.clone())
             .name(&format!("framework-{role}"))
             .role(&path(role))
@@ -272,7 +272,7 @@ async fn play(
     let mut ran: Vec<Vec<Option<Ran>>> = jobs.iter().map(|jobs| vec![None; jobs.len()]).collect();
     let mut evicted = 0;
     while left > 0 {
-        let Ok(Some(done)) = tokio::time::timeout(PATIENCE, told.recv()).await else {
+        let Ok(Some(done)) = tokio::time::timeout(TIMEOUT, told.recv()).await else {
             break;
         };
         evicted += usize::from(done.ran.is_none());

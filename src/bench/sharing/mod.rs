@@ -4,9 +4,9 @@
 //! By default a synthetic load runs in real time through the real master and the SDK. With
 //! `--trace`, the jobs of a real cluster run in virtual time.
 
-mod leaf;
+mod baseline;
+mod framework;
 mod load;
-mod plain;
 pub mod queue;
 mod swf;
 mod trace;

@@ -11,7 +11,7 @@ use mete_simulator::scenario::play;
 use serde_json::json;
 
 use super::super::{decimal, float, percentile, usage};
-use super::plain::{Job, Policy, Ran, schedule};
+use super::baseline::{Job, Policy, Ran, schedule};
 use super::swf::{self, Trace};
 use super::trace::{Seen, last_end, scenario};
 use crate::cli::support::error::{CliError, Outcome};

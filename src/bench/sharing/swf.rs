@@ -5,14 +5,14 @@ use std::path::Path;
 
 use mete_model::Code;
 
-use super::plain::Job;
+use super::baseline::Job;
 use crate::cli::support::error::{CliError, Outcome};
 
 /// Numbers on a line.
 const COLUMNS: usize = 18;
 
 /// Processors of one job.
-const MOST_PROCESSORS: u64 = 10_000;
+const MAX_PROCESSORS: u64 = 10_000;
 
 /// A trace.
 #[derive(Clone, Debug, Default)]
@@ -78,8 +78,8 @@ pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
             trace.left_out += 1;
             continue;
         };
-        if width > MOST_PROCESSORS {
-            return Err(line.fault(&format!("{width} processors; at most {MOST_PROCESSORS}")));
+        if width > MAX_PROCESSORS {
+            return Err(line.fault(&format!("{width} processors; at most {MAX_PROCESSORS}")));
         }
         trace.cut += usize::from(asked.is_some_and(|asked| asked < ran));
         let next = known.len();

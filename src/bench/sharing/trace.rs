@@ -9,11 +9,11 @@ use std::path::Path;
 
 use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
 use mete_model::{Bytes, Claim, ClaimId, ClaimTerms, Code, MilliCpu, RolePath, Shape, Span, Terms};
-use mete_simulator::scenario::{Deed, Moment, Scenario, Step, Work, play};
+use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 use serde_json::{Value, json};
 
 use super::super::{Figures, decimal};
-use super::plain::{Job, Policy, Ran, Summary, schedule, summary};
+use super::baseline::{Job, Policy, Ran, Summary, schedule, summary};
 use super::swf::{self, Trace};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::machine;
@@ -95,12 +95,12 @@ pub(super) fn scenario(
     until: Span,
     reserve: Option<Span>,
 ) -> Scenario {
-    let mut moments: BTreeMap<u64, Vec<Deed>> = BTreeMap::new();
+    let mut moments: BTreeMap<u64, Vec<ScenarioAction>> = BTreeMap::new();
     let begin = moments.entry(0).or_default();
     for number in 0..processors.div_ceil(NODE) {
         let cpus = NODE.min(processors - number * NODE);
         let inventory = machine::node(MilliCpu(cpus * 1000), Bytes(cpus << 30), Vec::new());
-        begin.push(Deed::Join {
+        begin.push(ScenarioAction::Join {
             node: format!("n{number:03}"),
             inventory: Box::new(inventory),
         });
@@ -113,14 +113,14 @@ pub(super) fn scenario(
         };
         Some((RolePath::new(name).ok()?, Some(Box::new(patch))))
     });
-    begin.push(Deed::Roles {
+    begin.push(ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),
     });
     for (number, job) in trace.jobs.iter().enumerate() {
         let work = work(number, job, &trace.roles[job.role], reserve);
         let deeds = moments.entry(job.at).or_default();
-        deeds.extend(work.map(|work| Deed::Claim(Box::new(work))));
+        deeds.extend(work.map(|work| ScenarioAction::Claim(Box::new(work))));
     }
     let moments = moments.into_iter().map(|(at, deeds)| Moment {
         at: Span(at),
@@ -163,13 +163,13 @@ fn work(number: usize, job: &Job, role: &str, reserve: Option<Span>) -> Option<W
 
 /// What was seen of each job.
 pub(super) struct Seen {
-    jobs: Vec<Fate>,
+    jobs: Vec<JobRecord>,
     /// Preempted jobs, by ticket.
     evicted: BTreeSet<(TicketId, ClaimId)>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Fate {
+struct JobRecord {
     started: Option<u64>,
     ended: u64,
     /// Tasks that ended, and those of them that were taken back.
@@ -179,12 +179,12 @@ struct Fate {
 impl Seen {
     pub(super) fn new(jobs: usize) -> Self {
         Self {
-            jobs: vec![Fate::default(); jobs],
+            jobs: vec![JobRecord::default(); jobs],
             evicted: BTreeSet::new(),
         }
     }
 
-    fn fate(&mut self, claim: &ClaimId) -> Option<&mut Fate> {
+    fn fate(&mut self, claim: &ClaimId) -> Option<&mut JobRecord> {
         let number = claim.as_str().strip_prefix("job-")?.parse::<usize>().ok()?;
         self.jobs.get_mut(number)
     }

@@ -18,9 +18,9 @@ use serde_json::json;
 use tokio::process::Command;
 
 use super::lending::{
-    GRACE, Parts, cancel, ends, expect, numbers, open_ticket, own, parts, until_used,
+    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, until_used,
 };
-use super::{CALL, say, until};
+use super::{CALL_TIMEOUT, say, until};
 use crate::cli::support::client::Cluster;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
@@ -29,13 +29,13 @@ use crate::daemon::{bind, leftovers, stop_signal};
 use crate::plane::containers::{self, Containers, IMAGE};
 use crate::plane::control::ControlPlane;
 use crate::plane::programs::Programs;
-use crate::plane::{Home, own_address};
+use crate::plane::{ScratchDir, own_address};
 
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
 /// Timeout for the whole demo.
-const LONGEST: Duration = Duration::from_secs(300);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time allowed beyond the grace period for a pod to stop and the next task to start.
 const HEADROOM: Duration = Duration::from_secs(20);
@@ -55,7 +55,7 @@ pub async fn run(nodes: u32) -> Outcome {
     }
     say("Starting a Kubernetes control plane, a container runtime and a mete cluster.")?;
     let began = Instant::now();
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let mut plane = ControlPlane::start(programs, &home.path().join("plane")).await?;
     let containers = Containers::start(&home.path().join("containers"), NETWORK).await?;
     let settings = Settings {
@@ -70,19 +70,19 @@ pub async fn run(nodes: u32) -> Outcome {
     let extender = extender.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     plane.schedule(&extender.to_string())?;
     let config = config(&cluster.address, &plane.kubeconfig());
-    let asking = cluster.client(CALL);
+    let asking = cluster.client(CALL_TIMEOUT);
     let story = async {
         let ready = ["wait", "--for=condition=Ready", "--timeout=5s", "node/n1"];
         plane
             .until("the agents to register as Kubernetes nodes", &ready)
             .await?;
         say(&format!("  ready in {:.1}s", began.elapsed().as_secs_f64()))?;
-        tell(&asking, &cluster.address, &plane).await
+        narrate(&asking, &cluster.address, &plane).await
     };
     let framework = mete_kubernetes::run(config, listener, || (), std::future::pending());
     let told = tokio::select! {
-        told = tokio::time::timeout(LONGEST, Box::pin(story)) => told.unwrap_or_else(|_late| {
-            let sentence = format!("the demo did not finish within {}s", LONGEST.as_secs());
+        told = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(story)) => told.unwrap_or_else(|_late| {
+            let sentence = format!("the demo did not finish within {}s", DEMO_TIMEOUT.as_secs());
             Err(CliError::new(Code::TimedOut, sentence))
         }),
         ended = Box::pin(framework) => Err(match ended {
@@ -142,7 +142,7 @@ async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
 }
 
 /// Creates a Deployment whose pods each request one slot.
-async fn deploy(plane: &ControlPlane, parts: Parts, count: u32) -> Outcome {
+async fn deploy(plane: &ControlPlane, parts: Slots, count: u32) -> Outcome {
     let asks = json!({ "cpu": format!("{}m", parts.milli), "memory": "16Mi" });
     let labels = json!({ "app": "web" });
     let container = json!({
@@ -163,7 +163,7 @@ async fn deploy(plane: &ControlPlane, parts: Parts, count: u32) -> Outcome {
     plane.apply(&deployment).await
 }
 
-async fn submit(cluster: &Cluster, parts: Parts, count: u32) -> Outcome<String> {
+async fn submit(cluster: &Cluster, parts: Slots, count: u32) -> Outcome<String> {
     let spec = JobSpec {
         name: "render".to_owned(),
         command: ["sleep", "600"].map(str::to_owned).to_vec(),
@@ -198,15 +198,15 @@ async fn waiting(plane: &ControlPlane) -> Outcome<Option<String>> {
     Ok(names.next().map(str::to_owned))
 }
 
-async fn tell(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome {
+async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome {
     // Pods start more slowly than processes, so use half as many at twice the size.
     let all = parts(cluster).await?;
-    let parts = Parts {
+    let parts = Slots {
         all: all.all / 2,
         owned: all.all / 4,
         milli: all.milli.saturating_mul(2),
     };
-    let Parts { all, owned, .. } = parts;
+    let Slots { all, owned, .. } = parts;
     kubectl(plane, &["get", "nodes"]).await?;
 
     say("\nPods and batch jobs are each guaranteed half of the cluster. Unused capacity is lent.")?;

@@ -20,17 +20,17 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch;
 
 /// The smallest node is divided into this many equal slots, whatever its size.
-const PARTS: u64 = 10;
+const SLOTS_PER_NODE: u64 = 10;
 
 /// Grace period of a preempted task.
 pub(super) const GRACE: Span = Span::seconds(2);
 
 /// How long usage must stay unchanged once each role has its guarantee.
-const STILL: Duration = Duration::from_millis(1_500);
+const SETTLE_TIME: Duration = Duration::from_millis(1_500);
 
 /// The cluster's CPUs, divided into equal slots of one task each.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Parts {
+pub(super) struct Slots {
     /// Number of slots in the cluster.
     pub(super) all: u32,
     /// Number of slots guaranteed to each role.
@@ -43,9 +43,9 @@ pub(super) struct Parts {
 ///
 /// # Errors
 /// A call or a check failed.
-pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
+pub(super) async fn narrate(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     let parts = parts(cluster).await?;
-    let Parts { all, owned, .. } = parts;
+    let Slots { all, owned, .. } = parts;
     say("\nBatch and service are each guaranteed half of the cluster. Unused capacity is lent.")?;
     pool.remove("web");
     until_used(cluster, "service", 0).await?;
@@ -87,7 +87,7 @@ pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
 
     want(pool, parts, owned.saturating_add(3))?;
     until_used(cluster, "service", parts.of(owned)).await?;
-    tokio::time::sleep(STILL).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     for role in ["batch", "service"] {
         let used = numbers(cluster, role).await?.used;
         expect(
@@ -106,25 +106,25 @@ pub(super) async fn tell(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
     until_used(cluster, "batch", 0).await
 }
 
-impl Parts {
+impl Slots {
     pub(super) fn of(self, count: u32) -> u64 {
         self.milli.saturating_mul(count.into())
     }
 }
 
-pub(super) async fn parts(cluster: &Cluster) -> Outcome<Parts> {
+pub(super) async fn parts(cluster: &Cluster) -> Outcome<Slots> {
     let (_, nodes) = cluster.list(Kind::Node, Filter::default()).await?;
     let totals = nodes.into_iter().filter_map(|object| match object.object {
         Some(Row::Node(node)) => node.total.map(|total| total.cpu_milli),
         _ => None,
     });
     let totals: Vec<u64> = totals.collect();
-    let milli = totals.iter().min().copied().unwrap_or(0) / PARTS;
+    let milli = totals.iter().min().copied().unwrap_or(0) / SLOTS_PER_NODE;
     let all: u64 = totals.iter().filter_map(|it| it.checked_div(milli)).sum();
     expect(all > 0, "the cluster has CPUs")?;
     let all = u32::try_from(all).unwrap_or(u32::MAX);
     let owned = all / 2;
-    Ok(Parts { all, owned, milli })
+    Ok(Slots { all, owned, milli })
 }
 
 pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
@@ -148,14 +148,14 @@ pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
     call.await.map(drop)
 }
 
-fn want(pool: &PoolHandle, parts: Parts, count: u32) -> Outcome {
+fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {
     let task = TaskSpec::command("web", ["sleep", "600"]);
     let wanted = Wanted::new(count, Claim::cpu_milli(parts.milli), task);
     pool.set("web", wanted)
         .map_err(|error| batch::from_sdk(&error))
 }
 
-async fn submit(cluster: &Cluster, parts: Parts) -> Outcome<String> {
+async fn submit(cluster: &Cluster, parts: Slots) -> Outcome<String> {
     let spec = JobSpec {
         name: "simulate".to_owned(),
         command: ["sleep", "600"].map(str::to_owned).to_vec(),

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{AmountsPatch, Kind};
 use mete_model::{ClaimId, RolePath, Span};
-use mete_simulator::scenario::{Deed, Moment, Scenario};
+use mete_simulator::scenario::{Moment, Scenario, ScenarioAction};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::wanted::{self, Wanted};
-use super::{node, work};
+use super::expectations::{self, Expectation};
+use super::{claims, node};
 use crate::args::values::{self, QuotaValue};
 use crate::cli::quota::change::{Change, RoleChange, Setting};
 use crate::cli::support::text_file::{Mistakes, plain};
@@ -22,10 +22,10 @@ use crate::cli::support::text_file::{Mistakes, plain};
 const SCHEMA: &str = "mete.scenario/v1";
 
 /// The maximum length of a scenario.
-const LONGEST: Span = Span::days(7);
+const MAX_DURATION: Span = Span::days(7);
 
 /// How long a scenario runs after its last step if `until` is not set.
-const USUAL_REST: Span = Span::minutes(2);
+const DEFAULT_SETTLE_TIME: Span = Span::minutes(2);
 
 /// Keys of the top level and of a `[[then]]` step.
 const MOMENT: [&str; 16] = [
@@ -63,7 +63,7 @@ pub(super) struct File {
     /// The cluster and its history.
     pub scenario: Scenario,
     /// What must hold after each moment.
-    pub wanted: Vec<Vec<Wanted>>,
+    pub wanted: Vec<Vec<Expectation>>,
 }
 
 /// Reads a file.
@@ -165,7 +165,7 @@ impl Reader<'_> {
                 until
             }
             Some((_, until)) => until,
-            None => Span(last.0.saturating_add(USUAL_REST.0)),
+            None => Span(last.0.saturating_add(DEFAULT_SETTLE_TIME.0)),
         };
         self.file.scenario.until = until;
     }
@@ -196,7 +196,7 @@ impl Reader<'_> {
 
     fn moment(&mut self, table: &DeTable<'_>, is_first: bool) {
         let mut at = Span::ZERO;
-        let mut deeds = Deeds::default();
+        let mut deeds = StepActions::default();
         let mut wanted = Vec::new();
         let mut has_time = is_first;
         // Nodes and roles first, since a claim may precede the role that it names.
@@ -220,20 +220,24 @@ impl Reader<'_> {
                     reader.in_time(at)?;
                 }
                 ("root", _) => root(value, &mut deeds.roles)?,
-                ("claims", _) => work::read_all(reader, value, &mut deeds.claims)?,
+                ("claims", _) => claims::read_all(reader, value, &mut deeds.claims)?,
                 ("finish", _) => reader.finish(value, &mut deeds.others)?,
                 ("withdraw", _) => {
                     let claims = reader.known_claims(value)?;
-                    deeds.others.extend(claims.into_iter().map(Deed::Withdraw));
+                    deeds
+                        .others
+                        .extend(claims.into_iter().map(ScenarioAction::Withdraw));
                 }
                 ("stop", _) => {
                     let claims = reader.known_claims(value)?;
-                    deeds.others.extend(claims.into_iter().map(Deed::Stop));
+                    deeds
+                        .others
+                        .extend(claims.into_iter().map(ScenarioAction::Stop));
                 }
-                ("lose", _) => deeds.befalls(reader.known_nodes(value)?, Deed::Lose),
-                ("return", _) => deeds.befalls(reader.known_nodes(value)?, Deed::Return),
-                ("remove", _) => deeds.befalls(reader.known_nodes(value)?, Deed::Remove),
-                ("expect", _) => wanted::read_all(reader, value, &mut wanted)?,
+                ("lose", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Lose),
+                ("return", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Return),
+                ("remove", _) => deeds.befalls(reader.known_nodes(value)?, ScenarioAction::Remove),
+                ("expect", _) => expectations::read_all(reader, value, &mut wanted)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -324,12 +328,12 @@ impl Reader<'_> {
         (!removed).then_some(role)
     }
 
-    fn finish(&mut self, value: &Value<'_>, deeds: &mut Vec<Deed>) -> Result<(), String> {
+    fn finish(&mut self, value: &Value<'_>, deeds: &mut Vec<ScenarioAction>) -> Result<(), String> {
         let table = named(value, "finish")?;
         for (name, value) in in_order(table) {
             let claim = self.known_claim(name)?;
             let tasks = values::some(&plain(value.get_ref())?)?;
-            deeds.push(Deed::Finish(claim, tasks));
+            deeds.push(ScenarioAction::Finish(claim, tasks));
         }
         Ok(())
     }
@@ -392,25 +396,25 @@ impl Reader<'_> {
 
 /// What a moment does, by kind.
 #[derive(Debug, Default)]
-struct Deeds {
-    nodes: Vec<Deed>,
+struct StepActions {
+    nodes: Vec<ScenarioAction>,
     roles: Change,
-    others: Vec<Deed>,
-    claims: Vec<Deed>,
+    others: Vec<ScenarioAction>,
+    claims: Vec<ScenarioAction>,
 }
 
-impl Deeds {
-    fn befalls(&mut self, nodes: Vec<String>, what: fn(String) -> Deed) {
+impl StepActions {
+    fn befalls(&mut self, nodes: Vec<String>, what: fn(String) -> ScenarioAction) {
         self.others.extend(nodes.into_iter().map(what));
     }
 
     /// Nodes come first, since guarantees depend on their capacity. Claims come last, so that they
     /// see the step's other changes.
-    fn in_order(self) -> Vec<Deed> {
+    fn in_order(self) -> Vec<ScenarioAction> {
         let mut deeds = self.nodes;
         if self.roles != Change::default() {
             let (roles, root, extras) = self.roles.into_parts(&BTreeMap::new());
-            deeds.push(Deed::RolesWithExtras {
+            deeds.push(ScenarioAction::RolesWithExtras {
                 roles,
                 root,
                 extras,
@@ -515,8 +519,8 @@ pub(super) fn time(value: &Value<'_>) -> Result<Span, String> {
     let span: Span = plain(value.get_ref())?
         .parse()
         .map_err(|bad| format!("{bad}"))?;
-    if span > LONGEST {
-        return Err(format!("{span} exceeds the maximum of {LONGEST}"));
+    if span > MAX_DURATION {
+        return Err(format!("{span} exceeds the maximum of {MAX_DURATION}"));
     }
     Ok(span)
 }

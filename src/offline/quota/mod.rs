@@ -1,18 +1,18 @@
 //! `mete quota simulate`: runs a quota scenario on a simulated cluster, prints each step and checks
 //! the file's expectations.
 
+mod claims;
+mod expectations;
 mod file;
 mod node;
-mod shown;
-mod wanted;
-mod work;
+mod render;
 
 use std::path::Path;
 
 use mete_model::Code;
 use mete_model::quota::Charge;
 use mete_proto::convert::write_tree_change;
-use mete_simulator::scenario::{Deed, Scenario, Step, play};
+use mete_simulator::scenario::{Scenario, ScenarioAction, Step, play};
 
 use crate::cli::quota::change::Change;
 use crate::cli::quota::warnings;
@@ -32,14 +32,17 @@ pub fn simulate(path: &Path, style: &Style) -> Outcome {
     let mut unmet = Vec::new();
     let played = play(&file.scenario, |step| {
         let wanted = step.moment.and_then(|moment| file.wanted.get(moment));
-        unmet.extend(wanted::unmet(wanted.map_or(&[], Vec::as_slice), &step));
+        unmet.extend(expectations::unmet(
+            wanted.map_or(&[], Vec::as_slice),
+            &step,
+        ));
         steps.push(step);
     });
     played.map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
     if matches!(style.format, Format::Table | Format::Wide) && !file.about.is_empty() {
         out(&format!("{}\n\n", file.about.trim()))?;
     }
-    shown::print(&steps, suspect_amounts(&file.scenario), style)?;
+    render::print(&steps, suspect_amounts(&file.scenario), style)?;
     check(&shown, unmet)
 }
 
@@ -64,10 +67,10 @@ pub fn roles(path: &Path) -> Outcome<Change> {
 fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
     let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
     for deed in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
-        if let Deed::Join { inventory, .. } = deed {
+        if let ScenarioAction::Join { inventory, .. } = deed {
             let total = Charge::of(&inventory.total);
             known.extend(total.iter().map(|(kind, _)| kind.to_string()));
-        } else if let Deed::RolesWithExtras {
+        } else if let ScenarioAction::RolesWithExtras {
             roles,
             root,
             extras,

@@ -6,7 +6,7 @@ use mete_model::constraints::{TAINT, Toleration};
 use mete_model::cpu_set::LARGEST_CPU;
 use mete_model::device::{ClassPath, Device, DeviceId, DeviceShare, WHOLE};
 use mete_model::{CpuSet, Inventory, Resources};
-use mete_simulator::scenario::Deed;
+use mete_simulator::scenario::ScenarioAction;
 use mete_state::limits::{DEVICES_OF_AN_AGENT, LABEL_BYTES};
 use toml::de::DeTable;
 
@@ -15,7 +15,7 @@ use crate::args::values::{self, DeviceCount};
 use crate::cli::support::text_file::plain;
 
 /// Nodes of one name.
-const MOST: u32 = 10_000;
+const MAX_NODES_PER_GROUP: u32 = 10_000;
 
 /// Nodes of one scenario.
 const MAX_NODES: u64 = 100_000;
@@ -75,7 +75,7 @@ struct Node {
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    deeds: &mut Vec<Deed>,
+    deeds: &mut Vec<ScenarioAction>,
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "nodes")?) {
         let Some(table) = value.get_ref().as_table() else {
@@ -99,7 +99,7 @@ pub(super) fn read_all(
             reader.say(value, fault);
             continue;
         }
-        deeds.extend(names.into_iter().map(|name| Deed::Join {
+        deeds.extend(names.into_iter().map(|name| ScenarioAction::Join {
             inventory: Box::new(node.inventory(&name)),
             node: name,
         }));
@@ -114,8 +114,10 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>) -> Node {
         match key {
             "count" => {
                 let count = values::some(&text()?)?;
-                if count > MOST {
-                    return Err(format!("{count} nodes exceed the limit of {MOST}"));
+                if count > MAX_NODES_PER_GROUP {
+                    return Err(format!(
+                        "{count} nodes exceed the limit of {MAX_NODES_PER_GROUP}"
+                    ));
                 }
                 node.count = Some(count);
             }

@@ -15,18 +15,18 @@ use mete_model::{Inventory, NodeKey, Resources, Span, Status, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_state::command::{AdmitAgent, HeldRun};
 
-use crate::agenda::{MILLISECOND, SECOND, Time};
+use crate::event_queue::{MILLISECOND, SECOND, Time};
 use crate::masters::node_of;
-use crate::network::Place;
-use crate::random::Dice;
+use crate::network::Endpoint;
+use crate::random::Rng;
 use crate::streams::{Down, Up};
 use crate::variant::Variant;
-use crate::world::{Happening, World};
+use crate::world::{SimEvent, World};
 
 /// Interval between an idle agent's loop iterations.
 const TICK: Time = 500 * MILLISECOND;
 /// The agent drops a stream on which the master has been silent for this long.
-const SILENCE: Time = 4 * SECOND;
+const HEARTBEAT_TIMEOUT: Time = 4 * SECOND;
 
 /// A machine and its current agent process.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct AgentProcess {
     pub(crate) name: String,
     pub(crate) key: NodeKey,
     pub(crate) inventory: Inventory,
-    dice: Dice,
+    rng: Rng,
     /// The process's generation, incremented at each start.
     pub(crate) life: u64,
     pub(crate) boot: u64,
@@ -43,7 +43,7 @@ pub(crate) struct AgentProcess {
     paused_until: Time,
     /// How wrong its wall clock is, in milliseconds.
     pub(crate) clock_error: i64,
-    held_back: Vec<Heard>,
+    held_back: Vec<AgentInput>,
     /// On the disk.
     records: BTreeMap<RunKey, RecordedRun>,
     /// On the machine.
@@ -61,7 +61,7 @@ pub(crate) struct AgentProcess {
 
 /// An input to an agent's loop.
 #[derive(Clone, Debug)]
-pub(crate) enum Heard {
+pub(crate) enum AgentInput {
     Message(u64, Box<Message>),
     Ended(u64),
     Core(Box<Event>),
@@ -92,13 +92,13 @@ pub(crate) enum HostStep {
 
 impl World {
     pub(crate) fn add_agent(&mut self, agent: usize) {
-        let mut dice = self.dice.fork(&format!("agent {agent}"));
-        let cores = dice.between(2, 6);
+        let mut rng = self.rng.fork(&format!("agent {agent}"));
+        let cores = rng.between(2, 6);
         let process = AgentProcess {
             name: format!("node-{agent}"),
-            key: NodeKey(uuid::Uuid::from_u64_pair(dice.next(), 1)),
+            key: NodeKey(uuid::Uuid::from_u64_pair(rng.next(), 1)),
             inventory: inventory(0, cores, agent),
-            dice,
+            rng,
             life: 0,
             boot: 1,
             rebooted: false,
@@ -119,7 +119,7 @@ impl World {
         };
         self.agents.push(process);
         self.agenda
-            .after(10 * MILLISECOND, Happening::AgentStarts { agent });
+            .after(10 * MILLISECOND, SimEvent::AgentStarts { agent });
     }
 
     pub(crate) fn start_agent(&mut self, agent: usize) {
@@ -153,8 +153,8 @@ impl World {
         process.paused_until = 0;
         process.stream = None;
         process.failures = 0;
-        process.try_again = now + process.dice.below(100) * MILLISECOND;
-        let phase = process.dice.below(TICK);
+        process.try_again = now + process.rng.below(100) * MILLISECOND;
+        let phase = process.rng.below(TICK);
         self.say(|| format!("agent {agent} starts, generation {life}"));
         self.carry_out_actions(agent, actions);
         // The boot counts as seen once what it ended is on the disk.
@@ -162,7 +162,7 @@ impl World {
             process.rebooted = false;
         }
         self.agenda
-            .after(phase, Happening::AgentTick { agent, life });
+            .after(phase, SimEvent::AgentTick { agent, life });
     }
 
     /// The agent's process dies; its machine and what runs there go on.
@@ -194,7 +194,7 @@ impl World {
         let recorded: Vec<RunKey> = process.records.keys().cloned().collect();
         if wiped {
             process.records.clear();
-            process.key = NodeKey(uuid::Uuid::from_u64_pair(process.dice.next(), 1));
+            process.key = NodeKey(uuid::Uuid::from_u64_pair(process.rng.next(), 1));
         }
         self.say(|| format!("machine {agent} loses its power, wiped: {wiped}"));
         for key in lost.into_iter().chain(recorded) {
@@ -209,7 +209,7 @@ impl World {
         if let Some(process) = self.agents.get_mut(agent) {
             process.paused_until = process.paused_until.max(until);
             let life = process.life;
-            self.agenda.at(until, Happening::AgentWakes { agent, life });
+            self.agenda.at(until, SimEvent::AgentWakes { agent, life });
         }
     }
 
@@ -234,8 +234,7 @@ impl World {
         if !self.is_agent_life(agent, life) {
             return;
         }
-        self.agenda
-            .after(TICK, Happening::AgentTick { agent, life });
+        self.agenda.after(TICK, SimEvent::AgentTick { agent, life });
         let now = self.now();
         let Some(process) = self.agents.get_mut(agent) else {
             return;
@@ -255,7 +254,7 @@ impl World {
             return;
         };
         if let Some(stream) = process.stream {
-            if now.saturating_sub(process.heard) > SILENCE {
+            if now.saturating_sub(process.heard) > HEARTBEAT_TIMEOUT {
                 self.hang_up(stream);
                 let life = self.agents.get(agent).map_or(0, |process| process.life);
                 self.agent_lost_stream(agent, life, stream);
@@ -273,7 +272,7 @@ impl World {
         let target = process
             .redirect
             .take()
-            .or_else(|| process.dice.pick(&masters));
+            .or_else(|| process.rng.pick(&masters));
         let (Some(target), Some(core)) = (target, &process.core) else {
             return;
         };
@@ -292,7 +291,7 @@ impl World {
         };
         let life = process.life;
         process.heard = now;
-        let place = Place::Agent(agent);
+        let place = Endpoint::Agent(agent);
         let stream = self.open_stream(place, life, target, Up::Hello(Box::new(hello)));
         if let Some(process) = self.agents.get_mut(agent) {
             process.stream = Some(stream);
@@ -300,18 +299,20 @@ impl World {
     }
 
     pub(crate) fn agent_lost_stream(&mut self, agent: usize, life: u64, stream: u64) {
-        self.agent_hears(agent, life, Heard::Ended(stream));
+        self.agent_hears(agent, life, AgentInput::Ended(stream));
     }
 
     pub(crate) fn agent_receives(&mut self, agent: usize, life: u64, stream: u64, what: Down) {
         match what {
-            Down::Agent(message) => self.agent_hears(agent, life, Heard::Message(stream, message)),
-            Down::End => self.agent_hears(agent, life, Heard::Ended(stream)),
+            Down::Agent(message) => {
+                self.agent_hears(agent, life, AgentInput::Message(stream, message))
+            }
+            Down::End => self.agent_hears(agent, life, AgentInput::Ended(stream)),
             Down::Framework(_) | Down::Subscribed(_) => {}
         }
     }
 
-    pub(crate) fn agent_hears(&mut self, agent: usize, life: u64, heard: Heard) {
+    pub(crate) fn agent_hears(&mut self, agent: usize, life: u64, heard: AgentInput) {
         if !self.is_agent_life(agent, life) {
             return;
         }
@@ -324,16 +325,16 @@ impl World {
             return;
         }
         match heard {
-            Heard::Core(event) => self.step_agent(agent, *event),
-            Heard::Ended(stream) if process.stream == Some(stream) => {
+            AgentInput::Core(event) => self.step_agent(agent, *event),
+            AgentInput::Ended(stream) if process.stream == Some(stream) => {
                 process.stream = None;
                 process.failures = (process.failures + 1).min(5);
                 let bound = 100 << process.failures;
-                let wait = process.dice.between(50, bound) * MILLISECOND;
+                let wait = process.rng.between(50, bound) * MILLISECOND;
                 process.try_again = now + if process.redirect.is_some() { 0 } else { wait };
                 self.step_agent(agent, Event::LinkLost);
             }
-            Heard::Message(stream, message) if process.stream == Some(stream) => {
+            AgentInput::Message(stream, message) if process.stream == Some(stream) => {
                 process.heard = now;
                 if let Message::Redirect(redirect) = message.as_ref() {
                     process.redirect = node_of(&redirect.leader_address);
@@ -345,7 +346,7 @@ impl World {
                 }
             }
             // Of a stream that was given up.
-            Heard::Ended(_) | Heard::Message(..) => {}
+            AgentInput::Ended(_) | AgentInput::Message(..) => {}
         }
     }
 
@@ -400,8 +401,8 @@ impl World {
         }
         if dies.is_some() {
             self.crash_agent(agent);
-            let delay = self.dice.between(10, 1_500) * MILLISECOND;
-            self.agenda.after(delay, Happening::AgentStarts { agent });
+            let delay = self.rng.between(10, 1_500) * MILLISECOND;
+            self.agenda.after(delay, SimEvent::AgentStarts { agent });
         }
     }
 
@@ -441,9 +442,9 @@ impl World {
                     run: status.run.clone(),
                 };
                 let sequence = status.sequence;
-                let heard = Heard::Core(Box::new(Event::Forget { key, sequence }));
+                let heard = AgentInput::Core(Box::new(Event::Forget { key, sequence }));
                 self.agenda
-                    .after(1, Happening::AgentHears { agent, life, heard });
+                    .after(1, SimEvent::AgentHears { agent, life, heard });
             }
         }
         if let Some(stream) = stream {
@@ -459,9 +460,9 @@ impl World {
             return;
         };
         let key = start.key.clone();
-        let slow = process.dice.chance(100);
+        let slow = process.rng.chance(100);
         let most = if slow { 1_800 } else { 120 };
-        let delay = process.dice.between(5, most) * MILLISECOND;
+        let delay = process.rng.between(5, most) * MILLISECOND;
         let state = ProcessState::Preparing;
         let run = Process {
             start,
@@ -476,7 +477,7 @@ impl World {
         let boot = self.agents.get(agent).map_or(0, |process| process.boot);
         let step = HostStep::Starts(key);
         self.agenda
-            .after(delay, Happening::Host { agent, boot, step });
+            .after(delay, SimEvent::Host { agent, boot, step });
     }
 
     fn stop_run(&mut self, agent: usize, key: &RunKey, grace: Span) {
@@ -485,7 +486,7 @@ impl World {
         };
         let boot = process.boot;
         let longest = grace.0.min(2_000);
-        let delay = process.dice.between(1, longest.max(1)) * MILLISECOND;
+        let delay = process.rng.between(1, longest.max(1)) * MILLISECOND;
         let Some(run) = process.processes.get_mut(key) else {
             return;
         };
@@ -494,7 +495,7 @@ impl World {
         end.stop_asked = true;
         let step = HostStep::Ends(key.clone(), end);
         self.agenda
-            .after(delay, Happening::Host { agent, boot, step });
+            .after(delay, SimEvent::Host { agent, boot, step });
     }
 
     /// Reports what happened to a run while the agent was down.
@@ -515,9 +516,9 @@ impl World {
             Some(ProcessState::Held) => Event::Prepared(key),
             Some(ProcessState::Preparing) | None => return,
         };
-        let heard = Heard::Core(Box::new(event));
+        let heard = AgentInput::Core(Box::new(event));
         self.agenda
-            .after(MILLISECOND, Happening::AgentHears { agent, life, heard });
+            .after(MILLISECOND, SimEvent::AgentHears { agent, life, heard });
     }
 
     /// A run begins or ends on its machine, whether or not an agent watches.
@@ -534,7 +535,7 @@ impl World {
                 };
                 if run.state == ProcessState::Preparing && run.start.held {
                     run.state = ProcessState::Held;
-                    let heard = Heard::Core(Box::new(Event::Prepared(key)));
+                    let heard = AgentInput::Core(Box::new(Event::Prepared(key)));
                     return self.agent_hears(agent, life, heard);
                 }
                 if !matches!(run.state, ProcessState::Preparing | ProcessState::Held) {
@@ -548,7 +549,7 @@ impl World {
                     let step = HostStep::Ends(key.clone(), end);
                     self.agenda.after(
                         spec.run.0 * MILLISECOND,
-                        Happening::Host { agent, boot, step },
+                        SimEvent::Host { agent, boot, step },
                     );
                 }
                 Event::Started { key, at: wall }
@@ -566,7 +567,7 @@ impl World {
                 Event::Ended { key, end }
             }
         };
-        let heard = Heard::Core(Box::new(event));
+        let heard = AgentInput::Core(Box::new(event));
         self.agent_hears(agent, life, heard);
     }
 
@@ -594,7 +595,7 @@ impl World {
             return;
         };
         // Others than before, as when part of a machine is taken away.
-        let first = process.dice.below(4);
+        let first = process.rng.below(4);
         let mut next = inventory(first, cores, agent);
         next.topology_epoch = process.inventory.topology_epoch + 1;
         next.boot_id.clone_from(&process.inventory.boot_id);
@@ -603,7 +604,7 @@ impl World {
         self.checkers.status.machine_changed(agent);
         self.say(|| format!("machine {agent} has {cores} cores now"));
         let event = Event::Inventory(Box::new(next));
-        self.agent_hears(agent, life, Heard::Core(Box::new(event)));
+        self.agent_hears(agent, life, AgentInput::Core(Box::new(event)));
     }
 }
 

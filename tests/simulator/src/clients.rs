@@ -13,13 +13,13 @@ use mete_model::{ClaimId, Code, FrameworkId, RolePath, RunId, Shape, TaskPhase};
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{Caller, StoreVerdict, Verdict};
 
-use crate::agenda::{MILLISECOND, SECOND, Time};
-use crate::checker::linear::{Kind, Outcome};
-use crate::network::Place;
-use crate::random::Dice;
+use crate::checker::linearizability::{Kind, Outcome};
+use crate::event_queue::{MILLISECOND, SECOND, Time};
+use crate::network::Endpoint;
+use crate::random::Rng;
 use crate::streams::Up;
 use crate::variant::Variant;
-use crate::world::{Answer, Happening, World};
+use crate::world::{Answer, SimEvent, World};
 
 /// The keys that frameworks write and read.
 pub(crate) const KEYS: [&str; 3] = ["x", "y", "z"];
@@ -29,7 +29,7 @@ const WINDOW: usize = 8;
 /// A call without an answer is sent again after a time between these, in milliseconds.
 const ANSWER_WITHIN: (u64, u64) = (150, 1_500);
 /// A stream on which nothing was heard for so long is dead.
-const SILENCE: Time = 4 * SECOND;
+const HEARTBEAT_TIMEOUT: Time = 4 * SECOND;
 
 /// One process of a framework.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct Client {
     pub(crate) incarnation: u64,
     /// False once it was fenced or has crashed.
     pub(crate) alive: bool,
-    pub(super) dice: Dice,
+    pub(super) rng: Rng,
     pub(super) stream: Option<u64>,
     /// The snapshot is complete.
     pub(crate) ready: bool,
@@ -142,14 +142,14 @@ impl World {
     /// Another process of the framework begins; those before it may go on.
     pub(crate) fn start_client(&mut self, framework: usize) -> usize {
         let client = self.clients.len();
-        let dice = self.dice.fork(&format!("client {client}"));
+        let rng = self.rng.fork(&format!("client {client}"));
         let now = self.now();
         self.clients.push(Client {
             framework,
             id: None,
             incarnation: 0,
             alive: true,
-            dice,
+            rng,
             stream: None,
             ready: false,
             heard: 0,
@@ -174,7 +174,7 @@ impl World {
         });
         self.say(|| format!("client {client} of framework {framework} begins"));
         self.agenda
-            .after(200 * MILLISECOND, Happening::ClientTick { client });
+            .after(200 * MILLISECOND, SimEvent::ClientTick { client });
         client
     }
 
@@ -232,8 +232,8 @@ impl World {
         let Some(process) = self.clients.get_mut(client).filter(|it| it.alive) else {
             return;
         };
-        let wait = process.dice.between(10, 90) * MILLISECOND;
-        self.agenda.after(wait, Happening::ClientTick { client });
+        let wait = process.rng.between(10, 90) * MILLISECOND;
+        self.agenda.after(wait, SimEvent::ClientTick { client });
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -242,7 +242,7 @@ impl World {
         }
         match process.stream {
             None => self.subscribe(client),
-            Some(stream) if now.saturating_sub(process.heard) > SILENCE => {
+            Some(stream) if now.saturating_sub(process.heard) > HEARTBEAT_TIMEOUT => {
                 self.hang_up(stream);
                 self.client_lost_stream(client, stream);
             }
@@ -265,7 +265,7 @@ impl World {
         if now < process.try_again {
             return;
         }
-        let target = process.target.or_else(|| process.dice.pick(&masters));
+        let target = process.target.or_else(|| process.rng.pick(&masters));
         let Some(target) = target else { return };
         let request = SubscribeRequest {
             principal: "local".to_owned(),
@@ -281,7 +281,7 @@ impl World {
         process.heard = now;
         process.ready = false;
         let first = Up::Subscribe(Box::new(request));
-        let stream = self.open_stream(Place::Client(client), 0, target, first);
+        let stream = self.open_stream(Endpoint::Client(client), 0, target, first);
         if let Some(process) = self.clients.get_mut(client) {
             process.stream = Some(stream);
         }
@@ -298,7 +298,7 @@ impl World {
         process.stream = None;
         process.ready = false;
         process.target = None;
-        process.try_again = now + process.dice.between(50, 800) * MILLISECOND;
+        process.try_again = now + process.rng.between(50, 800) * MILLISECOND;
     }
 
     /// Begins a call.
@@ -354,14 +354,14 @@ impl World {
             }
             open.tries += 1;
             let (least, most) = ANSWER_WITHIN;
-            open.due = now + process.dice.between(least, most) * MILLISECOND;
-            if open.tries > 1 && process.dice.chance(500) {
+            open.due = now + process.rng.between(least, most) * MILLISECOND;
+            if open.tries > 1 && process.rng.chance(500) {
                 process.target = None;
             }
             // A read may be tried with anybody: whoever does not lead has to say so.
-            let astray = matches!(open.action, FrameworkAction::Read) && process.dice.chance(200);
+            let astray = matches!(open.action, FrameworkAction::Read) && process.rng.chance(200);
             let target = process.target.filter(|_| !astray);
-            let target = target.or_else(|| process.dice.pick(&masters));
+            let target = target.or_else(|| process.rng.pick(&masters));
             let caller = Caller {
                 framework: id,
                 incarnation: process.incarnation,
@@ -372,7 +372,7 @@ impl World {
             requests.extend(target.map(|to| (*key, to, Request::Framework { caller, action })));
         }
         for (key, to, request) in requests {
-            let call = self.send_call(Place::Client(client), to, request);
+            let call = self.send_call(Endpoint::Client(client), to, request);
             self.say(|| format!("client {client} sends {call} (its {key}) to master {to}"));
             if let Some(process) = self.clients.get_mut(client) {
                 process.by_call.insert(call, key);
@@ -410,7 +410,7 @@ impl World {
                     process.target = crate::masters::node_of(&leader.address);
                 }
                 if code.is_retryable() {
-                    let wait = process.dice.between(10, 400) * MILLISECOND;
+                    let wait = process.rng.between(10, 400) * MILLISECOND;
                     if let Some(open) = process.open.get_mut(&key) {
                         open.due = open.due.min(now + wait);
                     }
@@ -497,9 +497,9 @@ impl World {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
-        let at = process.dice.index(KEYS.len());
+        let at = process.rng.index(KEYS.len());
         let key = KEYS[at].as_bytes().to_vec();
-        let draw = process.dice.below(100);
+        let draw = process.rng.below(100);
         let known = process.known[at];
         let linear = &mut self.checkers.linear;
         let (kind, action) = if draw < 40 {

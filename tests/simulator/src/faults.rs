@@ -3,20 +3,20 @@
 
 use mete_broker::store::FaultPlan;
 
-use crate::agenda::{MILLISECOND, SECOND, Time};
 use crate::agents::ProcessState;
+use crate::event_queue::{MILLISECOND, SECOND, Time};
 use crate::masters::sync;
-use crate::network::{Place, Weather};
-use crate::operator::Wish;
-use crate::plan::Wrong;
+use crate::network::{Endpoint, LinkFaults};
+use crate::operator::OperatorGoal;
+use crate::plan::FaultKind;
 use crate::variant::Variant;
-use crate::world::{Happening, World};
+use crate::world::{SimEvent, World};
 
 /// A scheduled step of a fault, usually its end.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
     /// Restores these network links.
-    Heals(Vec<(Place, Place)>),
+    Heals(Vec<(Endpoint, Endpoint)>),
     /// Ends packet loss and delay.
     Clears,
     /// Restores a disk's flush time.
@@ -39,67 +39,67 @@ impl World {
         if self.quiet {
             return;
         }
-        let mut dice = self.dice.fork(&format!("fault at {}", self.now()));
-        if self.variant == Some(Variant::AcknowledgeBeforeDurable) && dice.chance(300) {
+        let mut rng = self.rng.fork(&format!("fault at {}", self.now()));
+        if self.variant == Some(Variant::AcknowledgeBeforeDurable) && rng.chance(300) {
             self.goes(Fault::Syncs);
         }
-        if let Some(wrong) = self.plan.choose(&mut dice) {
+        if let Some(wrong) = self.plan.choose(&mut rng) {
             self.say(|| format!("fault: {wrong:?}"));
             self.go_wrong(wrong);
         }
-        let wait = self.dice.between(50_000, self.plan.pace);
-        self.agenda.after(wait, Happening::ChooseFault);
+        let wait = self.rng.between(50_000, self.plan.pace);
+        self.agenda.after(wait, SimEvent::ChooseFault);
     }
 
     /// Any master with a process, the leader more often than not.
     fn some_master(&mut self) -> Option<u64> {
-        let leader = self.leader().filter(|_| self.dice.chance(550));
+        let leader = self.leader().filter(|_| self.rng.chance(550));
         let running = self.masters.iter().filter(|(_, it)| it.running.is_some());
         let running: Vec<u64> = running.map(|(node, _)| *node).collect();
-        leader.or_else(|| self.dice.pick(&running))
+        leader.or_else(|| self.rng.pick(&running))
     }
 
     fn some_agent(&mut self) -> usize {
-        self.dice.index(self.agents.len())
+        self.rng.index(self.agents.len())
     }
 
     fn some_client(&mut self) -> Option<usize> {
         let alive = self.clients.iter().enumerate().filter(|(_, it)| it.alive);
         let alive: Vec<usize> = alive.map(|(client, _)| client).collect();
-        self.dice.pick(&alive)
+        self.rng.pick(&alive)
     }
 
-    fn go_wrong(&mut self, wrong: Wrong) {
+    fn go_wrong(&mut self, wrong: FaultKind) {
         match wrong {
-            Wrong::MasterDies
-            | Wrong::MasterDiesAtWrite
-            | Wrong::MasterStandsStill
-            | Wrong::SlowDisk
-            | Wrong::DiskFull
-            | Wrong::ClockJumps
-            | Wrong::NewRelease
-            | Wrong::DiskLost => {
+            FaultKind::MasterDies
+            | FaultKind::MasterDiesAtWrite
+            | FaultKind::MasterStandsStill
+            | FaultKind::SlowDisk
+            | FaultKind::DiskFull
+            | FaultKind::ClockJumps
+            | FaultKind::NewRelease
+            | FaultKind::DiskLost => {
                 if let Some(node) = self.some_master() {
                     self.trouble_master(node, wrong);
                 }
             }
-            Wrong::MasterCutOff
-            | Wrong::OneWayCut
-            | Wrong::Split
-            | Wrong::AgentCutOff
-            | Wrong::ClientCutOff
-            | Wrong::BadWeather => self.trouble_network(wrong),
-            Wrong::SeatsChange => self.wish_for_seats(),
-            Wrong::TransferLeadership => self.operator.wish(Wish::TransferLeadership),
-            Wrong::OperatorKills => self.operator.wish(Wish::Kill),
-            Wrong::AgentDies
-            | Wrong::AgentDiesAtRecord
-            | Wrong::AgentStandsStill
-            | Wrong::AgentClockJumps
-            | Wrong::MachineReboots
-            | Wrong::MachineWiped
-            | Wrong::MachineChanges => self.trouble_agent(wrong),
-            Wrong::ClientReplaced | Wrong::ClientStandsStill => self.trouble_client(wrong),
+            FaultKind::MasterCutOff
+            | FaultKind::OneWayCut
+            | FaultKind::Split
+            | FaultKind::AgentCutOff
+            | FaultKind::ClientCutOff
+            | FaultKind::BadWeather => self.trouble_network(wrong),
+            FaultKind::SeatsChange => self.wish_for_seats(),
+            FaultKind::TransferLeadership => self.operator.wish(OperatorGoal::TransferLeadership),
+            FaultKind::OperatorKills => self.operator.wish(OperatorGoal::Kill),
+            FaultKind::AgentDies
+            | FaultKind::AgentDiesAtRecord
+            | FaultKind::AgentStandsStill
+            | FaultKind::AgentClockJumps
+            | FaultKind::MachineReboots
+            | FaultKind::MachineWiped
+            | FaultKind::MachineChanges => self.trouble_agent(wrong),
+            FaultKind::ClientReplaced | FaultKind::ClientStandsStill => self.trouble_client(wrong),
         }
     }
 
@@ -107,17 +107,17 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_master(&mut self, node: u64, wrong: Wrong) {
+    fn trouble_master(&mut self, node: u64, wrong: FaultKind) {
         let (now, restart) = (self.now(), self.some_time(20, 2_000));
         let until = self.some_time(100, 2_000);
-        let draw = self.dice.between(1, 6);
+        let draw = self.rng.between(1, 6);
         let Some(process) = self.masters.get_mut(&node) else {
             return;
         };
         match wrong {
-            Wrong::MasterDiesAtWrite => {
+            FaultKind::MasterDiesAtWrite => {
                 let (writes, flushes) = process.disk.operations();
-                match self.dice.below(3) {
+                match self.rng.below(3) {
                     0 => process.faults.fail_writes = vec![writes + draw],
                     1 => process.faults.fail_flushes = vec![flushes + draw],
                     // Also in the middle of a snapshot, or between it and its record.
@@ -125,33 +125,33 @@ impl World {
                 }
                 process.disk.set_faults(process.faults.clone());
             }
-            Wrong::MasterStandsStill => self.pause_master(node, now + until),
-            Wrong::SlowDisk => {
+            FaultKind::MasterStandsStill => self.pause_master(node, now + until),
+            FaultKind::SlowDisk => {
                 let flush = process.flush;
-                process.set_flush(self.dice.between(10, 300) * MILLISECOND);
+                process.set_flush(self.rng.between(10, 300) * MILLISECOND);
                 self.agenda
-                    .after(until, Happening::Goes(Fault::Fast { node, flush }));
+                    .after(until, SimEvent::Goes(Fault::Fast { node, flush }));
             }
-            Wrong::DiskFull => {
+            FaultKind::DiskFull => {
                 process.faults.space_low = true;
                 process.faults.no_snapshots = true;
                 process.faults.no_room = until.is_multiple_of(2);
                 process.disk.set_faults(process.faults.clone());
                 self.agenda
-                    .after(until, Happening::Goes(Fault::Room { node }));
+                    .after(until, SimEvent::Goes(Fault::Room { node }));
             }
-            Wrong::ClockJumps => {
-                process.clock_error = self.dice.pick(&JUMPS).unwrap_or(0);
+            FaultKind::ClockJumps => {
+                process.clock_error = self.rng.pick(&JUMPS).unwrap_or(0);
             }
-            Wrong::NewRelease => {
+            FaultKind::NewRelease => {
                 process.level = 1;
                 self.crash_master(node);
-                self.agenda.after(restart, Happening::MasterStarts { node });
+                self.agenda.after(restart, SimEvent::MasterStarts { node });
             }
-            Wrong::DiskLost => self.lose_disk(node),
+            FaultKind::DiskLost => self.lose_disk(node),
             _ => {
                 self.crash_master(node);
-                self.agenda.after(restart, Happening::MasterStarts { node });
+                self.agenda.after(restart, SimEvent::MasterStarts { node });
             }
         }
     }
@@ -181,16 +181,16 @@ impl World {
             self.begin_again(node);
             return;
         }
-        if self.is_birth_known(node) && self.dice.chance(500) {
+        if self.is_birth_known(node) && self.rng.chance(500) {
             self.say(|| format!("master {node} restarts on an empty disk under its old id"));
             self.begin_again(node);
             self.facts.impostors += 1;
-            self.operator.wish(Wish::Replace(node));
+            self.operator.wish(OperatorGoal::Replace(node));
             return;
         }
         self.say(|| format!("the disk of master {node} is lost"));
         self.retire(node);
-        self.operator.wish(Wish::Replace(node));
+        self.operator.wish(OperatorGoal::Replace(node));
     }
 
     /// Another store under the same node id.
@@ -230,16 +230,16 @@ impl World {
         let Some(node) = self.some_master() else {
             return;
         };
-        match self.dice.below(3) {
-            0 => self.operator.wish(Wish::Replace(node)),
+        match self.rng.below(3) {
+            0 => self.operator.wish(OperatorGoal::Replace(node)),
             1 => {
-                self.operator.wish(Wish::Add);
-                self.operator.wish(Wish::Remove(node));
+                self.operator.wish(OperatorGoal::Add);
+                self.operator.wish(OperatorGoal::Remove(node));
             }
             _ => {
-                self.operator.wish(Wish::AddLearner);
-                self.operator.wish(Wish::PromoteLast);
-                self.operator.wish(Wish::Remove(node));
+                self.operator.wish(OperatorGoal::AddLearner);
+                self.operator.wish(OperatorGoal::PromoteLast);
+                self.operator.wish(OperatorGoal::Remove(node));
             }
         }
     }
@@ -248,43 +248,43 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_network(&mut self, wrong: Wrong) {
+    fn trouble_network(&mut self, wrong: FaultKind) {
         let until = self.some_time(100, 2_500);
         let everybody = self.everybody();
         let mut ways = Vec::new();
         match wrong {
-            Wrong::BadWeather => {
-                self.network.weather = Weather {
-                    lost: self.dice.below(200),
-                    twice: self.dice.below(150),
-                    overtaken: self.dice.below(150),
-                    delay: self.dice.below(80) * MILLISECOND,
+            FaultKind::BadWeather => {
+                self.network.weather = LinkFaults {
+                    lost: self.rng.below(200),
+                    twice: self.rng.below(150),
+                    overtaken: self.rng.below(150),
+                    delay: self.rng.below(80) * MILLISECOND,
                 };
-                self.agenda.after(until, Happening::Goes(Fault::Clears));
+                self.agenda.after(until, SimEvent::Goes(Fault::Clears));
                 return;
             }
-            Wrong::MasterCutOff => {
+            FaultKind::MasterCutOff => {
                 let Some(node) = self.some_master() else {
                     return;
                 };
-                let from = Place::Master(node);
-                let masters_only = self.dice.chance(500);
+                let from = Endpoint::Master(node);
+                let masters_only = self.rng.chance(500);
                 for other in everybody {
-                    if !masters_only || matches!(other, Place::Master(_)) {
+                    if !masters_only || matches!(other, Endpoint::Master(_)) {
                         ways.extend([(from, other), (other, from)]);
                     }
                 }
             }
-            Wrong::Split => ways = self.two_sides(&everybody),
-            Wrong::OneWayCut => {
+            FaultKind::Split => ways = self.two_sides(&everybody),
+            FaultKind::OneWayCut => {
                 let Some(node) = self.some_master() else {
                     return;
                 };
-                let from = Place::Master(node);
-                let outward = self.dice.chance(500);
-                let all = self.dice.chance(300);
+                let from = Endpoint::Master(node);
+                let outward = self.rng.chance(500);
+                let all = self.rng.chance(300);
                 for other in everybody {
-                    if all || self.dice.chance(400) {
+                    if all || self.rng.chance(400) {
                         ways.push(if outward {
                             (from, other)
                         } else {
@@ -294,13 +294,13 @@ impl World {
                 }
             }
             _ => {
-                let place = if wrong == Wrong::AgentCutOff {
-                    Place::Agent(self.some_agent())
+                let place = if wrong == FaultKind::AgentCutOff {
+                    Endpoint::Agent(self.some_agent())
                 } else {
                     let Some(client) = self.some_client() else {
                         return;
                     };
-                    Place::Client(client)
+                    Endpoint::Client(client)
                 };
                 for other in everybody {
                     ways.extend([(place, other), (other, place)]);
@@ -310,13 +310,12 @@ impl World {
         for (from, to) in &ways {
             self.network.cut(*from, *to);
         }
-        self.agenda
-            .after(until, Happening::Goes(Fault::Heals(ways)));
+        self.agenda.after(until, SimEvent::Goes(Fault::Heals(ways)));
     }
 
     /// Every way between two halves.
-    fn two_sides(&mut self, everybody: &[Place]) -> Vec<(Place, Place)> {
-        let sides: Vec<bool> = everybody.iter().map(|_| self.dice.chance(500)).collect();
+    fn two_sides(&mut self, everybody: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
+        let sides: Vec<bool> = everybody.iter().map(|_| self.rng.chance(500)).collect();
         let mut ways = Vec::new();
         for (a, first) in everybody.iter().zip(&sides) {
             for (b, second) in everybody.iter().zip(&sides) {
@@ -328,11 +327,11 @@ impl World {
         ways
     }
 
-    fn everybody(&self) -> Vec<Place> {
-        let masters = self.masters.keys().map(|node| Place::Master(*node));
-        let agents = (0..self.agents.len()).map(Place::Agent);
-        let clients = (0..self.clients.len()).map(Place::Client);
-        let operator = [Place::Operator];
+    fn everybody(&self) -> Vec<Endpoint> {
+        let masters = self.masters.keys().map(|node| Endpoint::Master(*node));
+        let agents = (0..self.agents.len()).map(Endpoint::Agent);
+        let clients = (0..self.clients.len()).map(Endpoint::Client);
+        let operator = [Endpoint::Operator];
         masters
             .chain(agents)
             .chain(clients)
@@ -344,40 +343,40 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_agent(&mut self, wrong: Wrong) {
+    fn trouble_agent(&mut self, wrong: FaultKind) {
         let agent = self.some_agent();
         let (now, restart) = (self.now(), self.some_time(20, 3_000));
         match wrong {
-            Wrong::AgentDiesAtRecord => {
-                let at = (self.dice.between(1, 4), self.dice.chance(500));
+            FaultKind::AgentDiesAtRecord => {
+                let at = (self.rng.between(1, 4), self.rng.chance(500));
                 if let Some(process) = self.agents.get_mut(agent) {
                     process.die_at_record = Some(at);
                 }
                 return;
             }
-            Wrong::AgentStandsStill => {
+            FaultKind::AgentStandsStill => {
                 let until = now + self.some_time(200, 7_000);
                 self.pause_agent(agent, until);
                 return;
             }
-            Wrong::MachineChanges => {
-                let cores = self.dice.between(2, 6);
+            FaultKind::MachineChanges => {
+                let cores = self.rng.between(2, 6);
                 self.change_inventory(agent, cores);
                 return;
             }
-            Wrong::AgentClockJumps => {
-                let jump = self.dice.pick(&JUMPS).unwrap_or(0);
+            FaultKind::AgentClockJumps => {
+                let jump = self.rng.pick(&JUMPS).unwrap_or(0);
                 if let Some(process) = self.agents.get_mut(agent) {
                     process.clock_error = jump;
                     self.facts.agent_clocks += 1;
                 }
                 return;
             }
-            Wrong::MachineReboots => self.reboot_agent(agent, false),
-            Wrong::MachineWiped => self.reboot_agent(agent, true),
+            FaultKind::MachineReboots => self.reboot_agent(agent, false),
+            FaultKind::MachineWiped => self.reboot_agent(agent, true),
             _ => {
                 // What was handed over and had not begun may have come to nothing.
-                let nothing_came = self.dice.chance(300);
+                let nothing_came = self.rng.chance(300);
                 self.crash_agent(agent);
                 if let Some(process) = self.agents.get_mut(agent)
                     && nothing_came
@@ -387,15 +386,15 @@ impl World {
                 }
             }
         }
-        self.agenda.after(restart, Happening::AgentStarts { agent });
+        self.agenda.after(restart, SimEvent::AgentStarts { agent });
     }
 
-    fn trouble_client(&mut self, wrong: Wrong) {
+    fn trouble_client(&mut self, wrong: FaultKind) {
         let Some(client) = self.some_client() else {
             return;
         };
         let until = self.now() + self.some_time(200, 6_000);
-        if wrong == Wrong::ClientStandsStill {
+        if wrong == FaultKind::ClientStandsStill {
             self.pause_client(client, until);
             return;
         }
@@ -403,7 +402,7 @@ impl World {
             return;
         };
         // One that is only thought to be dead goes on until it is told.
-        if self.dice.chance(500) {
+        if self.rng.chance(500) {
             self.end_client(client);
         }
         self.start_client(framework);
@@ -416,7 +415,7 @@ impl World {
                     self.network.heal(from, to);
                 }
             }
-            Fault::Clears => self.network.weather = Weather::default(),
+            Fault::Clears => self.network.weather = LinkFaults::default(),
             Fault::Fast { node, flush } => {
                 if let Some(process) = self.masters.get_mut(&node) {
                     process.set_flush(flush);
@@ -455,7 +454,7 @@ impl World {
             self.pause_client(client, until);
         }
         let soon = self.some_time(50, 700);
-        let dark = Happening::Goes(Fault::Dark { lasts });
+        let dark = SimEvent::Goes(Fault::Dark { lasts });
         self.agenda.after(soon, dark);
     }
 
@@ -468,7 +467,7 @@ impl World {
         for node in running {
             self.crash_master(node);
             let back = lasts + self.some_time(0, 300);
-            self.agenda.after(back, Happening::MasterStarts { node });
+            self.agenda.after(back, SimEvent::MasterStarts { node });
         }
     }
 
@@ -487,13 +486,13 @@ impl World {
             process.disk.set_faults(process.faults.clone());
             process.flush = process.flush.min(MILLISECOND);
             self.agenda
-                .after(10_000, Happening::MasterStarts { node: *node });
+                .after(10_000, SimEvent::MasterStarts { node: *node });
         }
         for agent in 0..self.agents.len() {
             if let Some(process) = self.agents.get_mut(agent) {
                 process.die_at_record = None;
             }
-            self.agenda.after(10_000, Happening::AgentStarts { agent });
+            self.agenda.after(10_000, SimEvent::AgentStarts { agent });
         }
         // Of each framework the newest process is the one that counts.
         for framework in 0..self.plan.frameworks {
@@ -506,7 +505,7 @@ impl World {
     }
 
     /// The time allowed for recovery after the last fault.
-    pub(crate) fn patience() -> Time {
+    pub(crate) fn recovery_timeout() -> Time {
         60 * SECOND
     }
 }

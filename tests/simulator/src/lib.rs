@@ -10,11 +10,11 @@
 //! The same seed gives the same history, so `mete simulate --seed N --trace` replays a failure. The
 //! crate uses no async runtime, wall clock or unseeded randomness.
 
-mod agenda;
 mod agents;
 mod checker;
 mod clients;
 mod disk;
+mod event_queue;
 mod faults;
 mod masters;
 mod network;
@@ -25,10 +25,10 @@ pub mod quota;
 mod random;
 mod reader;
 pub mod scenario;
-mod script;
 mod settings;
 mod streams;
 mod variant;
+mod workload;
 mod world;
 
 use std::fmt;
@@ -77,7 +77,7 @@ pub struct Report {
     /// The trace, if it was requested.
     pub trace: Vec<String>,
     /// Counts of what happened.
-    pub facts: Facts,
+    pub facts: Stats,
 }
 
 impl Report {
@@ -90,7 +90,7 @@ impl Report {
 
 /// Counts of what happened in one simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct Stats {
     /// Virtual milliseconds.
     pub milliseconds: u64,
     /// Events processed.
@@ -142,7 +142,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
             detail: said(panic.as_ref()),
         }],
         trace: Vec::new(),
-        facts: Facts::default(),
+        facts: Stats::default(),
     });
     #[cfg(debug_assertions)]
     mete_state::broken::leave_launches_unchecked(false);
@@ -162,10 +162,10 @@ fn live(seed: u64, options: &Options, trace: Trace) -> Report {
     let mut digest = world.digest;
     world.checkers.digest(&mut digest);
     let (tickets, evicted) = world.checkers.history.reclaimed();
-    let facts = Facts {
+    let facts = Stats {
         tickets,
         evicted,
-        milliseconds: world.now() / agenda::MILLISECOND,
+        milliseconds: world.now() / event_queue::MILLISECOND,
         happenings: world.happened,
         commands: world.checkers.history.commands(),
         terms: world.checkers.history.terms(),

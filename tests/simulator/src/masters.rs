@@ -22,15 +22,15 @@ use mete_model::{FrameworkId, Timestamp};
 use mete_state::State;
 use tokio::sync::oneshot;
 
-use crate::agenda::{MILLISECOND, Time};
 use crate::checker::{expiry, tickets};
 use crate::clients::Client;
 use crate::disk;
-use crate::network::{Place, Stream};
+use crate::event_queue::{MILLISECOND, Time};
+use crate::network::{Endpoint, Stream};
 use crate::peers::Sending;
 use crate::settings::settings;
 use crate::variant::{self, Variant};
-use crate::world::{Answer, CLUSTER, Happening, START, World};
+use crate::world::{Answer, CLUSTER, START, SimEvent, World};
 
 /// Between two ticks of a process.
 const TICK: Time = 20 * MILLISECOND;
@@ -84,7 +84,7 @@ pub(crate) struct Running {
     inbox: Vec<Event>,
     ticks: u64,
     pub(super) sent: Arc<Mutex<Sent>>,
-    told: Arc<Mutex<Vec<Told>>>,
+    told: Arc<Mutex<Vec<ReplicaReport>>>,
     /// Outputs that wait for a flush to complete.
     unsent: Vec<Output>,
     has_unsent: bool,
@@ -94,7 +94,7 @@ pub(crate) struct Running {
     said: (Role, u64),
     /// Its role once was that of a candidate since this was last cleared.
     pub(crate) stood: bool,
-    calls: BTreeMap<u64, (Place, oneshot::Receiver<Result<Reply, Refusal>>)>,
+    calls: BTreeMap<u64, (Endpoint, oneshot::Receiver<Result<Reply, Refusal>>)>,
     pub(crate) subscribing: BTreeMap<u64, oneshot::Receiver<Result<FrameworkId, Refusal>>>,
     pub(super) taken: Vec<(oneshot::Receiver<()>, Sending, bool)>,
     /// What readers follow.
@@ -107,7 +107,7 @@ impl Running {
         master: Master,
         now: Time,
         sent: Arc<Mutex<Sent>>,
-        told: Arc<Mutex<Vec<Told>>>,
+        told: Arc<Mutex<Vec<ReplicaReport>>>,
         feed: Arc<Feed>,
     ) -> Self {
         Self {
@@ -147,9 +147,9 @@ pub(super) struct Sent {
 }
 
 #[derive(Debug)]
-struct Way(Arc<Mutex<Sent>>);
+struct CapturingOutlet(Arc<Mutex<Sent>>);
 
-impl Outlet for Way {
+impl Outlet for CapturingOutlet {
     fn send(&mut self, outgoing: Outgoing) {
         let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let flushes = sent.disk.operations().1;
@@ -169,16 +169,16 @@ impl Outlet for Way {
 
 /// What a replica reports about its state machine.
 #[derive(Debug)]
-pub(crate) enum Told {
+pub(crate) enum ReplicaReport {
     Applied(Box<Done>),
     Digest { revision: u64, digest: u64 },
 }
 
 #[derive(Debug)]
-struct Listener(Arc<Mutex<Vec<Told>>>);
+struct Listener(Arc<Mutex<Vec<ReplicaReport>>>);
 
 impl Listener {
-    fn push(&self, told: Told) {
+    fn push(&self, told: ReplicaReport) {
         let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         list.push(told);
     }
@@ -186,14 +186,14 @@ impl Listener {
 
 impl Follower for Listener {
     fn applied(&mut self, _state: &State, done: &Done) {
-        self.push(Told::Applied(Box::new(done.clone())));
+        self.push(ReplicaReport::Applied(Box::new(done.clone())));
     }
 
     fn complete(&mut self, state: &State, revision: u64) {
         // A digest walks over the whole state: every eighth index is enough.
         if revision.is_multiple_of(8) {
             let digest = state.digest();
-            self.push(Told::Digest { revision, digest });
+            self.push(ReplicaReport::Digest { revision, digest });
         }
     }
 
@@ -201,7 +201,7 @@ impl Follower for Listener {
         // A master that joins begins with nothing at all, founders with the founders.
         if state.revision() > 0 {
             let (revision, digest) = (state.revision(), state.digest());
-            self.push(Told::Digest { revision, digest });
+            self.push(ReplicaReport::Digest { revision, digest });
         }
     }
 }
@@ -221,8 +221,8 @@ pub(crate) fn node_of(address: &str) -> Option<u64> {
 impl World {
     /// Adds a master with an empty disk. Initial members know each other; later ones join.
     pub(crate) fn found_master(&mut self, node: u64, founders: Vec<u64>) {
-        let mut dice = self.dice.fork(&format!("master {node}"));
-        let level = if dice.chance(self.plan.old_release) {
+        let mut rng = self.rng.fork(&format!("master {node}"));
+        let level = if rng.chance(self.plan.old_release) {
             0
         } else {
             1
@@ -239,7 +239,7 @@ impl World {
             running: None,
             retired: false,
             clock_error: 0,
-            flush: dice.between(100, 900),
+            flush: rng.between(100, 900),
             level,
         };
         if let Err(error) = MemoryStore::found_born(&process.disk, CLUSTER, node, birth) {
@@ -251,7 +251,7 @@ impl World {
         }
         let process = process.lying(self.variant);
         self.masters.insert(node, process);
-        self.agenda.after(1, Happening::MasterStarts { node });
+        self.agenda.after(1, SimEvent::MasterStarts { node });
     }
 
     pub(crate) fn start_master(&mut self, node: u64) {
@@ -266,14 +266,14 @@ impl World {
         variant::go_by_release(variant, process.level);
         process.life += 1;
         let life = process.life;
-        let mut dice = self.dice.fork(&format!("life {life} of master {node}"));
-        let stand = (dice.between(0, 1), self.plan.stand_step);
+        let mut rng = self.rng.fork(&format!("life {life} of master {node}"));
+        let stand = (rng.between(0, 1), self.plan.stand_step);
         let config = settings(node, process, stand);
         let opened = MemoryStore::open(&process.disk)
             .map_err(|error| (None, error.to_string()))
             .and_then(|store| {
                 let store = disk::store(store, variant);
-                let mint = Box::new(Counted::new(dice.next()));
+                let mint = Box::new(Counted::new(rng.next()));
                 let opened = Master::open(&config, store, mint, address(node));
                 opened.map_err(|error| (too_new(&error), error.to_string()))
             });
@@ -282,7 +282,7 @@ impl World {
             Err((Some(level), _)) => {
                 self.renew(node, level);
                 self.agenda
-                    .after(100 * MILLISECOND, Happening::MasterStarts { node });
+                    .after(100 * MILLISECOND, SimEvent::MasterStarts { node });
                 return;
             }
             Err((None, error)) => {
@@ -298,17 +298,17 @@ impl World {
             health: PeerHealth::default(),
         }));
         let told = Arc::new(Mutex::new(Vec::new()));
-        master.connect(Box::new(Way(Arc::clone(&sent))));
+        master.connect(Box::new(CapturingOutlet(Arc::clone(&sent))));
         master.follow(Box::new(Listener(Arc::clone(&told))));
         let (feed, follower) = Feed::new(Default::default());
         master.follow_with_log(Box::new(follower));
         process.running = Some(Running::new(master, now, sent, told, feed));
         self.say(|| format!("master {node} starts, generation {life}"));
         self.hear(node);
-        let phase = dice.between(1, TICK);
+        let phase = rng.between(1, TICK);
         self.agenda
-            .after(phase, Happening::MasterTick { node, life });
-        self.agenda.after(1, Happening::Introduces { node, life });
+            .after(phase, SimEvent::MasterTick { node, life });
+        self.agenda.after(1, SimEvent::Introduces { node, life });
     }
 
     /// The process dies; of what it wrote lazily some may survive.
@@ -325,8 +325,8 @@ impl World {
         };
         let life = process.life;
         let waiting = process.disk.unflushed();
-        let kept = self.dice.index(waiting + 1);
-        let is_torn = process.disk.crash_torn(kept, self.dice.index(TORN));
+        let kept = self.rng.index(waiting + 1);
+        let is_torn = process.disk.crash_torn(kept, self.rng.index(TORN));
         self.facts.torn += usize::from(is_torn);
         self.say(|| {
             let torn = if is_torn {
@@ -377,8 +377,7 @@ impl World {
         if let Some(running) = self.running(node) {
             running.ticks += 1;
         }
-        self.agenda
-            .after(TICK, Happening::MasterTick { node, life });
+        self.agenda.after(TICK, SimEvent::MasterTick { node, life });
         self.turn(node);
     }
 
@@ -442,7 +441,7 @@ impl World {
 
     fn ask_to_wake(&mut self, node: u64, at: Time) {
         if let Some(life) = self.life(node) {
-            self.agenda.at(at, Happening::MasterWakes { node, life });
+            self.agenda.at(at, SimEvent::MasterWakes { node, life });
         }
     }
 
@@ -476,7 +475,7 @@ impl World {
         running.stood |= running.master.replica().standing().role == Role::Candidate;
         for (outgoing, flushed) in outgoing {
             let at = now + flush * flushed.saturating_sub(before);
-            let leaves = Happening::Leaves {
+            let leaves = SimEvent::Leaves {
                 from: node,
                 life,
                 outgoing,
@@ -490,8 +489,8 @@ impl World {
             // A snapshot that failed is no reason to end; that its disk is gone is.
             Ok(_) if is_gone => {
                 self.crash_master(node);
-                let delay = self.dice.between(20, 2_000) * MILLISECOND;
-                self.agenda.after(delay, Happening::MasterStarts { node });
+                let delay = self.rng.between(20, 2_000) * MILLISECOND;
+                self.agenda.after(delay, SimEvent::MasterStarts { node });
                 return false;
             }
             Ok(outputs) => self.outputs(node, outputs, now + busy),
@@ -501,8 +500,8 @@ impl World {
                 if let Fault::TooNew(found) = &fault {
                     self.renew(node, found.level);
                 }
-                let delay = self.dice.between(20, 2_000) * MILLISECOND;
-                self.agenda.after(delay, Happening::MasterStarts { node });
+                let delay = self.rng.between(20, 2_000) * MILLISECOND;
+                self.agenda.after(delay, SimEvent::MasterStarts { node });
                 return false;
             }
         }
@@ -594,14 +593,14 @@ impl World {
     pub(crate) fn send_answer(
         &mut self,
         node: u64,
-        to: Place,
+        to: Endpoint,
         call: u64,
         answer: Result<Answer, Refusal>,
     ) {
         let now = self.now();
-        for arrival in self.network.arrivals(Place::Master(node), to, now) {
+        for arrival in self.network.arrivals(Endpoint::Master(node), to, now) {
             let answer = Box::new(answer.clone());
-            let arrives = Happening::Answer { to, call, answer };
+            let arrives = SimEvent::Answer { to, call, answer };
             self.agenda.at(arrival, arrives);
         }
     }
@@ -621,7 +620,7 @@ impl World {
         }
         let mut found = Vec::new();
         for told in told {
-            if let Told::Applied(done) = &told
+            if let ReplicaReport::Applied(done) = &told
                 && let Some(client) = expiry::expired(done).and_then(|gone| self.connected(gone))
             {
                 found.push(format!(
@@ -629,7 +628,7 @@ impl World {
                     done.revision
                 ));
             }
-            if let Told::Applied(done) = &told {
+            if let ReplicaReport::Applied(done) = &told {
                 for (framework, run) in tickets::evicted(done) {
                     self.checkers.status.kill_asked(framework, &run);
                 }
@@ -667,7 +666,7 @@ impl World {
         &mut self,
         node: u64,
         call: u64,
-        from: Place,
+        from: Endpoint,
         answer: oneshot::Receiver<Result<Reply, Refusal>>,
     ) {
         if let Some(running) = self.running(node) {

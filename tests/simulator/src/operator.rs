@@ -8,17 +8,17 @@ use mete_model::RunId;
 use mete_model::quota::{Kind, RolePatch, RootPatch};
 use mete_state::Seat;
 
-use crate::agenda::{MILLISECOND, Time};
 use crate::clients::role;
+use crate::event_queue::{MILLISECOND, Time};
 use crate::masters::address;
-use crate::network::Place;
-use crate::random::Dice;
-use crate::script::licences;
-use crate::world::{Answer, Happening, World};
+use crate::network::Endpoint;
+use crate::random::Rng;
+use crate::workload::licences;
+use crate::world::{Answer, SimEvent, World};
 
 /// An operation that the operator is to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum OperatorGoal {
     /// The role of this framework.
     Role(usize),
     /// What the role of the first framework owns.
@@ -42,8 +42,8 @@ pub(crate) enum Wish {
 /// The operator's queue of operations.
 #[derive(Debug)]
 pub(crate) struct Operator {
-    dice: Dice,
-    wishes: VecDeque<Wish>,
+    rng: Rng,
+    wishes: VecDeque<OperatorGoal>,
     /// The call on its way, and when it is given up.
     call: Option<(u64, Time)>,
     /// The request for the current operation, kept so that a retry is identical.
@@ -54,10 +54,14 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    pub(crate) fn new(dice: Dice) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self {
-            dice,
-            wishes: VecDeque::from([Wish::Role(0), Wish::Role(1), Wish::Guarantee]),
+            rng,
+            wishes: VecDeque::from([
+                OperatorGoal::Role(0),
+                OperatorGoal::Role(1),
+                OperatorGoal::Guarantee,
+            ]),
             call: None,
             action: None,
             last_added: 0,
@@ -73,7 +77,7 @@ impl Operator {
         self.closed.get(&framework).copied().unwrap_or(0)
     }
 
-    pub(crate) fn wish(&mut self, wish: Wish) {
+    pub(crate) fn wish(&mut self, wish: OperatorGoal) {
         if self.wishes.len() < 8 {
             self.wishes.push_back(wish);
         }
@@ -87,8 +91,7 @@ impl Operator {
 
 impl World {
     pub(crate) fn operator_tick(&mut self) {
-        self.agenda
-            .after(100 * MILLISECOND, Happening::OperatorTick);
+        self.agenda.after(100 * MILLISECOND, SimEvent::OperatorTick);
         self.start_missing_masters();
         let now = self.now();
         if self.operator.call.is_some_and(|(_, until)| now < until) {
@@ -113,12 +116,12 @@ impl World {
             action,
             dry_run: false,
         };
-        let call = self.send_call(Place::Operator, leader, request);
+        let call = self.send_call(Endpoint::Operator, leader, request);
         self.operator.call = Some((call, now + 2_000 * MILLISECOND));
     }
 
     /// Builds the request for an operation from the leader's state; `None` if it does not apply.
-    fn action_of(&mut self, wish: Wish, leader: u64) -> Option<OperatorAction> {
+    fn action_of(&mut self, wish: OperatorGoal, leader: u64) -> Option<OperatorAction> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
             let voters = state.masters().filter(|master| master.seat == Seat::Voter);
@@ -129,7 +132,7 @@ impl World {
         });
         let next = last + 1;
         let mut runs = Vec::new();
-        if wish == Wish::Kill {
+        if wish == OperatorGoal::Kill {
             running.master.read_state(|state| {
                 let live = state.all_runs().filter(|run| !run.phase.is_terminal());
                 runs.extend(live.map(|run| (run.framework, run.id.clone())));
@@ -144,32 +147,34 @@ impl World {
             })
         };
         match wish {
-            Wish::Role(framework) => Some(OperatorAction::SetRole {
+            OperatorGoal::Role(framework) => Some(OperatorAction::SetRole {
                 path: role(framework),
                 weight_milli: None,
             }),
-            Wish::Guarantee => self.guarantee(),
-            Wish::Replace(node) if voters.contains(&node) => {
+            OperatorGoal::Guarantee => self.guarantee(),
+            OperatorGoal::Replace(node) if voters.contains(&node) => {
                 self.operator.last_added = next;
                 add(false, Some(node))
             }
-            Wish::Add if voters.len() < 6 => {
+            OperatorGoal::Add if voters.len() < 6 => {
                 self.operator.last_added = next;
                 add(false, None)
             }
-            Wish::AddLearner if voters.len() < 6 => {
+            OperatorGoal::AddLearner if voters.len() < 6 => {
                 self.operator.last_added = next;
                 add(true, None)
             }
-            Wish::PromoteLast => Some(OperatorAction::PromoteMaster {
+            OperatorGoal::PromoteLast => Some(OperatorAction::PromoteMaster {
                 node: self.operator.last_added,
             }),
-            Wish::Remove(node) if voters.len() > 3 && voters.contains(&node) => {
+            OperatorGoal::Remove(node) if voters.len() > 3 && voters.contains(&node) => {
                 Some(OperatorAction::RemoveMaster { node })
             }
-            Wish::TransferLeadership => Some(OperatorAction::TransferLeadership { to: None }),
-            Wish::Kill => {
-                let (framework, run): (_, RunId) = self.operator.dice.pick(&runs)?;
+            OperatorGoal::TransferLeadership => {
+                Some(OperatorAction::TransferLeadership { to: None })
+            }
+            OperatorGoal::Kill => {
+                let (framework, run): (_, RunId) = self.operator.rng.pick(&runs)?;
                 self.checkers.status.kill_asked(framework, &run);
                 Some(OperatorAction::KillTasks {
                     runs: vec![(framework, run)],
@@ -177,7 +182,10 @@ impl World {
                     reason: "the operator says so".to_owned(),
                 })
             }
-            Wish::Replace(_) | Wish::Add | Wish::AddLearner | Wish::Remove(_) => None,
+            OperatorGoal::Replace(_)
+            | OperatorGoal::Add
+            | OperatorGoal::AddLearner
+            | OperatorGoal::Remove(_) => None,
         }
     }
 

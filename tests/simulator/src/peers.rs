@@ -8,11 +8,11 @@ use mete_broker::store::Manifest;
 use mete_state::State;
 use tokio::sync::oneshot;
 
-use crate::agenda::{MILLISECOND, SECOND};
+use crate::event_queue::{MILLISECOND, SECOND};
 use crate::masters::address;
-use crate::network::Place;
+use crate::network::Endpoint;
 use crate::variant::Variant;
-use crate::world::{Happening, World};
+use crate::world::{SimEvent, World};
 
 /// The sending of a snapshot, as its sender knows it.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ impl World {
             return;
         }
         let delay = self.network.delay();
-        let reported = Happening::TransferReported { sending, finished };
+        let reported = SimEvent::TransferReported { sending, finished };
         self.agenda.after(delay, reported);
     }
 
@@ -93,14 +93,13 @@ impl World {
         match outgoing {
             Outgoing::Message { to, bytes } => {
                 let now = self.now();
-                let ways = (Place::Master(from), Place::Master(to));
+                let ways = (Endpoint::Master(from), Endpoint::Master(to));
                 if !self.knows_address(from, to) {
                     return;
                 }
                 for arrival in self.network.arrivals(ways.0, ways.1, now) {
                     let bytes = bytes.clone();
-                    self.agenda
-                        .at(arrival, Happening::Frame { from, to, bytes });
+                    self.agenda.at(arrival, SimEvent::Frame { from, to, bytes });
                 }
             }
             Outgoing::Snapshot {
@@ -134,9 +133,11 @@ impl World {
         let mut content = Vec::new();
         let source = running.master.replica().snapshot(&manifest);
         let read = source.map(|mut source| std::io::copy(&mut source, &mut content).is_ok());
-        let breaks = !self.quiet && self.dice.chance(self.plan.transfers_break);
-        let report_lost = !self.quiet && self.dice.chance(self.plan.transfers_break / 4);
-        let reaches = self.network.reaches(Place::Master(from), Place::Master(to));
+        let breaks = !self.quiet && self.rng.chance(self.plan.transfers_break);
+        let report_lost = !self.quiet && self.rng.chance(self.plan.transfers_break / 4);
+        let reaches = self
+            .network
+            .reaches(Endpoint::Master(from), Endpoint::Master(to));
         let whole = matches!(read, Ok(true)) && reaches && !breaks;
         self.say(|| {
             let (at, bytes) = (manifest.at.index, content.len());
@@ -155,9 +156,9 @@ impl World {
             content: whole.then_some(content),
             report_lost,
         };
-        let delay = self.dice.between(1, 400) * MILLISECOND;
+        let delay = self.rng.between(1, 400) * MILLISECOND;
         self.agenda
-            .after(delay, Happening::TransferEnds(Box::new(transfer)));
+            .after(delay, SimEvent::TransferEnds(Box::new(transfer)));
     }
 
     pub(crate) fn transfer_ends(&mut self, transfer: TransferOnTheWay) {
@@ -169,7 +170,9 @@ impl World {
             report_lost,
         } = transfer;
         let Sending { from, to, .. } = sending;
-        let reaches = self.network.reaches(Place::Master(from), Place::Master(to));
+        let reaches = self
+            .network
+            .reaches(Endpoint::Master(from), Endpoint::Master(to));
         let (Some(content), true, Some(_)) = (content, reaches, self.life(to)) else {
             return self.report(sending, false);
         };
@@ -221,11 +224,11 @@ impl World {
     /// Each other master sees a refused connection to `node` with probability `permille`. A dead
     /// process usually refuses connections; a dead machine stays silent.
     pub(crate) fn miss_master(&mut self, node: u64, permille: u64) {
-        let mut dice = self.dice.fork(&format!("{node} refuses at {}", self.now()));
+        let mut rng = self.rng.fork(&format!("{node} refuses at {}", self.now()));
         let others = self.masters.keys().copied().filter(|other| *other != node);
         for other in others.collect::<Vec<_>>() {
-            let (from, to) = (Place::Master(other), Place::Master(node));
-            if dice.chance(permille) && self.network.reaches(from, to) {
+            let (from, to) = (Endpoint::Master(other), Endpoint::Master(node));
+            if rng.chance(permille) && self.network.reaches(from, to) {
                 self.give(other, Event::Peer(PeerEvent::Gone { node }));
             }
         }
@@ -250,7 +253,7 @@ impl World {
         for other in others.collect::<Vec<_>>() {
             if !self
                 .network
-                .reaches(Place::Master(node), Place::Master(other))
+                .reaches(Endpoint::Master(node), Endpoint::Master(other))
             {
                 continue;
             }
@@ -267,6 +270,6 @@ impl World {
             self.miss_master(node, 20);
         }
         self.agenda
-            .after(SECOND / 2, Happening::Introduces { node, life });
+            .after(SECOND / 2, SimEvent::Introduces { node, life });
     }
 }

@@ -5,12 +5,12 @@
 
 use mete_model::Span;
 
-use crate::agenda::{SECOND, Time};
-use crate::random::Dice;
+use crate::event_queue::{SECOND, Time};
+use crate::random::Rng;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum FaultKind {
     MasterDies,
     MasterDiesAtWrite,
     MasterStandsStill,
@@ -39,33 +39,33 @@ pub(crate) enum Wrong {
     OperatorKills,
 }
 
-const ALL: [(Wrong, u64); 26] = [
-    (Wrong::MasterDies, 10),
-    (Wrong::MasterDiesAtWrite, 14),
-    (Wrong::MasterStandsStill, 8),
-    (Wrong::MasterCutOff, 7),
-    (Wrong::OneWayCut, 6),
-    (Wrong::Split, 5),
-    (Wrong::BadWeather, 8),
-    (Wrong::SlowDisk, 5),
-    (Wrong::DiskFull, 3),
-    (Wrong::ClockJumps, 4),
-    (Wrong::NewRelease, 3),
-    (Wrong::DiskLost, 5),
-    (Wrong::SeatsChange, 8),
-    (Wrong::TransferLeadership, 5),
-    (Wrong::AgentDies, 6),
-    (Wrong::AgentDiesAtRecord, 6),
-    (Wrong::AgentStandsStill, 3),
-    (Wrong::AgentCutOff, 5),
-    (Wrong::MachineReboots, 2),
-    (Wrong::MachineWiped, 1),
-    (Wrong::MachineChanges, 6),
-    (Wrong::ClientReplaced, 4),
-    (Wrong::ClientStandsStill, 3),
-    (Wrong::ClientCutOff, 5),
-    (Wrong::OperatorKills, 2),
-    (Wrong::AgentClockJumps, 4),
+const ALL: [(FaultKind, u64); 26] = [
+    (FaultKind::MasterDies, 10),
+    (FaultKind::MasterDiesAtWrite, 14),
+    (FaultKind::MasterStandsStill, 8),
+    (FaultKind::MasterCutOff, 7),
+    (FaultKind::OneWayCut, 6),
+    (FaultKind::Split, 5),
+    (FaultKind::BadWeather, 8),
+    (FaultKind::SlowDisk, 5),
+    (FaultKind::DiskFull, 3),
+    (FaultKind::ClockJumps, 4),
+    (FaultKind::NewRelease, 3),
+    (FaultKind::DiskLost, 5),
+    (FaultKind::SeatsChange, 8),
+    (FaultKind::TransferLeadership, 5),
+    (FaultKind::AgentDies, 6),
+    (FaultKind::AgentDiesAtRecord, 6),
+    (FaultKind::AgentStandsStill, 3),
+    (FaultKind::AgentCutOff, 5),
+    (FaultKind::MachineReboots, 2),
+    (FaultKind::MachineWiped, 1),
+    (FaultKind::MachineChanges, 6),
+    (FaultKind::ClientReplaced, 4),
+    (FaultKind::ClientStandsStill, 3),
+    (FaultKind::ClientCutOff, 5),
+    (FaultKind::OperatorKills, 2),
+    (FaultKind::AgentClockJumps, 4),
 ];
 
 /// The plan of one world.
@@ -90,20 +90,20 @@ pub(crate) struct Plan {
     pub(crate) owns: Option<(u64, Span)>,
     /// When all masters are gone at once, and for how long; frameworks lose their streams first.
     pub(crate) dark: Option<(Time, Time)>,
-    wrong: Vec<(Wrong, u64)>,
+    wrong: Vec<(FaultKind, u64)>,
 }
 
 impl Plan {
-    pub(crate) fn new(dice: &mut Dice) -> Self {
-        let masters = if dice.chance(700) { 3 } else { 5 };
-        let agents = 2 + dice.index(3);
-        let frameworks = 1 + dice.index(2);
-        let troubled = dice.between(8, 25) * SECOND;
-        let old_release = dice.pick(&[0, 0, 500]).unwrap_or(0);
-        let transfers_break = dice.pick(&[0, 200, 600]).unwrap_or(0);
-        let pace = dice.between(400, 3_000) * 1_000;
-        let stand_step = dice.pick(&[5, 5, 1]).unwrap_or(5);
-        let mut apart = dice.fork("failover timeout");
+    pub(crate) fn new(rng: &mut Rng) -> Self {
+        let masters = if rng.chance(700) { 3 } else { 5 };
+        let agents = 2 + rng.index(3);
+        let frameworks = 1 + rng.index(2);
+        let troubled = rng.between(8, 25) * SECOND;
+        let old_release = rng.pick(&[0, 0, 500]).unwrap_or(0);
+        let transfers_break = rng.pick(&[0, 200, 600]).unwrap_or(0);
+        let pace = rng.between(400, 3_000) * 1_000;
+        let stand_step = rng.pick(&[5, 5, 1]).unwrap_or(5);
+        let mut apart = rng.fork("failover timeout");
         let short = apart
             .pick(&[None, None, Some(2), Some(4), Some(9)])
             .flatten();
@@ -111,13 +111,13 @@ impl Plan {
             let from = apart.between(3, 10) * SECOND;
             (from, apart.between(1_000, 15_000) * 1_000)
         });
-        let mut apart = dice.fork("quota");
+        let mut apart = rng.fork("quota");
         let owns = apart.chance(600).then(|| {
             let milli = apart.between(2, 8) * 1_000;
             (milli, Span(apart.between(100, 1_500)))
         });
-        let mut wrong: Vec<(Wrong, u64)> = ALL.to_vec();
-        wrong.retain(|_| dice.chance(650));
+        let mut wrong: Vec<(FaultKind, u64)> = ALL.to_vec();
+        wrong.retain(|_| rng.chance(650));
         Self {
             masters,
             agents,
@@ -135,9 +135,9 @@ impl Plan {
     }
 
     /// Picks the next fault; `None` if this plan has none.
-    pub(crate) fn choose(&self, dice: &mut Dice) -> Option<Wrong> {
+    pub(crate) fn choose(&self, rng: &mut Rng) -> Option<FaultKind> {
         let sum = self.wrong.iter().map(|(_, weight)| weight).sum();
-        let mut draw = dice.below(sum);
+        let mut draw = rng.below(sum);
         for (wrong, weight) in &self.wrong {
             if draw < *weight {
                 return Some(*wrong);

@@ -14,7 +14,7 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Object, WatchResponse};
 use mete_state::{Change, State};
 
-use crate::random::Dice;
+use crate::random::Rng;
 use crate::variant::Variant;
 use crate::world::World;
 
@@ -24,7 +24,7 @@ type Key = (i32, String);
 /// One reader, and what it has of each object.
 #[derive(Debug)]
 pub(crate) struct Reader {
-    dice: Dice,
+    rng: Rng,
     /// The process that it watches.
     at: Option<(u64, u64)>,
     watch: Option<Watch>,
@@ -34,9 +34,9 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn new(dice: Dice) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self {
-            dice,
+            rng,
             at: None,
             watch: None,
             revision: None,
@@ -126,7 +126,7 @@ impl World {
             .reader
             .at
             .is_none_or(|(node, life)| !self.is_life(node, life));
-        if gone || self.reader.dice.chance(60) {
+        if gone || self.reader.rng.chance(60) {
             self.choose_master_to_read();
         }
         let Some((node, _)) = self.reader.at else {
@@ -157,7 +157,7 @@ impl World {
     fn choose_master_to_read(&mut self) {
         let running = self.masters.iter().filter(|(_, it)| it.running.is_some());
         let running: Vec<(u64, u64)> = running.map(|(node, it)| (*node, it.life)).collect();
-        let chosen = self.reader.dice.pick(&running);
+        let chosen = self.reader.rng.pick(&running);
         let from_now = self.variant == Some(Variant::WatchFromNow);
         self.reader.at = chosen;
         self.reader.watch = None;

@@ -15,11 +15,11 @@ use mete_proto::framework::v1 as wire;
 use mete_state::command::AdmitAgent;
 use tokio::sync::oneshot;
 
-use crate::agenda::MILLISECOND;
 use crate::clients::KEYS;
-use crate::network::{Outbox, Place, Stream};
+use crate::event_queue::MILLISECOND;
+use crate::network::{Endpoint, Outbox, Stream};
 use crate::variant::Variant;
-use crate::world::{Answer, Happening, World};
+use crate::world::{Answer, SimEvent, World};
 
 /// From a client's end to a master.
 #[derive(Clone, Debug)]
@@ -49,7 +49,13 @@ impl Listener for Nobody {
 
 impl World {
     /// Opens a stream; its first message is on its way.
-    pub(crate) fn open_stream(&mut self, client: Place, life: u64, master: u64, first: Up) -> u64 {
+    pub(crate) fn open_stream(
+        &mut self,
+        client: Endpoint,
+        life: u64,
+        master: u64,
+        first: Up,
+    ) -> u64 {
         self.last_stream += 1;
         let id = self.last_stream;
         let outbox = if matches!(first, Up::Hello(_)) {
@@ -85,14 +91,14 @@ impl World {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let ways = (stream.client, Place::Master(stream.master));
+        let ways = (stream.client, Endpoint::Master(stream.master));
         if !self.network.reaches(ways.0, ways.1) {
             self.break_stream(id);
             return;
         }
         let at = (now + delay).max(stream.last_up + 1);
         stream.last_up = at;
-        self.agenda.at(at, Happening::Up { stream: id, what });
+        self.agenda.at(at, SimEvent::Up { stream: id, what });
     }
 
     fn send_down(&mut self, id: u64, what: Down) {
@@ -100,11 +106,11 @@ impl World {
         let delay = self.network.delay();
         let reordered = self.variant == Some(Variant::StreamReordered)
             && is_status(&what)
-            && self.dice.chance(300);
+            && self.rng.chance(300);
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let ways = (Place::Master(stream.master), stream.client);
+        let ways = (Endpoint::Master(stream.master), stream.client);
         if !self.network.reaches(ways.0, ways.1) {
             self.break_stream(id);
             return;
@@ -115,7 +121,7 @@ impl World {
         } else {
             stream.last_down = at;
         }
-        self.agenda.at(at, Happening::Down { stream: id, what });
+        self.agenda.at(at, SimEvent::Down { stream: id, what });
     }
 
     /// The stream carries nothing any more; both ends find out in time.
@@ -126,9 +132,9 @@ impl World {
         };
         stream.broken = true;
         self.agenda
-            .after(client, Happening::ClientNotices { stream: id });
+            .after(client, SimEvent::ClientNotices { stream: id });
         self.agenda
-            .after(master, Happening::MasterNotices { stream: id });
+            .after(master, SimEvent::MasterNotices { stream: id });
     }
 
     /// The client's end hangs up.
@@ -137,7 +143,7 @@ impl World {
         if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) {
             stream.broken = true;
             self.agenda
-                .after(delay, Happening::MasterNotices { stream: id });
+                .after(delay, SimEvent::MasterNotices { stream: id });
         }
     }
 
@@ -146,9 +152,9 @@ impl World {
             return;
         };
         match (stream.client, stream.client_life) {
-            (Place::Agent(agent), life) => self.agent_lost_stream(agent, life, id),
-            (Place::Client(client), _) => self.client_lost_stream(client, id),
-            (Place::Master(_) | Place::Operator, _) => {}
+            (Endpoint::Agent(agent), life) => self.agent_lost_stream(agent, life, id),
+            (Endpoint::Client(client), _) => self.client_lost_stream(client, id),
+            (Endpoint::Master(_) | Endpoint::Operator, _) => {}
         }
     }
 
@@ -317,9 +323,9 @@ impl World {
         let (client, life) = (stream.client, stream.client_life);
         let ends = matches!(what, Down::End);
         match client {
-            Place::Agent(agent) => self.agent_receives(agent, life, id, what),
-            Place::Client(client) => self.client_receives(client, id, what),
-            Place::Master(_) | Place::Operator => {}
+            Endpoint::Agent(agent) => self.agent_receives(agent, life, id, what),
+            Endpoint::Client(client) => self.client_receives(client, id, what),
+            Endpoint::Master(_) | Endpoint::Operator => {}
         }
         if ends {
             self.hang_up(id);
@@ -327,7 +333,7 @@ impl World {
     }
 
     /// A call has arrived at a master.
-    pub(crate) fn call_arrives(&mut self, from: Place, call: u64, to: u64, request: Request) {
+    pub(crate) fn call_arrives(&mut self, from: Endpoint, call: u64, to: u64, request: Request) {
         let mut request = request;
         if self.variant == Some(Variant::FenceSkipped) {
             self.mask_incarnation(to, &mut request);
@@ -368,10 +374,10 @@ impl World {
     }
 
     /// Completes an answer with what the services read from the state.
-    pub(crate) fn fill(&mut self, node: u64, to: Place, reply: Reply) -> Answer {
+    pub(crate) fn fill(&mut self, node: u64, to: Endpoint, reply: Reply) -> Answer {
         let framework = match to {
-            Place::Client(client) => self.clients.get(client).and_then(|client| client.id),
-            Place::Master(_) | Place::Agent(_) | Place::Operator => None,
+            Endpoint::Client(client) => self.clients.get(client).and_then(|client| client.id),
+            Endpoint::Master(_) | Endpoint::Agent(_) | Endpoint::Operator => None,
         };
         let mut values = Vec::new();
         if let (Reply::ReadAt { .. }, Some(framework), Some(running)) =

@@ -1,6 +1,6 @@
 //! The state of a simulation and its event loop.
 //!
-//! A single thread dispatches each [`Happening`] to the module that owns it (`masters`, `agents`,
+//! A single thread dispatches each [`SimEvent`] to the module that owns it (`masters`, `agents`,
 //! `clients`, `operator`, `faults`), which may schedule further events. The checkers only observe.
 
 use std::collections::BTreeMap;
@@ -11,21 +11,21 @@ use mete_broker::replica::Outgoing;
 use mete_broker::request::{Refusal, Reply, Request};
 use mete_model::{FrameworkId, Span, Timestamp};
 
-use crate::agenda::{Agenda, MILLISECOND, SECOND, Time};
-use crate::agents::{AgentProcess, Heard, HostStep};
+use crate::agents::{AgentInput, AgentProcess, HostStep};
 use crate::checker::Checkers;
 use crate::clients::Client;
+use crate::event_queue::{EventQueue, MILLISECOND, SECOND, Time};
 use crate::faults::Fault;
 use crate::masters::MasterProcess;
-use crate::network::{Network, Place, Stream};
+use crate::network::{Endpoint, Network, Stream};
 use crate::operator::Operator;
 use crate::peers::Sending;
 use crate::plan::Plan;
-use crate::random::{Dice, Digest};
+use crate::random::{Digest, Rng};
 use crate::reader::Reader;
 use crate::streams::{Down, Up};
 use crate::variant::Variant;
-use crate::{Facts, Options, Violation};
+use crate::{Options, Stats, Violation};
 
 /// What the wall clock shows when a world begins: 2026-01-01.
 pub(crate) const START: Timestamp = Timestamp(1_767_225_600_000);
@@ -52,7 +52,7 @@ pub(crate) fn timing() -> Timing {
 
 /// A simulation event.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum SimEvent {
     /// A tick of a master's process is due.
     MasterTick { node: u64, life: u64 },
     /// A master that was busy or stopped may go on.
@@ -83,14 +83,14 @@ pub(crate) enum Happening {
     MasterNotices { stream: u64 },
     /// A call arrives.
     Call {
-        from: Place,
+        from: Endpoint,
         call: u64,
         to: u64,
         request: Box<Request>,
     },
     /// Its answer arrives.
     Answer {
-        to: Place,
+        to: Endpoint,
         call: u64,
         answer: Box<Result<Answer, Refusal>>,
     },
@@ -110,7 +110,7 @@ pub(crate) enum Happening {
     AgentHears {
         agent: usize,
         life: u64,
-        heard: Heard,
+        heard: AgentInput,
     },
     /// A framework's process does what its script says.
     ClientTick { client: usize },
@@ -163,8 +163,8 @@ fn millis(time: Time) -> String {
 
 /// One simulated cluster with its clients, network and checkers.
 pub(crate) struct World {
-    pub(crate) agenda: Agenda<Happening>,
-    pub(crate) dice: Dice,
+    pub(crate) agenda: EventQueue<SimEvent>,
+    pub(crate) rng: Rng,
     pub(crate) plan: Plan,
     pub(crate) variant: Option<Variant>,
     pub(crate) network: Network,
@@ -185,18 +185,18 @@ pub(crate) struct World {
     pub(crate) quiet: bool,
     pub(crate) happened: u64,
     /// What happened, as far as only the world knows it.
-    pub(crate) facts: Facts,
+    pub(crate) facts: Stats,
 }
 
 impl World {
     pub(crate) fn new(seed: u64, options: &Options, trace: Trace) -> Self {
-        let dice = Dice::new(seed);
-        let plan = Plan::new(&mut dice.fork("plan"));
+        let rng = Rng::new(seed);
+        let plan = Plan::new(&mut rng.fork("plan"));
         let mut world = Self {
-            agenda: Agenda::new(),
-            network: Network::new(dice.fork("network")),
-            operator: Operator::new(dice.fork("operator")),
-            reader: Reader::new(dice.fork("reader")),
+            agenda: EventQueue::new(),
+            network: Network::new(rng.fork("network")),
+            operator: Operator::new(rng.fork("operator")),
+            reader: Reader::new(rng.fork("reader")),
             plan,
             variant: options.variant,
             masters: BTreeMap::new(),
@@ -211,8 +211,8 @@ impl World {
             digest: Digest::default(),
             quiet: false,
             happened: 0,
-            facts: Facts::default(),
-            dice,
+            facts: Stats::default(),
+            rng,
         };
         world.furnish();
         world
@@ -229,11 +229,11 @@ impl World {
         for framework in 0..self.plan.frameworks {
             self.start_client(framework);
         }
-        self.agenda.after(50 * MILLISECOND, Happening::OperatorTick);
-        self.agenda.after(2 * SECOND, Happening::ChooseFault);
-        self.agenda.after(300 * MILLISECOND, Happening::Look);
+        self.agenda.after(50 * MILLISECOND, SimEvent::OperatorTick);
+        self.agenda.after(2 * SECOND, SimEvent::ChooseFault);
+        self.agenda.after(300 * MILLISECOND, SimEvent::Look);
         if let Some((from, lasts)) = self.plan.dark {
-            let alone = Happening::Goes(Fault::Alone { lasts });
+            let alone = SimEvent::Goes(Fault::Alone { lasts });
             self.agenda.after(from, alone);
         }
     }
@@ -273,66 +273,66 @@ impl World {
         }
     }
 
-    fn happen(&mut self, what: Happening) {
+    fn happen(&mut self, what: SimEvent) {
         match what {
-            Happening::MasterTick { node, life } => self.master_tick(node, life),
-            Happening::MasterWakes { node, life } => self.master_wakes(node, life),
-            Happening::MasterStarts { node } => self.start_master(node),
-            Happening::Leaves {
+            SimEvent::MasterTick { node, life } => self.master_tick(node, life),
+            SimEvent::MasterWakes { node, life } => self.master_wakes(node, life),
+            SimEvent::MasterStarts { node } => self.start_master(node),
+            SimEvent::Leaves {
                 from,
                 life,
                 outgoing,
             } => self.leaves(from, life, outgoing),
-            Happening::Frame { from, to, bytes } => self.frame(from, to, bytes),
-            Happening::TransferEnds(transfer) => self.transfer_ends(*transfer),
-            Happening::TransferReported { sending, finished } => {
+            SimEvent::Frame { from, to, bytes } => self.frame(from, to, bytes),
+            SimEvent::TransferEnds(transfer) => self.transfer_ends(*transfer),
+            SimEvent::TransferReported { sending, finished } => {
                 self.transfer_reported(sending, finished);
             }
-            Happening::Introduces { node, life } => self.introduces(node, life),
-            Happening::Up { stream, what } => self.up(stream, what),
-            Happening::Down { stream, what } => self.down(stream, what),
-            Happening::ClientNotices { stream } => self.client_notices(stream),
-            Happening::MasterNotices { stream } => self.master_notices(stream),
-            Happening::Call {
+            SimEvent::Introduces { node, life } => self.introduces(node, life),
+            SimEvent::Up { stream, what } => self.up(stream, what),
+            SimEvent::Down { stream, what } => self.down(stream, what),
+            SimEvent::ClientNotices { stream } => self.client_notices(stream),
+            SimEvent::MasterNotices { stream } => self.master_notices(stream),
+            SimEvent::Call {
                 from,
                 call,
                 to,
                 request,
             } => self.call_arrives(from, call, to, *request),
-            Happening::Answer { to, call, answer } => self.answer_arrives(to, call, *answer),
-            Happening::AgentTick { agent, life } => self.agent_tick(agent, life),
-            Happening::AgentWakes { agent, life } => self.agent_wakes(agent, life),
-            Happening::AgentStarts { agent } => self.start_agent(agent),
-            Happening::Host { agent, boot, step } => self.host_step(agent, boot, step),
-            Happening::AgentHears { agent, life, heard } => self.agent_hears(agent, life, heard),
-            Happening::ClientTick { client } => self.client_tick(client),
-            Happening::OperatorTick => self.operator_tick(),
-            Happening::Goes(fault) => self.goes(fault),
-            Happening::ChooseFault => self.choose_fault(),
-            Happening::Look => {
+            SimEvent::Answer { to, call, answer } => self.answer_arrives(to, call, *answer),
+            SimEvent::AgentTick { agent, life } => self.agent_tick(agent, life),
+            SimEvent::AgentWakes { agent, life } => self.agent_wakes(agent, life),
+            SimEvent::AgentStarts { agent } => self.start_agent(agent),
+            SimEvent::Host { agent, boot, step } => self.host_step(agent, boot, step),
+            SimEvent::AgentHears { agent, life, heard } => self.agent_hears(agent, life, heard),
+            SimEvent::ClientTick { client } => self.client_tick(client),
+            SimEvent::OperatorTick => self.operator_tick(),
+            SimEvent::Goes(fault) => self.goes(fault),
+            SimEvent::ChooseFault => self.choose_fault(),
+            SimEvent::Look => {
                 self.look();
                 self.read_on();
-                self.agenda.after(300 * MILLISECOND, Happening::Look);
+                self.agenda.after(300 * MILLISECOND, SimEvent::Look);
             }
         }
     }
 
-    fn answer_arrives(&mut self, to: Place, call: u64, answer: Result<Answer, Refusal>) {
+    fn answer_arrives(&mut self, to: Endpoint, call: u64, answer: Result<Answer, Refusal>) {
         match to {
-            Place::Client(client) => self.client_answered(client, call, answer),
-            Place::Operator => self.operator_answered(call, answer),
-            Place::Master(_) | Place::Agent(_) => {}
+            Endpoint::Client(client) => self.client_answered(client, call, answer),
+            Endpoint::Operator => self.operator_answered(call, answer),
+            Endpoint::Master(_) | Endpoint::Agent(_) => {}
         }
     }
 
     /// Sends a call; the answer comes as a happening, or never.
-    pub(crate) fn send_call(&mut self, from: Place, to: u64, request: Request) -> u64 {
+    pub(crate) fn send_call(&mut self, from: Endpoint, to: u64, request: Request) -> u64 {
         self.last_call += 1;
         let call = self.last_call;
-        let (place, now) = (Place::Master(to), self.now());
+        let (place, now) = (Endpoint::Master(to), self.now());
         for arrival in self.network.arrivals(from, place, now) {
             let request = Box::new(request.clone());
-            let arrives = Happening::Call {
+            let arrives = SimEvent::Call {
                 from,
                 call,
                 to,

@@ -23,7 +23,7 @@ pub(crate) fn expired(done: &Done) -> Option<(FrameworkId, u64)> {
 }
 
 #[derive(Debug, Default)]
-struct Facts {
+struct FrameworkRecord {
     timeout: Option<Span>,
     incarnation: u64,
     away: Option<Timestamp>,
@@ -32,7 +32,7 @@ struct Facts {
 /// Tracks each framework's disconnection independently, from the command history.
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
-    frameworks: BTreeMap<FrameworkId, Facts>,
+    frameworks: BTreeMap<FrameworkId, FrameworkRecord>,
 }
 
 impl Expiries {
@@ -48,7 +48,7 @@ impl Expiries {
                     ..
                 },
             ) => {
-                let facts = Facts {
+                let facts = FrameworkRecord {
                     timeout: subscribe.settings.failover_timeout,
                     incarnation: *incarnation,
                     away: None,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::agenda::Time;
+use crate::event_queue::Time;
 
 /// When each incarnation's subscription was first answered.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use mete_model::{Code, FrameworkId};
 use mete_state::{Command, Stamped, State, StoreVerdict, Verdict};
 
 use crate::checker::{expiry, ledger, tickets};
-use crate::masters::Told;
+use crate::masters::ReplicaReport;
 use crate::random::Digest;
 
 /// Identifies a call by framework, incarnation and call number. An operator's has no framework.
@@ -29,10 +29,10 @@ pub(crate) struct History {
 
 impl History {
     /// Records a replica's applied command or digest, and returns a violation, if any.
-    pub(crate) fn told(&mut self, node: u64, told: Told) -> Option<String> {
+    pub(crate) fn told(&mut self, node: u64, told: ReplicaReport) -> Option<String> {
         match told {
-            Told::Applied(done) => self.applied(node, *done),
-            Told::Digest { revision, digest } => {
+            ReplicaReport::Applied(done) => self.applied(node, *done),
+            ReplicaReport::Digest { revision, digest } => {
                 let (first, by) = *self.digests.entry(revision).or_insert((digest, node));
                 (first != digest).then(|| {
                     format!(

@@ -5,19 +5,19 @@ use mete_agent::core::AgentCore;
 use mete_model::{RunId, TaskPhase};
 use mete_state::{Seat, State};
 
-use crate::agenda::{MILLISECOND, SECOND};
 use crate::agents::ProcessState;
+use crate::event_queue::{MILLISECOND, SECOND};
 use crate::masters::address;
 use crate::network::COPY_WITHIN;
 use crate::world::World;
 
 /// A framework requests its final task again if it has not launched within this time.
-const ASK_AGAIN: u64 = 10 * SECOND;
+const RETRY_INTERVAL: u64 = 10 * SECOND;
 
 impl World {
     /// Runs until the cluster has recovered, then makes the final checks.
     pub(crate) fn recover(&mut self) {
-        let end = self.now() + Self::patience();
+        let end = self.now() + Self::recovery_timeout();
         let mut unmet = vec!["the recovery check never ran".to_owned()];
         while self.checkers.found.is_empty() && !unmet.is_empty() && self.now() < end {
             let next = self.now() + 200 * MILLISECOND;
@@ -29,7 +29,7 @@ impl World {
             return;
         }
         if !unmet.is_empty() {
-            let bound = Self::patience() / SECOND;
+            let bound = Self::recovery_timeout() / SECOND;
             let detail = format!("{bound} s after the last fault: {}", unmet.join("; "));
             self.violated("liveness", detail);
             return;
@@ -62,7 +62,7 @@ impl World {
             let waits = keep
                 .iter()
                 .all(|run| runs.is_none_or(|runs| !runs.contains_key(run)));
-            if waits && now > self.operator.closed_at(framework) + ASK_AGAIN {
+            if waits && now > self.operator.closed_at(framework) + RETRY_INTERVAL {
                 self.operator.note_close(framework, now);
                 self.ask_last(client);
             }
@@ -221,7 +221,7 @@ impl World {
         });
         let others = members.unwrap_or_default();
         let others: Vec<u64> = others.into_iter().filter(|node| *node != leader).collect();
-        let Some(node) = self.dice.pick(&others) else {
+        let Some(node) = self.rng.pick(&others) else {
             return;
         };
         if let Some(running) = self.running(node) {

@@ -7,7 +7,7 @@ pub(crate) mod expiry;
 pub(crate) mod fencing;
 pub(crate) mod history;
 pub(crate) mod ledger;
-pub(crate) mod linear;
+pub(crate) mod linearizability;
 pub(crate) mod liveness;
 pub(crate) mod status;
 pub(crate) mod tickets;
@@ -23,7 +23,7 @@ pub(crate) struct Checkers {
     pub(crate) ledger: ledger::Ledger,
     pub(crate) status: status::Statuses,
     pub(crate) fencing: fencing::Fencing,
-    pub(crate) linear: linear::Linear,
+    pub(crate) linear: linearizability::Linear,
 }
 
 impl Checkers {

@@ -10,12 +10,12 @@ use mete_agent::core::RunKey;
 use mete_model::{Code, FrameworkId, RunId, Status, TaskPhase};
 use mete_state::State;
 
-use crate::agenda::Time;
+use crate::event_queue::Time;
 use crate::random::Digest;
-use crate::script::named;
+use crate::workload::named;
 
 #[derive(Debug, Default)]
-struct Facts {
+struct RunRecord {
     told: BTreeMap<u64, TaskPhase>,
     kill_asked: bool,
     excused: bool,
@@ -25,7 +25,7 @@ struct Facts {
 /// The statuses that frameworks received.
 #[derive(Debug, Default)]
 pub(crate) struct Statuses {
-    runs: BTreeMap<(FrameworkId, RunId), Facts>,
+    runs: BTreeMap<(FrameworkId, RunId), RunRecord>,
     /// Up to where each process knows each run.
     known: BTreeMap<(usize, FrameworkId, RunId), u64>,
     machines_failed: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Statuses {
 }
 
 impl Statuses {
-    fn facts(&mut self, framework: FrameworkId, run: &RunId) -> &mut Facts {
+    fn facts(&mut self, framework: FrameworkId, run: &RunId) -> &mut RunRecord {
         self.runs.entry((framework, run.clone())).or_default()
     }
 

@@ -10,7 +10,7 @@ use mete_state::{Change, Command, State, Ticket};
 
 /// The fields of a ticket that are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Facts {
+struct TicketTimes {
     deadline: Timestamp,
     evicted: Option<Timestamp>,
 }
@@ -18,7 +18,7 @@ struct Facts {
 /// Open tickets as they were after the last command.
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
-    open: BTreeMap<TicketId, Facts>,
+    open: BTreeMap<TicketId, TicketTimes>,
 }
 
 /// The runs that this command evicted.
@@ -40,7 +40,7 @@ pub(crate) fn evicted(done: &Done) -> Vec<(FrameworkId, RunId)> {
 impl Tickets {
     /// Checks the state after the next command and returns a violation, if any.
     pub(crate) fn follow(&mut self, state: &State) -> Option<String> {
-        let facts = |ticket: &Ticket| Facts {
+        let facts = |ticket: &Ticket| TicketTimes {
             deadline: ticket.deadline,
             evicted: ticket.evicted,
         };
@@ -48,7 +48,7 @@ impl Tickets {
         self.compare(open.map(|ticket| (ticket.id, facts(ticket))).collect())
     }
 
-    fn compare(&mut self, now: BTreeMap<TicketId, Facts>) -> Option<String> {
+    fn compare(&mut self, now: BTreeMap<TicketId, TicketTimes>) -> Option<String> {
         let before = std::mem::replace(&mut self.open, now);
         let mut open = self.open.iter();
         open.find_map(|(id, now)| {
@@ -72,7 +72,7 @@ mod tests {
         let found = |history: &[(u64, Option<u64>)]| {
             let mut tickets = Tickets::default();
             history.iter().find_map(|(deadline, evicted)| {
-                let facts = Facts {
+                let facts = TicketTimes {
                     deadline: Timestamp(*deadline),
                     evicted: evicted.map(Timestamp),
                 };

@@ -4,17 +4,17 @@
 //! It uses the scenario cluster, with one real master and no network delay, so any lateness comes
 //! from the scheduling rules. Tickets under faults are covered by [`run`](crate::run).
 
+mod checker;
+mod cycles;
 mod oracle;
 mod plan;
-mod rest;
-mod watch;
 
 use crate::Violation;
-use crate::random::Dice;
-use crate::scenario::{Cluster, Deed, Stuck};
+use crate::random::Rng;
+use crate::scenario::{Cluster, ScenarioAction, Stuck};
+use checker::Checker;
 pub use oracle::try_tree;
 use plan::Plan;
-use watch::Watch;
 
 /// A deliberate defect that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,21 +43,21 @@ pub struct Tried {
 /// Runs one seed's scenario, followed by a few minutes without changes.
 #[must_use]
 pub fn try_quota(seed: u64, broken: Option<Broken>, with_story: bool) -> Tried {
-    let plan = Plan::new(&mut Dice::new(seed).fork("quota"));
-    let mut watch = Watch::new(&plan, with_story);
+    let plan = Plan::new(&mut Rng::new(seed).fork("quota"));
+    let mut watch = Checker::new(&plan, with_story);
     if let Err(stuck) = play(&plan, broken, &mut watch) {
         watch.violated("stuck", stuck.to_string());
     }
     watch.tried()
 }
 
-fn play(plan: &Plan, broken: Option<Broken>, watch: &mut Watch<'_>) -> Result<(), Stuck> {
+fn play(plan: &Plan, broken: Option<Broken>, watch: &mut Checker<'_>) -> Result<(), Stuck> {
     let mut cluster = Cluster::found()?;
     cluster.is_deaf = broken == Some(Broken::KillsUnheard);
     for moment in plan.moments(broken) {
         cluster.pass_until(moment.at, &mut |cluster| watch.look(cluster))?;
         // What comes of one thing is seen before the next one happens; claims may come together.
-        let is_claim = |deed: &Deed| matches!(deed, Deed::Claim(_));
+        let is_claim = |deed: &ScenarioAction| matches!(deed, ScenarioAction::Claim(_));
         for deeds in moment.deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
             watch.happens(deeds, cluster.now());
             cluster.carry_out(deeds)?;

@@ -9,8 +9,8 @@ use mete_model::{
 };
 
 use super::Broken;
-use crate::random::Dice;
-use crate::scenario::{Deed, Moment, Work};
+use crate::random::Rng;
+use crate::scenario::{Moment, ScenarioAction, Work};
 
 /// The quiet period after the last step. Tasks never end by themselves, so any change in it is the
 /// master's doing.
@@ -37,12 +37,12 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(dice: &mut Dice) -> Self {
-        let nodes = dice.between(1, 4);
-        let nodes = (1..=nodes).map(|node| (format!("n{node}"), dice.between(2, 12)));
+    pub(super) fn new(rng: &mut Rng) -> Self {
+        let nodes = rng.between(1, 4);
+        let nodes = (1..=nodes).map(|node| (format!("n{node}"), rng.between(2, 12)));
         let nodes: BTreeMap<String, u64> = nodes.collect();
         let mut plan = Self {
-            owners: owners(dice, nodes.values().sum()),
+            owners: owners(rng, nodes.values().sum()),
             nodes,
             moments: Vec::new(),
             until: Span::ZERO,
@@ -52,11 +52,11 @@ impl Plan {
             claims: Vec::new(),
             lost: None,
         };
-        for _ in 0..dice.between(2, 8) {
-            let deeds = (0..dice.between(1, 3)).flat_map(|_| script.deed(&plan, dice));
+        for _ in 0..rng.between(2, 8) {
+            let deeds = (0..rng.between(1, 3)).flat_map(|_| script.deed(&plan, rng));
             let deeds = deeds.collect();
             plan.moments.push(Moment { at, deeds });
-            at = Span(at.0.saturating_add(dice.between(200, 70_000)));
+            at = Span(at.0.saturating_add(rng.between(200, 70_000)));
         }
         plan.moments.push(Moment {
             at,
@@ -68,10 +68,10 @@ impl Plan {
 
     /// Everything that happens, the cluster itself first.
     pub(super) fn moments(&self, broken: Option<Broken>) -> Vec<Moment> {
-        let mut begin: Vec<Deed> = self.nodes.iter().map(join).collect();
+        let mut begin: Vec<ScenarioAction> = self.nodes.iter().map(join).collect();
         let roles = self.owners.iter();
         let roles = roles.map(|(path, owner)| (path.clone(), Some(owner.patch(broken))));
-        begin.push(Deed::Roles {
+        begin.push(ScenarioAction::Roles {
             roles: roles.collect(),
             root: RootPatch::default(),
         });
@@ -92,26 +92,26 @@ impl Plan {
 }
 
 /// Deals what there is among two to four roles, some of them in one department.
-fn owners(dice: &mut Dice, mut left: u64) -> BTreeMap<RolePath, Owner> {
-    let names = if dice.chance(400) {
+fn owners(rng: &mut Rng, mut left: u64) -> BTreeMap<RolePath, Owner> {
+    let names = if rng.chance(400) {
         ["d/a", "d/b", "c", "e"]
     } else {
         ["a", "b", "c", "e"]
     };
-    let roles = usize::try_from(dice.between(2, 4)).unwrap_or(2);
+    let roles = usize::try_from(rng.between(2, 4)).unwrap_or(2);
     let mut owners = BTreeMap::new();
     for name in names.into_iter().take(roles) {
-        let guarantee = if dice.chance(200) {
+        let guarantee = if rng.chance(200) {
             0
         } else {
-            dice.between(0, left)
+            rng.between(0, left)
         };
         left = left.saturating_sub(guarantee);
         let owner = Owner {
             guarantee,
-            grace: Span::seconds(dice.pick(&[2, 10, 30]).unwrap_or(30)),
-            weight_milli: dice.pick(&[1000, 1000, 3000]).unwrap_or(1000),
-            strict: dice.chance(100),
+            grace: Span::seconds(rng.pick(&[2, 10, 30]).unwrap_or(30)),
+            weight_milli: rng.pick(&[1000, 1000, 3000]).unwrap_or(1000),
+            strict: rng.chance(100),
         };
         owners.extend(RolePath::new(name).map(|path| (path, owner)));
     }
@@ -137,12 +137,12 @@ impl Owner {
     }
 }
 
-fn join((name, cpus): (&String, &u64)) -> Deed {
+fn join((name, cpus): (&String, &u64)) -> ScenarioAction {
     let total = Resources {
         cpu: MilliCpu(cpus.saturating_mul(1000)),
         ..Resources::default()
     };
-    Deed::Join {
+    ScenarioAction::Join {
         node: name.clone(),
         inventory: Box::new(Inventory {
             total,
@@ -161,41 +161,43 @@ struct Script {
 }
 
 impl Script {
-    fn deed(&mut self, plan: &Plan, dice: &mut Dice) -> Option<Deed> {
+    fn deed(&mut self, plan: &Plan, rng: &mut Rng) -> Option<ScenarioAction> {
         let ids: Vec<ClaimId> = self.claims.iter().map(|(id, _)| id.clone()).collect();
-        match dice.below(20) {
-            0..2 => dice.pick(&ids).map(Deed::Withdraw),
-            2..4 => dice.pick(&ids).map(Deed::Stop),
+        match rng.below(20) {
+            0..2 => rng.pick(&ids).map(ScenarioAction::Withdraw),
+            2..4 => rng.pick(&ids).map(ScenarioAction::Stop),
             4..6 => {
-                let (id, ends) = dice.pick(&self.claims)?;
-                ends.then(|| Deed::Finish(id, u32::try_from(dice.between(1, 3)).unwrap_or(1)))
+                let (id, ends) = rng.pick(&self.claims)?;
+                ends.then(|| {
+                    ScenarioAction::Finish(id, u32::try_from(rng.between(1, 3)).unwrap_or(1))
+                })
             }
             6 => match self.lost.take() {
-                Some(node) => Some(Deed::Return(node)),
+                Some(node) => Some(ScenarioAction::Return(node)),
                 None => {
                     let nodes: Vec<String> = plan.nodes.keys().cloned().collect();
-                    self.lost = dice.pick(&nodes);
-                    self.lost.clone().map(Deed::Lose)
+                    self.lost = rng.pick(&nodes);
+                    self.lost.clone().map(ScenarioAction::Lose)
                 }
             },
-            _ => self.claim(plan, dice),
+            _ => self.claim(plan, rng),
         }
     }
 
-    fn claim(&mut self, plan: &Plan, dice: &mut Dice) -> Option<Deed> {
+    fn claim(&mut self, plan: &Plan, rng: &mut Rng) -> Option<ScenarioAction> {
         let roles: Vec<RolePath> = plan.owners.keys().cloned().collect();
-        let role = dice.pick(&roles)?;
+        let role = rng.pick(&roles)?;
         let largest = plan.nodes.values().max().copied().unwrap_or(1);
-        let cpus = match dice.below(10) {
+        let cpus = match rng.below(10) {
             0..6 => 1,
-            6..9 => dice.between(1, 3).min(largest),
-            _ => dice.between(1, largest),
+            6..9 => rng.between(1, 3).min(largest),
+            _ => rng.between(1, largest),
         };
-        let count = dice.between(1, 14);
+        let count = rng.between(1, 14);
         // A gang that could never run is not waited for.
         let most = count.min(plan.room(cpus));
-        let min = if dice.chance(250) && most > 1 {
-            dice.between(2, most.min(5))
+        let min = if rng.chance(250) && most > 1 {
+            rng.between(2, most.min(5))
         } else {
             1
         };
@@ -218,19 +220,19 @@ impl Script {
             }
             .into(),
         };
-        let hands_back = dice.chance(400).then(|| Span(dice.between(0, 20_000)));
-        Some(Deed::Claim(Box::new(Work {
+        let hands_back = rng.chance(400).then(|| Span(rng.between(0, 20_000)));
+        Some(ScenarioAction::Claim(Box::new(Work {
             claim,
             runs: Span::ZERO,
             time_limit: None,
-            stops: Span(dice.pick(&[0, 0, 1_500, 60_000]).unwrap_or(0)),
+            stops: Span(rng.pick(&[0, 0, 1_500, 60_000]).unwrap_or(0)),
             hands_back,
         })))
     }
 
     /// The last thing that happens: what is lost comes back.
-    fn end(&mut self) -> Vec<Deed> {
+    fn end(&mut self) -> Vec<ScenarioAction> {
         let lost = self.lost.take();
-        lost.map(Deed::Return).into_iter().collect()
+        lost.map(ScenarioAction::Return).into_iter().collect()
     }
 }

@@ -16,11 +16,11 @@ use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
 use tokio::sync::oneshot;
 
 use super::Stuck;
+use super::definition::{ScenarioAction, Work};
 use super::framework::Framework;
-use super::look::{Refused, Seen, Step};
-use super::machine::{Doings, Machine};
-use super::story::{Deed, Work};
-use crate::agenda::{Agenda, MILLISECOND};
+use super::machine::{Effects, Machine};
+use super::observe::{Refused, Seen, Step};
+use crate::event_queue::{EventQueue, MILLISECOND};
 use crate::world::{CLUSTER, START};
 
 /// The longest time between two iterations of the master's loop: half of its deadline check's
@@ -28,13 +28,13 @@ use crate::world::{CLUSTER, START};
 const PAUSE: Span = Span(250);
 
 /// Interval between a node's heartbeats.
-const BEACON: Span = Span::seconds(3);
+const HEARTBEAT_INTERVAL: Span = Span::seconds(3);
 
 /// Time before the first step, in which the master becomes leader and raises the cluster's level.
 const WARM_UP: Span = Span::seconds(2);
 
 /// Maximum number of loop iterations at one instant.
-const MOST_TURNS: usize = 10_000;
+const MAX_ITERATIONS: usize = 10_000;
 
 /// Something that happens by itself at its time.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ enum Due {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     master: Master,
-    agenda: Agenda<Due>,
+    agenda: EventQueue<Due>,
     inbox: Vec<Event>,
     /// Streams so far.
     streams: u64,
@@ -83,7 +83,7 @@ impl Cluster {
         let master = Master::open(&config, Box::new(store), mint, "simulated:1".to_owned());
         let mut cluster = Self {
             master: master.map_err(|error| failed(error.to_string()))?,
-            agenda: Agenda::new(),
+            agenda: EventQueue::new(),
             inbox: Vec::new(),
             streams: 0,
             machines: BTreeMap::new(),
@@ -95,7 +95,9 @@ impl Cluster {
             looked_at: 0,
             is_deaf: false,
         };
-        cluster.agenda.after(BEACON.0 * MILLISECOND, Due::Beat);
+        cluster
+            .agenda
+            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Beat);
         cluster.pass(WARM_UP, &mut |_| ())?;
         Ok(cluster)
     }
@@ -166,8 +168,8 @@ impl Cluster {
         match due {
             Due::End(name, key, end) => {
                 let machine = self.machines.get_mut(&name);
-                let doings = machine.map(|machine| machine.end(key, *end, now));
-                self.add(&name, doings.unwrap_or_default());
+                let effects = machine.map(|machine| machine.end(key, *end, now));
+                self.add(&name, effects.unwrap_or_default());
             }
             Due::HandBack(role, mut runs) => {
                 let Some(framework) = self.frameworks.get_mut(&role) else {
@@ -183,25 +185,26 @@ impl Cluster {
                 self.inbox.extend(framework.hand_back(&runs));
             }
             Due::Beat => {
-                self.agenda.after(BEACON.0 * MILLISECOND, Due::Beat);
+                self.agenda
+                    .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Beat);
                 self.each_machine(|machine| machine.beat(now));
             }
         }
     }
 
-    fn each_machine(&mut self, mut does: impl FnMut(&mut Machine) -> Doings) {
+    fn each_machine(&mut self, mut does: impl FnMut(&mut Machine) -> Effects) {
         let done = self.machines.iter_mut();
-        let done: Vec<(String, Doings)> = done
+        let done: Vec<(String, Effects)> = done
             .map(|(name, machine)| (name.clone(), does(machine)))
             .collect();
-        for (name, doings) in done {
-            self.add(&name, doings);
+        for (name, effects) in done {
+            self.add(&name, effects);
         }
     }
 
-    fn add(&mut self, machine: &str, doings: Doings) {
-        self.inbox.extend(doings.events);
-        for (after, key, end) in doings.ends {
+    fn add(&mut self, machine: &str, effects: Effects) {
+        self.inbox.extend(effects.events);
+        for (after, key, end) in effects.ends {
             let due = Due::End(machine.to_owned(), key, Box::new(end));
             self.agenda.after(after.0.saturating_mul(MILLISECOND), due);
         }
@@ -209,7 +212,7 @@ impl Cluster {
 
     /// Delivers messages until none are left.
     fn settle(&mut self) -> Result<(), Stuck> {
-        for turn in 0..MOST_TURNS {
+        for turn in 0..MAX_ITERATIONS {
             while self
                 .agenda
                 .next()
@@ -276,12 +279,12 @@ impl Cluster {
     }
 
     /// Performs a step's actions and lets the cluster settle.
-    pub(crate) fn carry_out(&mut self, deeds: &[Deed]) -> Result<(), Stuck> {
-        let is_claim = |deed: &Deed| matches!(deed, Deed::Claim(_));
+    pub(crate) fn carry_out(&mut self, deeds: &[ScenarioAction]) -> Result<(), Stuck> {
+        let is_claim = |deed: &ScenarioAction| matches!(deed, ScenarioAction::Claim(_));
         for deeds in deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
             let mut works: Vec<Work> = Vec::new();
             for deed in deeds {
-                if let Deed::Claim(work) = deed {
+                if let ScenarioAction::Claim(work) = deed {
                     works.push(work.as_ref().clone());
                 }
             }
@@ -294,23 +297,23 @@ impl Cluster {
         Ok(())
     }
 
-    fn carry_out_one(&mut self, deed: &Deed) {
+    fn carry_out_one(&mut self, deed: &ScenarioAction) {
         let now = self.wall();
         match deed {
-            Deed::Join { node, inventory } => {
+            ScenarioAction::Join { node, inventory } => {
                 let number = u64::try_from(self.machines.len()).unwrap_or(u64::MAX);
                 let mut machine = Machine::new(number + 1, node.clone(), (**inventory).clone());
                 machine.is_deaf = self.is_deaf;
                 self.machines.insert(node.clone(), machine);
                 self.connect(node);
             }
-            Deed::Lose(node) => {
+            ScenarioAction::Lose(node) => {
                 let machine = self.machines.get_mut(node);
                 self.inbox
                     .extend(machine.and_then(|machine| machine.hang_up(now)));
             }
-            Deed::Return(node) => self.connect(node),
-            Deed::Remove(node) => {
+            ScenarioAction::Return(node) => self.connect(node),
+            ScenarioAction::Remove(node) => {
                 let Some(mut machine) = self.machines.remove(node) else {
                     return;
                 };
@@ -319,7 +322,7 @@ impl Cluster {
                     self.operate(OperatorAction::RemoveNode { agent });
                 }
             }
-            Deed::Roles { roles, root } => {
+            ScenarioAction::Roles { roles, root } => {
                 let roles = roles.iter();
                 let roles = roles.map(|(path, patch)| (path.clone(), patch.as_deref().cloned()));
                 self.operate(OperatorAction::ChangeRoles {
@@ -329,7 +332,7 @@ impl Cluster {
                     basis: None,
                 });
             }
-            Deed::RolesWithExtras {
+            ScenarioAction::RolesWithExtras {
                 roles,
                 root,
                 extras,
@@ -341,13 +344,15 @@ impl Cluster {
                     basis: None,
                 });
             }
-            Deed::Withdraw(claim) => self.of_claim(claim, |framework| framework.withdraw(claim)),
-            Deed::Stop(claim) => {
+            ScenarioAction::Withdraw(claim) => {
+                self.of_claim(claim, |framework| framework.withdraw(claim))
+            }
+            ScenarioAction::Stop(claim) => {
                 self.of_claim(claim, |framework| framework.withdraw(claim));
                 self.of_claim(claim, |framework| framework.kill(claim));
             }
-            Deed::Finish(claim, tasks) => self.finish(claim, *tasks),
-            Deed::Claim(_) => {}
+            ScenarioAction::Finish(claim, tasks) => self.finish(claim, *tasks),
+            ScenarioAction::Claim(_) => {}
         }
     }
 

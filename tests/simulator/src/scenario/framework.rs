@@ -23,8 +23,8 @@ use mete_state::command::FrameworkSettings;
 use mete_state::{Caller, Verdict};
 use tokio::sync::oneshot;
 
+use super::definition::Work;
 use super::machine::STOPS;
-use super::story::Work;
 
 /// What is offered after a refused launch is declined for so long.
 const AFTER_A_REFUSAL: Span = Span::seconds(1);
@@ -38,7 +38,7 @@ pub(super) struct Framework {
     identity: Option<(FrameworkId, u64)>,
     calls: u64,
     demand: u64,
-    works: BTreeMap<ClaimId, Kept>,
+    works: BTreeMap<ClaimId, ClaimState>,
     open: Vec<Open>,
     /// When a launch was last refused.
     no_at: Option<Timestamp>,
@@ -50,7 +50,7 @@ pub(super) struct Framework {
 
 /// A claim and its tasks.
 #[derive(Debug)]
-struct Kept {
+struct ClaimState {
     work: Work,
     /// Nothing of it is to be started any more.
     is_over: bool,
@@ -124,7 +124,7 @@ impl Framework {
                 kept.is_over = false;
                 continue;
             }
-            let kept = Kept {
+            let kept = ClaimState {
                 work,
                 is_over: false,
                 named: 0,
@@ -378,7 +378,7 @@ impl Framework {
 
     fn declare(&mut self, ids: &[ClaimId]) -> Option<Event> {
         let claims = ids.iter().filter_map(|id| self.works.get(id));
-        let upsert: Vec<Claim> = claims.map(Kept::declared).collect();
+        let upsert: Vec<Claim> = claims.map(ClaimState::declared).collect();
         if upsert.is_empty() {
             return None;
         }
@@ -411,7 +411,7 @@ impl Framework {
     }
 }
 
-impl Kept {
+impl ClaimState {
     fn declared(&self) -> Claim {
         let mut claim = self.work.claim.clone();
         claim.count = claim.count.saturating_add(self.repeated);

@@ -31,7 +31,7 @@ pub(super) struct Machine {
 
 /// The effects of an input to a machine.
 #[derive(Debug, Default)]
-pub(super) struct Doings {
+pub(super) struct Effects {
     /// For the master.
     pub(super) events: Vec<event::Event>,
     /// Runs that will end on this machine, after so long.
@@ -90,53 +90,53 @@ impl Machine {
     }
 
     /// Its loop goes round.
-    pub(super) fn beat(&mut self, now: Timestamp) -> Doings {
-        let mut doings = self.take(Event::Tick, now);
+    pub(super) fn beat(&mut self, now: Timestamp) -> Effects {
+        let mut effects = self.take(Event::Tick, now);
         self.turns += 1;
         let progress = self.turns;
         let beacon = |(link, _): &(LinkId, Arc<AgentOutbox>)| event::Event::AgentBeacon {
             link: *link,
             progress,
         };
-        doings.events.extend(self.line.as_ref().map(beacon));
-        doings
+        effects.events.extend(self.line.as_ref().map(beacon));
+        effects
     }
 
     /// Does what the master has sent.
-    pub(super) fn listen(&mut self, now: Timestamp) -> Doings {
-        let mut doings = Doings::default();
+    pub(super) fn listen(&mut self, now: Timestamp) -> Effects {
+        let mut effects = Effects::default();
         let Some((_, outbox)) = &self.line else {
-            return doings;
+            return effects;
         };
         let outbox = Arc::clone(outbox);
         while let Popped::Item(item) = outbox.put(Queue::pop) {
             let message = item.ok().and_then(|item| item.message);
             for event in message.into_iter().flat_map(incoming) {
-                doings.add(self.take(event, now));
+                effects.add(self.take(event, now));
             }
         }
-        doings
+        effects
     }
 
     /// A run ends, unless it is over already.
-    pub(super) fn end(&mut self, key: RunKey, mut end: RunEnd, now: Timestamp) -> Doings {
+    pub(super) fn end(&mut self, key: RunKey, mut end: RunEnd, now: Timestamp) -> Effects {
         if self.live.remove(&key).is_none() {
-            return Doings::default();
+            return Effects::default();
         }
         end.at = Some(now);
         self.take(Event::Ended { key, end }, now)
     }
 
     /// A run that is ready begins.
-    fn begin(&mut self, key: RunKey, now: Timestamp) -> Doings {
-        let mut doings = Doings::default();
-        doings.ends.extend(self.live.get(&key).and_then(own_end));
-        doings.add(self.take(Event::Started { key, at: now }, now));
-        doings
+    fn begin(&mut self, key: RunKey, now: Timestamp) -> Effects {
+        let mut effects = Effects::default();
+        effects.ends.extend(self.live.get(&key).and_then(own_end));
+        effects.add(self.take(Event::Started { key, at: now }, now));
+        effects
     }
 
-    fn take(&mut self, event: Event, now: Timestamp) -> Doings {
-        let mut doings = Doings::default();
+    fn take(&mut self, event: Event, now: Timestamp) -> Effects {
+        let mut effects = Effects::default();
         for action in self.core.step(event, now) {
             match action {
                 // Nothing here dies, so nothing needs to be kept for later.
@@ -145,26 +145,26 @@ impl Machine {
                     let (key, held) = (start.key.clone(), start.held);
                     self.live.insert(key.clone(), *start);
                     if held {
-                        doings.add(self.take(Event::Prepared(key), now));
+                        effects.add(self.take(Event::Prepared(key), now));
                     } else {
-                        doings.add(self.begin(key, now));
+                        effects.add(self.begin(key, now));
                     }
                 }
                 Action::Stop { .. } if self.is_deaf => {}
                 // No task here is made of containers.
                 Action::Resize { .. } => {}
-                Action::Open(key) => doings.add(self.begin(key, now)),
+                Action::Open(key) => effects.add(self.begin(key, now)),
                 Action::Stop { key, grace } => {
                     let stops = self.live.get(&key).map_or(Span::ZERO, stops);
                     let signal = if stops < grace { 15 } else { 9 };
                     let mut end = RunEnd::bare(Ending::Signal(signal));
                     end.stop_asked = true;
-                    doings.ends.push((stops.min(grace), key, end));
+                    effects.ends.push((stops.min(grace), key, end));
                 }
                 Action::Release(key) => drop(self.live.remove(&key)),
                 Action::Send(statuses) => {
                     let line = self.line.as_ref();
-                    doings
+                    effects
                         .events
                         .extend(line.map(|(link, _)| event::Event::AgentStatuses {
                             link: *link,
@@ -173,7 +173,7 @@ impl Machine {
                 }
                 Action::SendInventory(inventory) => {
                     let line = self.line.as_ref();
-                    doings
+                    effects
                         .events
                         .extend(line.map(|(link, _)| event::Event::AgentInventory {
                             link: *link,
@@ -182,11 +182,11 @@ impl Machine {
                 }
             }
         }
-        doings
+        effects
     }
 }
 
-impl Doings {
+impl Effects {
     fn add(&mut self, other: Self) {
         self.events.extend(other.events);
         self.ends.extend(other.ends);

@@ -9,10 +9,10 @@
 //! the master.
 
 mod cluster;
+mod definition;
 mod framework;
-mod look;
 mod machine;
-mod story;
+mod observe;
 
 use std::fmt;
 
@@ -20,8 +20,8 @@ use mete_broker::store::Fault;
 use mete_model::Span;
 
 pub(crate) use cluster::Cluster;
-pub use look::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
-pub use story::{Deed, Moment, Scenario, Work};
+pub use definition::{Moment, Scenario, ScenarioAction, Work};
+pub use observe::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 
 /// Why a scenario could not finish.
 #[derive(Debug)]

@@ -7,15 +7,15 @@ use mete_model::{
     Bytes, Claim, ClaimId, Inventory, MilliCpu, Resources, RolePath, Shape, Span, Terms,
 };
 
-use super::{Deed, Moment, Scenario, Step, Work, play};
+use super::{Moment, Scenario, ScenarioAction, Step, Work, play};
 
-fn node(name: &str, cpus: u64) -> Deed {
+fn node(name: &str, cpus: u64) -> ScenarioAction {
     let total = Resources {
         cpu: MilliCpu(cpus * 1000),
         memory: Bytes(cpus << 30),
         ..Resources::default()
     };
-    Deed::Join {
+    ScenarioAction::Join {
         node: name.to_owned(),
         inventory: Box::new(Inventory {
             total,
@@ -32,16 +32,16 @@ fn claim(name: &str) -> ClaimId {
     ClaimId::new(name).expect("a claim")
 }
 
-fn roles(names: &[&str]) -> Deed {
+fn roles(names: &[&str]) -> ScenarioAction {
     let roles = names.iter().map(|name| (role(name), Some(Box::default())));
-    Deed::Roles {
+    ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),
     }
 }
 
-fn work(name: &str, of: &str, count: u32, runs: Span) -> Deed {
-    Deed::Claim(Box::new(Work {
+fn work(name: &str, of: &str, count: u32, runs: Span) -> ScenarioAction {
+    ScenarioAction::Claim(Box::new(Work {
         claim: Claim {
             id: claim(name),
             role: role(of),
@@ -62,7 +62,7 @@ fn work(name: &str, of: &str, count: u32, runs: Span) -> Deed {
     }))
 }
 
-fn played(moments: Vec<(u64, Vec<Deed>)>, until: u64) -> Vec<Step> {
+fn played(moments: Vec<(u64, Vec<ScenarioAction>)>, until: u64) -> Vec<Step> {
     let moments = moments.into_iter().map(|(at, deeds)| Moment {
         at: Span::seconds(at),
         deeds,
@@ -110,9 +110,9 @@ fn what_ran_on_a_node_that_is_gone_runs_elsewhere_and_a_lost_one_comes_back_with
     let steps = played(
         vec![
             (0, begin),
-            (10, vec![Deed::Lose("n1".to_owned())]),
-            (60, vec![Deed::Return("n1".to_owned())]),
-            (70, vec![Deed::Remove("n2".to_owned())]),
+            (10, vec![ScenarioAction::Lose("n1".to_owned())]),
+            (60, vec![ScenarioAction::Return("n1".to_owned())]),
+            (70, vec![ScenarioAction::Remove("n2".to_owned())]),
             (80, vec![node("n3", 8)]),
         ],
         90,

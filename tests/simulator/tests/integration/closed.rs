@@ -15,7 +15,7 @@ use mete_model::{
     Bytes, Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, RunId, Shape,
     Span, Terms,
 };
-use mete_simulator::scenario::{Deed, Moment, Scenario, Step, Work, play};
+use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 
 /// When the last claim has come, all of them wait for so long at the most.
 const REST: Span = Span::minutes(20);
@@ -26,9 +26,9 @@ const QUIET: Span = Span::minutes(5);
 const MINUTE: Span = Span::minutes(1);
 
 /// Numbers out of a seed.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// From `least` to `most`.
     fn of(&mut self, least: u64, most: u64) -> u64 {
         // Numerical Recipes' constants; the upper half is random enough.
@@ -46,13 +46,13 @@ struct Closed {
     last: Span,
 }
 
-fn node(number: u64, cpus: u64) -> Deed {
+fn node(number: u64, cpus: u64) -> ScenarioAction {
     let total = Resources {
         cpu: MilliCpu(cpus * 1000),
         memory: Bytes(cpus << 30),
         ..Resources::default()
     };
-    Deed::Join {
+    ScenarioAction::Join {
         node: format!("n{number}"),
         inventory: Box::new(Inventory {
             total,
@@ -65,13 +65,13 @@ fn role(number: u64) -> RolePath {
     RolePath::new(&format!("r{number}")).expect("a role")
 }
 
-fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> Deed {
+fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> ScenarioAction {
     let number = |number: u64| u32::try_from(number).expect("small");
     let terms = ClaimTerms {
         min: number(min),
         ..ClaimTerms::default()
     };
-    Deed::Claim(Box::new(Work {
+    ScenarioAction::Claim(Box::new(Work {
         claim: Claim {
             id,
             role: of,
@@ -95,14 +95,14 @@ fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> Deed 
 /// Up to three nodes, two to four roles of which some own something, and claims that come one after
 /// another: the first take what there is.
 fn closed(seed: u64) -> Closed {
-    let mut dice = Dice(seed);
-    let nodes: Vec<u64> = (0..dice.of(1, 3)).map(|_| dice.of(4, 12)).collect();
+    let mut rng = Rng(seed);
+    let nodes: Vec<u64> = (0..rng.of(1, 3)).map(|_| rng.of(4, 12)).collect();
     let cpus: u64 = nodes.iter().sum();
     let largest = nodes.iter().copied().max().unwrap_or(1);
-    let count = dice.of(2, 4);
+    let count = rng.of(2, 4);
     let mut rest = cpus;
     let roles = (0..count).map(|number| {
-        let owned = dice.of(0, 1) * dice.of(0, rest);
+        let owned = rng.of(0, 1) * rng.of(0, rest);
         rest -= owned;
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(owned * 1000))]),
@@ -111,11 +111,11 @@ fn closed(seed: u64) -> Closed {
         (role(number), Some(Box::new(patch)))
     });
     let roles = roles.collect();
-    let mut begin: Vec<Deed> = (0..)
+    let mut begin: Vec<ScenarioAction> = (0..)
         .zip(&nodes)
         .map(|(at, cpus)| node(at, *cpus))
         .collect();
-    begin.push(Deed::Roles {
+    begin.push(ScenarioAction::Roles {
         roles,
         root: RootPatch::default(),
     });
@@ -124,17 +124,17 @@ fn closed(seed: u64) -> Closed {
         deeds: begin,
     }];
     let mut sizes = BTreeMap::new();
-    let claims = dice.of(3, 7);
+    let claims = rng.of(3, 7);
     for number in 0..claims {
         let id = ClaimId::new(&format!("c{number}")).expect("a claim");
-        let size = dice.of(1, largest.min(5));
+        let size = rng.of(1, largest.min(5));
         let rooms: u64 = nodes.iter().map(|cpus| cpus / size).sum();
-        let tasks = dice.of(1, rooms);
-        let min = if dice.of(0, 2) == 0 { tasks } else { 1 };
+        let tasks = rng.of(1, rooms);
+        let min = if rng.of(0, 2) == 0 { tasks } else { 1 };
         sizes.insert(id.clone(), size);
         moments.push(Moment {
             at: Span::seconds(10 * (number + 1)),
-            deeds: vec![work(id, role(dice.of(0, count - 1)), (size, tasks, min))],
+            deeds: vec![work(id, role(rng.of(0, count - 1)), (size, tasks, min))],
         });
     }
     let last = Span::seconds(10 * claims);

@@ -10,7 +10,7 @@ use mete_model::quota::{Kind, RolePatch, RootPatch};
 use mete_model::{
     Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span, Terms,
 };
-use mete_simulator::scenario::{Deed, Moment, Scenario, Work, play};
+use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Work, play};
 
 /// One size of tasks; times in milliseconds.
 struct Size {
@@ -57,12 +57,12 @@ fn path(role: u64) -> RolePath {
     RolePath::new(&format!("p/r{role}")).expect("a path")
 }
 
-fn cluster(capacity: u64) -> Vec<Deed> {
+fn cluster(capacity: u64) -> Vec<ScenarioAction> {
     let total = Resources {
         cpu: MilliCpu(capacity),
         ..Resources::default()
     };
-    let join = Deed::Join {
+    let join = ScenarioAction::Join {
         node: "n".to_owned(),
         inventory: Box::new(Inventory {
             total,
@@ -81,7 +81,7 @@ fn cluster(capacity: u64) -> Vec<Deed> {
     let roles = (0..ROLES).map(|role| (path(role), owns(OWNED)));
     let roles = roles.chain([(parent, owns(LIMIT))]).collect();
     let root = RootPatch::default();
-    vec![join, Deed::Roles { roles, root }]
+    vec![join, ScenarioAction::Roles { roles, root }]
 }
 
 fn work(size: &Size, role: u64, number: u64) -> Work {
@@ -125,7 +125,7 @@ fn the_first_of_each_role_hardly_wait_where_only_a_limit_holds_them_back() {
 }
 
 fn play_load(capacity: u64) {
-    let mut moments: BTreeMap<u64, Vec<Deed>> = BTreeMap::from([(0, cluster(capacity))]);
+    let mut moments: BTreeMap<u64, Vec<ScenarioAction>> = BTreeMap::from([(0, cluster(capacity))]);
     let mut came: BTreeMap<ClaimId, (usize, u64)> = BTreeMap::new();
     let mut all = 0;
     for role in 0..ROLES {
@@ -137,7 +137,7 @@ fn play_load(capacity: u64) {
                 came.insert(work.claim.id.clone(), (at, comes));
                 all += size.cpu_milli * size.runs;
                 let deeds = moments.entry(comes).or_default();
-                deeds.push(Deed::Claim(Box::new(work)));
+                deeds.push(ScenarioAction::Claim(Box::new(work)));
             }
         }
     }

@@ -11,10 +11,10 @@ use mete_simulator::quota::{Broken, Tried, try_quota};
 use mete_test_support::{env_number, seed};
 
 /// Clusters to try by default.
-const USUAL: u64 = 40;
+const DEFAULT_SEEDS: u64 = 40;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
-const ONCE_BROKEN: [u64; 32] = [
+const REGRESSION_SEEDS: [u64; 32] = [
     42,
     108,
     291,
@@ -50,7 +50,7 @@ const ONCE_BROKEN: [u64; 32] = [
 ];
 
 /// The most seeds that a broken rule may live.
-const MOST: u64 = 200;
+const MAX_SEEDS: u64 = 200;
 
 /// What was broken, for people; `None`: everything was kept.
 fn broken(seed: u64, tried: &Tried) -> Option<String> {
@@ -70,7 +70,7 @@ fn every_owner_gets_his_own_back_and_nobody_more() {
         println!("{}", tried.story.join("\n"));
         return expect_kept(seed, &tried);
     }
-    let count = env_number("METE_QUOTA_SEEDS").unwrap_or(USUAL);
+    let count = env_number("METE_QUOTA_SEEDS").unwrap_or(DEFAULT_SEEDS);
     // The default test seed, 1, starts at 0.
     let first = env_number("METE_QUOTA_FROM").unwrap_or_else(|| (seed() ^ 1) << 16);
     let (mut tickets, mut reclaimed, mut bad) = (0, 0, 0);
@@ -90,7 +90,7 @@ fn every_owner_gets_his_own_back_and_nobody_more() {
 
 #[test]
 fn what_once_broke_a_promise_keeps_it() {
-    for seed in ONCE_BROKEN {
+    for seed in REGRESSION_SEEDS {
         expect_kept(seed, &try_quota(seed, None, false));
     }
 }
@@ -108,7 +108,7 @@ fn every_broken_rule_is_found() {
     ];
     for (broken, by) in wanted {
         let mut found = BTreeMap::new();
-        for seed in 0..MOST {
+        for seed in 0..MAX_SEEDS {
             let tried = try_quota(seed, Some(broken), false);
             if let Some(first) = tried.violations.first() {
                 found.entry(first.checker).or_insert(seed);

@@ -4,7 +4,7 @@ use mete_simulator::{Options, Report, run};
 use mete_test_support::{env_number, seed};
 
 /// Seeds whose worlds once went wrong, for a fault of the product or of the simulator.
-const ONCE_WRONG: [u64; 11] = [
+const REGRESSION_SEEDS: [u64; 11] = [
     26, 35, 85, 10_349, 12_588, 20_614, 40_043, 50_042, 60_213, 61_082, 61_685,
 ];
 
@@ -12,7 +12,7 @@ const ONCE_WRONG: [u64; 11] = [
 const SEEDS: u64 = 12;
 
 /// Worlds that are looked at for what is seldom.
-const MOST: u64 = 100;
+const MAX_SEEDS: u64 = 100;
 
 fn expect_sound(report: &Report) {
     if report.violations.is_empty() {
@@ -36,7 +36,7 @@ fn expect_range_sound(first: u64) {
 
 #[test]
 fn regression_seeds_are_sound() {
-    for seed in ONCE_WRONG {
+    for seed in REGRESSION_SEEDS {
         expect_sound(&run(seed, &Options::default()));
     }
 }
@@ -118,7 +118,7 @@ fn worlds_are_worth_looking_at() {
     assert!(compared > 500, "a reader was compared {compared} times");
 
     // In which worlds these happen is another thing after each change of the product.
-    for seed in 13..=MOST {
+    for seed in 13..=MAX_SEEDS {
         if seldom(&reports).iter().all(|(_, times)| *times > 0) {
             return;
         }
@@ -128,5 +128,5 @@ fn worlds_are_worth_looking_at() {
         .into_iter()
         .filter(|(_, times)| *times == 0);
     let never: Vec<&str> = never.map(|(what, _)| what).collect();
-    assert!(never.is_empty(), "never in {MOST} worlds: {never:?}");
+    assert!(never.is_empty(), "never in {MAX_SEEDS} worlds: {never:?}");
 }

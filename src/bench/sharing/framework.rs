@@ -8,8 +8,8 @@ use mete_model::TaskPhase;
 use mete_sdk::{Claim, Framework, Offers, Result, Session, TaskSpec, TaskUpdate};
 use tokio::sync::mpsc::Sender;
 
+use super::baseline::{Job, Ran};
 use super::load::{claim, members};
-use super::plain::{Job, Ran};
 
 /// A job is over.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Done {
 
 /// A framework.
 #[derive(Debug)]
-pub(super) struct Leaf {
+pub(super) struct RoleFramework {
     role: usize,
     with_racks: bool,
     jobs: Vec<Open>,
@@ -43,7 +43,7 @@ struct Open {
     is_evicted: bool,
 }
 
-impl Leaf {
+impl RoleFramework {
     /// The framework of a role with these jobs, in the order of their times. They count from
     /// `began`; what is over is told.
     pub(super) fn new(
@@ -80,7 +80,7 @@ fn number(name: &str) -> Option<usize> {
     name.split('-').next()?.strip_prefix('j')?.parse().ok()
 }
 
-impl Framework for Leaf {
+impl Framework for RoleFramework {
     async fn tick(&mut self, session: &Session) -> Result<()> {
         let Some(now) = self.now() else {
             return Ok(());

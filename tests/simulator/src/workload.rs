@@ -16,8 +16,8 @@ use mete_proto::convert::{At, read_phase, read_resources, read_shape, read_statu
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::LaunchVerdict;
 
-use crate::agenda::MILLISECOND;
 use crate::clients::{Seen, role};
+use crate::event_queue::MILLISECOND;
 use crate::masters::node_of;
 use crate::streams::Down;
 use crate::world::World;
@@ -31,12 +31,12 @@ impl World {
         if process.closing {
             return;
         }
-        match process.dice.below(100) {
+        match process.rng.below(100) {
             0..15 => self.claim_more(client),
             15..18 => self.withdraw_some(client),
             18..24 => self.kill_some(client),
             24..26 => {
-                let suppressed = process.dice.chance(300);
+                let suppressed = process.rng.chance(300);
                 let roles = vec![role(process.framework)];
                 self.ask(
                     client,
@@ -56,14 +56,14 @@ impl World {
         if process.claims.len() >= 4 {
             return;
         }
-        let shape = match process.dice.below(10) {
+        let shape = match process.rng.below(10) {
             0..4 => Shape {
-                cpu: MilliCpu(process.dice.between(1, 8) * 250),
+                cpu: MilliCpu(process.rng.between(1, 8) * 250),
                 memory: Bytes(128 << 20),
                 ..Shape::default()
             },
             4..8 => Shape {
-                cores: u32::try_from(process.dice.between(1, 2)).unwrap_or(1),
+                cores: u32::try_from(process.rng.between(1, 2)).unwrap_or(1),
                 memory: Bytes(512 << 20),
                 ..Shape::default()
             },
@@ -82,7 +82,7 @@ impl World {
                 ..Shape::default()
             },
         };
-        let count = u32::try_from(process.dice.between(1, 3)).unwrap_or(1);
+        let count = u32::try_from(process.rng.between(1, 3)).unwrap_or(1);
         // No roll of the dice: worlds without quotas stay as they are.
         let is_licensed = self.plan.owns.is_some() && process.last_claim % 4 == 3;
         let shape = Shape {
@@ -125,7 +125,7 @@ impl World {
             return;
         };
         let claims: Vec<ClaimId> = process.claims.keys().cloned().collect();
-        if let Some(claim) = process.dice.pick(&claims) {
+        if let Some(claim) = process.rng.pick(&claims) {
             self.withdraw(client, claim);
         }
     }
@@ -153,7 +153,7 @@ impl World {
             .iter()
             .filter(|(_, run)| !run.phase.is_terminal());
         let live: Vec<RunId> = live.map(|(id, _)| id.clone()).collect();
-        let Some(run) = process.dice.pick(&live) else {
+        let Some(run) = process.rng.pick(&live) else {
             return;
         };
         self.kill_runs(client, vec![run]);
@@ -263,7 +263,7 @@ impl World {
             event::Event::Reclaim(notice) => {
                 // Others work until they are evicted.
                 let runs: Vec<RunId> = notice.runs.iter().filter_map(read_run).collect();
-                if process.dice.chance(200) && !runs.is_empty() {
+                if process.rng.chance(200) && !runs.is_empty() {
                     self.kill_runs(client, runs);
                 }
             }
@@ -361,7 +361,7 @@ impl World {
         let shape = known.map(|(shape, _)| shape.clone());
         let closing = process.closing;
         let stray = claim.clone().filter(|_| shape.is_none());
-        let draw = process.dice.below(100);
+        let draw = process.rng.below(100);
         if draw < 6 && !process.closing {
             // Neither taken nor given back: it lapses.
             return;
@@ -407,10 +407,10 @@ impl World {
         let name = format!("t{}-{}", process.incarnation, process.last_task);
         let run = RunId::new(TaskId::new(&name).ok()?, 1);
         // Most end by themselves, some run until they are killed.
-        let lasts = match process.dice.below(10) {
+        let lasts = match process.rng.below(10) {
             0..2 => 0,
-            2..5 => process.dice.between(20, 300),
-            _ => process.dice.between(500, 6_000),
+            2..5 => process.rng.between(20, 300),
+            _ => process.rng.between(500, 6_000),
         };
         let lasts = if process.closing { 0 } else { lasts };
         let spec = TaskSpec {
@@ -510,7 +510,7 @@ impl World {
 
     /// A random delay between `least` and `most` milliseconds.
     pub(crate) fn some_time(&mut self, least: u64, most: u64) -> u64 {
-        self.dice.between(least, most) * MILLISECOND
+        self.rng.between(least, most) * MILLISECOND
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout_at;
 use uuid::Uuid;
 
-use super::ours::framework;
+use super::mete_node::framework;
 use super::pods::list_of;
 use crate::args::bench::Kubernetes;
 use crate::bench::masters::{Fakes, Masters};
@@ -30,25 +30,25 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 use crate::daemon::{machine, stop_signal};
 use crate::plane::control::ControlPlane;
-use crate::plane::part::Part;
+use crate::plane::process::LoggedProcess;
 use crate::plane::programs::Programs;
-use crate::plane::{Home, free_port};
+use crate::plane::{ScratchDir, free_port};
 
 /// A scheduler without an extender sends all its bindings at once. With many more than these, a
 /// small API server times out on all of them and never recovers.
-const PODS_OF_A_TURN: u32 = 1_000;
+const PODS_PER_BATCH: u32 = 1_000;
 
 /// The most pods of one round.
-const MOST_PODS: u32 = 50_000;
+const MAX_PODS: u32 = 50_000;
 
 /// Timeout for all nodes to be ready, and for all pods of a batch to be bound and granted.
-const PATIENCE: Duration = Duration::from_secs(1_800);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Interval between polls.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pods of one call.
-const PODS_OF_A_CALL: u32 = 250;
+const PODS_PER_CALL: u32 = 250;
 
 /// Start delay of the simulated agents. No pod reaches `Running`, since that work is not the
 /// scheduler's.
@@ -59,13 +59,13 @@ const NEVER: Duration = Duration::from_hours(24);
 /// # Errors
 /// An argument is out of range, a prerequisite is missing, or a component failed or timed out.
 pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
-    if !(1..=MOST_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
+    if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
         let sentence =
-            format!("--pods must be between 1 and {MOST_PODS}, and --rounds between 1 and 100");
+            format!("--pods must be between 1 and {MAX_PODS}, and --rounds between 1 and 100");
         return Err(usage(sentence));
     }
     let programs = Programs::find(&[])?;
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     tokio::select! {
         measured = Box::pin(measure(programs, home.path(), (nodes, size))) => measured,
         () = stop_signal() => Err(CliError::new(Code::TimedOut, "stopped")),
@@ -74,7 +74,7 @@ pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
 
 /// A simulated node that advertises a container runtime.
 fn node(number: u32) -> Inventory {
-    let mut inventory = machine::imagined(number);
+    let mut inventory = machine::simulated_node(number);
     let runtime = (container::RUNTIME.to_owned(), "imagined".to_owned());
     inventory.labels.extend([runtime]);
     inventory
@@ -137,7 +137,7 @@ async fn measure(
 struct Site<'a> {
     plane: &'a ControlPlane,
 
-    framework: Part,
+    framework: LoggedProcess,
     extender: &'a str,
 }
 
@@ -147,14 +147,12 @@ impl Site<'_> {
         let begun = Instant::now();
         while !holds(self).await? {
             self.framework.check()?;
-            if begun.elapsed() > PATIENCE {
-                let sentence = format!(
-                    "timed out after {} s waiting for {what}",
-                    PATIENCE.as_secs()
-                );
+            if begun.elapsed() > TIMEOUT {
+                let sentence =
+                    format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
                 return Err(self.framework.told(CliError::new(Code::TimedOut, sentence)));
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -175,7 +173,7 @@ impl Site<'_> {
     async fn rates(&mut self, count: u32) -> Outcome<[f64; 2]> {
         let (mut took, mut left) = ([Duration::ZERO; 2], count);
         while left > 0 {
-            let turn = left.min(PODS_OF_A_TURN);
+            let turn = left.min(PODS_PER_BATCH);
             for (took, asks) in took.iter_mut().zip([true, false]) {
                 *took += self.turn(turn, asks).await?;
             }
@@ -191,10 +189,12 @@ impl Site<'_> {
     /// How long a scheduler takes to bind `count` pods.
     async fn turn(&mut self, count: u32, asks: bool) -> Outcome<Duration> {
         let mark = Uuid::new_v4().simple().to_string();
-        for from in (0..count).step_by(usize::try_from(PODS_OF_A_CALL).unwrap_or(1)) {
-            let to = count.min(from.saturating_add(PODS_OF_A_CALL));
+        for from in (0..count).step_by(usize::try_from(PODS_PER_CALL).unwrap_or(1)) {
+            let to = count.min(from.saturating_add(PODS_PER_CALL));
             let pods = list_of(&mark, from..to, |_| {}).to_string();
-            self.plane.fed(&["create", "-f", "-"], &pods).await?;
+            self.plane
+                .kubectl_with_input(&["create", "-f", "-"], &pods)
+                .await?;
         }
         let mut pods = Turn::of(self.plane, &mark, count);
         // Finish the watch's initial list before the first pod is bound.
@@ -243,12 +243,12 @@ impl<'a> Turn<'a> {
 
     /// Waits until all pods reach `step`. Returns the time from the first to the last.
     async fn until_all(&mut self, step: Step) -> Outcome<Duration> {
-        let (until, mut first) = (Instant::now() + PATIENCE, None);
+        let (until, mut first) = (Instant::now() + TIMEOUT, None);
         while self.past.get(&step).map_or(0, BTreeSet::len) < self.count {
             timeout_at(until.into(), self.hear())
                 .await
                 .map_err(|_late| {
-                    let sentence = format!("some pods are not {step:?} after {PATIENCE:?}");
+                    let sentence = format!("some pods are not {step:?} after {TIMEOUT:?}");
                     CliError::new(Code::TimedOut, sentence)
                 })??;
             if self.past.contains_key(&step) {
@@ -298,7 +298,7 @@ impl Leases {
             while let Some(line) = watch.next().await {
                 self.hear(&line, Timestamp::now().as_second());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

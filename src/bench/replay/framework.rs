@@ -15,7 +15,7 @@ use crate::cli::support::error::Outcome;
 use crate::daemon::batch::from_sdk;
 
 /// Statuses taken in one turn.
-const MOST_UPDATES: usize = 4096;
+const MAX_UPDATES: usize = 4096;
 
 /// How long each pod runs; absent = until the end.
 type Lives = Arc<Mutex<BTreeMap<String, Span>>>;
@@ -28,13 +28,13 @@ struct Counts {
 
 /// A framework.
 #[derive(Debug)]
-pub(super) struct Player {
+pub(super) struct ReplayFramework {
     session: Session,
     lives: Lives,
     counts: Arc<Counts>,
 }
 
-impl Player {
+impl ReplayFramework {
     /// Subscribes a framework of this name in the role of this name, and lets it play.
     pub(super) async fn join(broker: &TestBroker, name: &str) -> Outcome<Self> {
         let mut config = SessionConfig::new(vec![ADDRESS.to_owned()], name, name);
@@ -112,7 +112,7 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
             }
             Event::Update(update) => {
                 let mut updates = vec![update];
-                updates.extend(events.ready_updates(MOST_UPDATES));
+                updates.extend(events.ready_updates(MAX_UPDATES));
                 for update in &updates {
                     if update.phase >= TaskPhase::Running && begun.insert(update.run()) {
                         counts.running.fetch_add(1, Ordering::Relaxed);

@@ -8,7 +8,7 @@ use mete_model::{ClaimId, Code, RolePath};
 use mete_simulator::scenario::Step;
 
 use super::file::{Reader, Value, amounts, in_order, named};
-use super::shown::when;
+use super::render::when;
 use crate::cli::support::text_file::plain;
 
 const KEYS: [&str; 9] = [
@@ -25,15 +25,15 @@ const KEYS: [&str; 9] = [
 
 /// One expectation.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct Expectation {
     /// Its line in the file.
     line: usize,
-    what: What,
+    what: Condition,
 }
 
 #[derive(Debug)]
-enum What {
-    Number(Word, RolePath, Kind, u64),
+enum Condition {
+    Number(RoleMetric, RolePath, Kind, u64),
     /// Tasks of a claim that live.
     Running(ClaimId, u32),
     /// Why a claim waits; `None` = it does not.
@@ -48,14 +48,14 @@ enum What {
 
 /// One of the numbers of a role.
 #[derive(Clone, Copy, Debug)]
-enum Word {
+enum RoleMetric {
     Target,
     Used,
     Borrowed,
     Lent,
 }
 
-impl Word {
+impl RoleMetric {
     fn text(self) -> &'static str {
         match self {
             Self::Target => "target",
@@ -73,24 +73,24 @@ impl Word {
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    wanted: &mut Vec<Wanted>,
+    wanted: &mut Vec<Expectation>,
 ) -> Result<(), String> {
     let table = value.get_ref().as_table();
     let table = table.ok_or("expected a table, such as [expect]")?;
     reader.keys(table, &KEYS, |reader, key, value| {
         let word = match key {
-            "target" => Word::Target,
-            "used" => Word::Used,
-            "borrowed" => Word::Borrowed,
-            "lent" => Word::Lent,
+            "target" => RoleMetric::Target,
+            "used" => RoleMetric::Used,
+            "borrowed" => RoleMetric::Borrowed,
+            "lent" => RoleMetric::Lent,
             "refused" => {
-                let what = What::Refused(code(value)?);
+                let what = Condition::Refused(code(value)?);
                 wanted.push(reader.wanted(value, what));
                 return Ok(true);
             }
             "reclaimed" => {
                 for (rule, tasks) in reclaimed(value)? {
-                    wanted.push(reader.wanted(value, What::Reclaimed(rule, tasks)));
+                    wanted.push(reader.wanted(value, Condition::Reclaimed(rule, tasks)));
                 }
                 return Ok(true);
             }
@@ -98,9 +98,9 @@ pub(super) fn read_all(
                 for (name, value) in in_order(named(value, key)?) {
                     let claim = reader.known_claim(name)?;
                     let what = match key {
-                        "running" => What::Running(claim, tasks(value)?),
-                        "notices" => What::Asked(claim, tasks(value)?),
-                        _ => What::Waiting(claim, reason(value)?),
+                        "running" => Condition::Running(claim, tasks(value)?),
+                        "notices" => Condition::Asked(claim, tasks(value)?),
+                        _ => Condition::Waiting(claim, reason(value)?),
                     };
                     wanted.push(reader.wanted(value, what));
                 }
@@ -113,7 +113,7 @@ pub(super) fn read_all(
             let role = reader.known_role(name)?;
             for (kind, amount) in amounts(value)? {
                 let amount = amount.unwrap_or(0);
-                let what = What::Number(word, role.clone(), kind, amount);
+                let what = Condition::Number(word, role.clone(), kind, amount);
                 wanted.push(reader.wanted(value, what));
             }
         }
@@ -157,15 +157,15 @@ fn reason(value: &Value<'_>) -> Result<Option<Code>, String> {
 }
 
 impl Reader<'_> {
-    fn wanted(&self, value: &Value<'_>, what: What) -> Wanted {
+    fn wanted(&self, value: &Value<'_>, what: Condition) -> Expectation {
         let line = self.mistakes.line(value.span().start);
-        Wanted { line, what }
+        Expectation { line, what }
     }
 }
 
 /// Describes each unmet expectation, with its line, and each unexpected refusal.
 #[must_use]
-pub(super) fn unmet(wanted: &[Wanted], step: &Step) -> Vec<String> {
+pub(super) fn unmet(wanted: &[Expectation], step: &Step) -> Vec<String> {
     let unmet = wanted.iter().filter_map(|wanted| {
         let fault = wanted.what.fault(step)?;
         Some(format!(
@@ -176,7 +176,7 @@ pub(super) fn unmet(wanted: &[Wanted], step: &Step) -> Vec<String> {
     });
     let expects = |code: Code| {
         let mut wanted = wanted.iter();
-        wanted.any(|wanted| matches!(wanted.what, What::Refused(other) if other == code))
+        wanted.any(|wanted| matches!(wanted.what, Condition::Refused(other) if other == code))
     };
     let refused = step.refused.iter().filter(|refused| !expects(refused.code));
     let refused = refused.map(|refused| {
@@ -189,17 +189,17 @@ pub(super) fn unmet(wanted: &[Wanted], step: &Step) -> Vec<String> {
     unmet.chain(refused).collect()
 }
 
-impl What {
+impl Condition {
     fn fault(&self, step: &Step) -> Option<String> {
         match self {
             Self::Number(word, role, kind, wanted) => {
                 let numbers = step.roles.get(role).and_then(|kinds| kinds.get(kind));
                 let numbers = numbers.copied().unwrap_or_default();
                 let found = match word {
-                    Word::Target => numbers.target,
-                    Word::Used => numbers.used,
-                    Word::Borrowed => numbers.borrowed,
-                    Word::Lent => numbers.lent,
+                    RoleMetric::Target => numbers.target,
+                    RoleMetric::Used => numbers.used,
+                    RoleMetric::Borrowed => numbers.borrowed,
+                    RoleMetric::Lent => numbers.lent,
                 };
                 let amount = |amount| kind.amount(amount);
                 (found != *wanted).then(|| {

@@ -13,14 +13,14 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::daemon::batch::from_sdk;
 
 /// Timeout for any wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Statuses taken in one turn.
-const MOST_UPDATES: usize = 8192;
+const MAX_UPDATES: usize = 8192;
 
 /// The framework.
 #[derive(Debug)]
-pub(super) struct Subject {
+pub(super) struct BenchFramework {
     session: Session,
     events: Events,
     /// When a run's accept was sent, until it runs.
@@ -42,7 +42,7 @@ pub(super) struct Start {
     pub(super) told: f64,
 }
 
-impl Subject {
+impl BenchFramework {
     /// Connects a framework named `name` in role `dev`.
     ///
     /// # Errors
@@ -57,7 +57,7 @@ impl Subject {
             refused: 0,
             next: 0,
         };
-        tokio::time::timeout(PATIENCE, subject.session.ready())
+        tokio::time::timeout(TIMEOUT, subject.session.ready())
             .await
             .map_err(|_late| late("a session"))?
             .map_err(|error| from_sdk(&error))?;
@@ -87,7 +87,7 @@ impl Subject {
     }
 
     async fn next_event(&mut self, what: &str) -> Outcome<Event> {
-        let next = tokio::time::timeout(PATIENCE, self.events.next()).await;
+        let next = tokio::time::timeout(TIMEOUT, self.events.next()).await;
         match next.map_err(|_late| late(what))? {
             Some(Event::Closed(error)) => Err(from_sdk(&error)),
             Some(event) => Ok(event),
@@ -159,7 +159,7 @@ impl Subject {
                 Event::Offers(offers) => self.launch(offers, claim, spec).await?,
                 Event::Update(update) => {
                     let mut updates = vec![update];
-                    updates.extend(self.events.ready_updates(MOST_UPDATES));
+                    updates.extend(self.events.ready_updates(MAX_UPDATES));
                     let now = Instant::now();
                     for update in &updates {
                         if update.phase >= TaskPhase::Running
@@ -181,7 +181,7 @@ impl Subject {
                 | _ => {}
             }
         }
-        self.session.acknowledged(PATIENCE).await;
+        self.session.acknowledged(TIMEOUT).await;
         Ok(latencies)
     }
 
@@ -239,6 +239,6 @@ fn wall_ms() -> u64 {
 }
 
 fn late(what: &str) -> CliError {
-    let sentence = format!("timed out after {}s waiting for {what}", PATIENCE.as_secs());
+    let sentence = format!("timed out after {}s waiting for {what}", TIMEOUT.as_secs());
     CliError::new(Code::TimedOut, sentence)
 }

@@ -7,14 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::agenda::Time;
+use crate::event_queue::Time;
 use crate::random::Digest;
 
 /// A framework and one of its keys, by position.
 pub(crate) type Key = (usize, usize);
 
 /// States looked at for one key before the search is given up.
-const MOST_STATES: usize = 200_000;
+const MAX_STATES: usize = 200_000;
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +173,7 @@ impl Search<'_> {
         let words = self.operations.len().div_ceil(64);
         let mut waiting = vec![(vec![0_u64; words], 0_u64)];
         while let Some((done, value)) = waiting.pop() {
-            if self.seen.len() >= MOST_STATES {
+            if self.seen.len() >= MAX_STATES {
                 // The search is inconclusive, which is not a violation.
                 return true;
             }

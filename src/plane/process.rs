@@ -14,18 +14,18 @@ use crate::cli::support::error::{CliError, Outcome};
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Lines of a log that are shown.
-const LAST_WORDS: usize = 5;
+const LOG_TAIL_LINES: usize = 5;
 
 /// A child process and its log file.
 #[derive(Debug)]
-pub struct Part {
+pub struct LoggedProcess {
     name: String,
     log: PathBuf,
     child: Child,
     is_gentle: bool,
 }
 
-impl Part {
+impl LoggedProcess {
     /// Starts a command; what it says goes to `name.log` in the directory.
     ///
     /// # Errors
@@ -74,7 +74,7 @@ impl Part {
     pub fn told(&self, error: CliError) -> CliError {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines.get(lines.len().saturating_sub(LAST_WORDS)..);
+        let last = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..);
         let last = last.unwrap_or_default();
         last.iter().fold(error, |error, line| error.fact(*line))
     }
@@ -92,7 +92,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for LoggedProcess {
     fn drop(&mut self) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| self.is_gentle) {

@@ -15,17 +15,17 @@ use mete_model::Code;
 use mete_proto::internal::v1::CheckpointRun;
 use uuid::Uuid;
 
-use crate::bench::{Figures, Home};
+use crate::bench::{Figures, ScratchDir};
 use crate::cli::support::error::{CliError, Outcome};
 
 /// Timeout for any wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limit of each task's memory, bytes.
 pub(super) const MEMORY: u64 = 64 << 20;
 
 /// A node without a master.
-pub(super) struct Side {
+pub(super) struct LocalNode {
     /// Everything that is made for the bench is below it, and goes with it.
     pub(super) home: PathBuf,
     pub(super) runtime: ProcessRuntime,
@@ -51,15 +51,15 @@ pub(super) fn ms(time: Duration) -> f64 {
 /// # Errors
 /// It cannot be made, or what the measuring failed with.
 pub(super) async fn with_one(
-    measure: impl AsyncFnOnce(&mut Side) -> Outcome<Figures>,
+    measure: impl AsyncFnOnce(&mut LocalNode) -> Outcome<Figures>,
 ) -> Outcome<Figures> {
     let name = format!("bench-{}", Uuid::new_v4().simple());
-    let home = Home::make()?;
+    let home = ScratchDir::make()?;
     let records = part::run_directory_in_memory(&part::runtime_directory(), &name);
     let part = PartLimits::default();
     let isolation = Arc::new(Isolation::probe("/proc".as_ref(), None, &name, part));
     isolation.place_own_threads();
-    let measured = match Side::open(&home.0, &records, Arc::clone(&isolation)) {
+    let measured = match LocalNode::open(&home.0, &records, Arc::clone(&isolation)) {
         Ok(mut side) => measure(&mut side).await,
         Err(error) => Err(error),
     };
@@ -81,7 +81,7 @@ fn failed(what: &str, path: &Path, error: &std::io::Error) -> CliError {
     CliError::new(code, format!("{what} {}: {error}", path.display()))
 }
 
-impl Side {
+impl LocalNode {
     fn open(home: &Path, records: &Path, isolation: Arc<Isolation>) -> Outcome<Self> {
         let (checkpoint, _fresh) = Checkpoint::open(home, Uuid::nil(), Uuid::new_v4())
             .map_err(|error| failed("cannot open a checkpoint in", home, &error))?;
@@ -192,11 +192,11 @@ impl Side {
         let late = || {
             let sentence = format!(
                 "timed out after {}s waiting for a task event",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             );
             CliError::new(Code::TimedOut, sentence)
         };
-        let event = tokio::time::timeout(PATIENCE, self.events.recv()).await;
+        let event = tokio::time::timeout(TIMEOUT, self.events.recv()).await;
         event.ok().flatten().ok_or_else(late)
     }
 }

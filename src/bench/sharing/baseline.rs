@@ -56,7 +56,7 @@ impl Policy {
 }
 
 /// A job's place in the queue: its priority, when it came, its number.
-type Place = (Reverse<i32>, u64, usize);
+type QueueKey = (Reverse<i32>, u64, usize);
 
 /// Runs all jobs; roles own the whole capacity together. `None` = it never ran.
 pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Option<Ran>> {
@@ -66,7 +66,7 @@ pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Optio
     order.sort_by_key(|job| jobs[*job].at);
     let mut arrivals = order.into_iter().peekable();
     let mut ends: BinaryHeap<Reverse<(u64, usize)>> = BinaryHeap::new();
-    let mut queue: BTreeSet<Place> = BTreeSet::new();
+    let mut queue: BTreeSet<QueueKey> = BTreeSet::new();
     loop {
         let arrives = arrivals.peek().map(|job| jobs[*job].at);
         let ends_next = ends.peek().map(|Reverse((at, _))| *at);
@@ -95,12 +95,12 @@ pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Optio
 }
 
 fn next(
-    queue: &BTreeSet<Place>,
+    queue: &BTreeSet<QueueKey>,
     jobs: &[Job],
     (free, used, owned): (u64, &[u64], &[u64]),
     policy: Policy,
-) -> Option<Place> {
-    let fits = |place: &&Place| jobs[place.2].width <= free;
+) -> Option<QueueKey> {
+    let fits = |place: &&QueueKey| jobs[place.2].width <= free;
     let place = match policy {
         Policy::Partitions => queue.iter().find(|(_, _, job)| {
             let job = &jobs[*job];

@@ -11,9 +11,9 @@ pub(super) type Places = BTreeMap<(ClaimId, AgentId), u32>;
 
 /// The stable placements since the last outside change.
 #[derive(Debug, Default)]
-pub(super) struct Rest(Vec<Places>);
+pub(super) struct CycleDetector(Vec<Places>);
 
-impl Rest {
+impl CycleDetector {
     /// Forgets the earlier placements after an outside change.
     pub(super) fn disturb(&mut self) {
         self.0.clear();
@@ -57,7 +57,7 @@ mod tests {
             let claim = ClaimId::new("c").expect("a name");
             Places::from([((claim, AgentId(uuid::Uuid::nil())), tasks)])
         };
-        let mut rest = Rest::default();
+        let mut rest = CycleDetector::default();
         let seen: Vec<bool> = [1, 1, 2, 2, 3, 1]
             .map(|tasks| rest.is_back(at(tasks)))
             .into();

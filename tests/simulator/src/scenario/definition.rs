@@ -21,12 +21,12 @@ pub struct Moment {
     pub at: Span,
     /// In order. Claims of one moment that stand next to each other are declared together, so none
     /// is earlier than another.
-    pub deeds: Vec<Deed>,
+    pub deeds: Vec<ScenarioAction>,
 }
 
 /// One action in a scenario.
 #[derive(Clone, Debug)]
-pub enum Deed {
+pub enum ScenarioAction {
     /// A node joins.
     Join {
         /// Its name.

@@ -13,13 +13,13 @@ pub(crate) const SECOND: Time = 1_000_000;
 
 /// The pending events and the virtual clock.
 #[derive(Debug)]
-pub(crate) struct Agenda<T> {
+pub(crate) struct EventQueue<T> {
     now: Time,
     asked: u64,
     waiting: BTreeMap<(Time, u64), T>,
 }
 
-impl<T> Agenda<T> {
+impl<T> EventQueue<T> {
     pub(crate) fn new() -> Self {
         Self {
             now: 0,

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use mete_model::device::ClassPath;
 use mete_model::text::BadText;
 use mete_model::{Claim, ClaimId, ClaimTerms, Counts, DeviceWant, RolePath, Shape, Span};
-use mete_simulator::scenario::{Deed, Work};
+use mete_simulator::scenario::{ScenarioAction, Work};
 use toml::de::DeTable;
 
 use super::file::{Reader, Value, in_order, named, texts, time, yes};
@@ -49,7 +49,7 @@ const KEYS: [&str; 24] = [
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    deeds: &mut Vec<Deed>,
+    deeds: &mut Vec<ScenarioAction>,
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "claims")?) {
         let id = match ClaimId::new(name) {
@@ -64,7 +64,7 @@ pub(super) fn read_all(
             continue;
         };
         match read(reader, table, id.clone()) {
-            Ok(work) => deeds.push(Deed::Claim(Box::new(work))),
+            Ok(work) => deeds.push(ScenarioAction::Claim(Box::new(work))),
             Err(fault) => reader.say(value, format!("claim '{name}' {fault}")),
         }
         reader.new_claim(&id);
@@ -74,7 +74,7 @@ pub(super) fn read_all(
 
 /// The fields of a claim as parsed, before validation.
 #[derive(Debug, Default)]
-struct Said {
+struct ClaimFields {
     role: Option<RolePath>,
     count: Option<u32>,
     shape: Shape,
@@ -90,7 +90,7 @@ struct Said {
 }
 
 fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Work, String> {
-    let mut said = Said::default();
+    let mut said = ClaimFields::default();
     let mut has_role = false;
     reader.keys(table, &KEYS, |reader, key, value| {
         let text = || plain(value.get_ref());
@@ -159,7 +159,7 @@ fn licences(value: &Value<'_>) -> Result<Counts, String> {
     licences.collect()
 }
 
-impl Said {
+impl ClaimFields {
     fn work(mut self, id: ClaimId) -> Result<Work, String> {
         if self.pinned {
             let cpu = self.shape.cpu.0;

@@ -13,10 +13,10 @@ use mete_state::limits::EVICTION_GRACE;
 use mete_state::{ClaimRecord, State, Ticket, VictimEnd};
 
 use super::Tried;
+use super::cycles::{CycleDetector, places};
 use super::plan::{Owner, Plan};
-use super::rest::{Rest, places};
 use crate::Violation;
-use crate::scenario::{Cluster, Deed};
+use crate::scenario::{Cluster, ScenarioAction};
 
 /// Allowance for two allocation rounds and the master's timers.
 const ROUNDS: Span = Span::seconds(3);
@@ -67,7 +67,7 @@ impl Wait {
 
 /// Watches one cluster.
 #[derive(Debug)]
-pub(super) struct Watch<'a> {
+pub(super) struct Checker<'a> {
     plan: &'a Plan,
     found: Vec<Violation>,
     story: Option<Vec<String>>,
@@ -80,7 +80,7 @@ pub(super) struct Watch<'a> {
     /// What roles had at the last look, and what tickets were to bring.
     had: BTreeMap<RolePath, (u64, u64)>,
     waits: BTreeMap<(FrameworkId, ClaimId), Wait>,
-    rest: Rest,
+    rest: CycleDetector,
     reclaimed: usize,
     /// A node is not heard.
     is_lost: bool,
@@ -90,7 +90,7 @@ pub(super) struct Watch<'a> {
     back: Option<Span>,
 }
 
-impl<'a> Watch<'a> {
+impl<'a> Checker<'a> {
     pub(super) fn new(plan: &'a Plan, with_story: bool) -> Self {
         Self {
             plan,
@@ -102,7 +102,7 @@ impl<'a> Watch<'a> {
             evicted: BTreeSet::new(),
             had: BTreeMap::new(),
             waits: BTreeMap::new(),
-            rest: Rest::default(),
+            rest: CycleDetector::default(),
             reclaimed: 0,
             is_lost: false,
             is_short: false,
@@ -130,12 +130,12 @@ impl<'a> Watch<'a> {
     }
 
     /// Something happens from outside.
-    pub(super) fn happens(&mut self, deeds: &[Deed], at: Span) {
+    pub(super) fn happens(&mut self, deeds: &[ScenarioAction], at: Span) {
         self.rest.disturb();
         for deed in deeds {
             self.say(at, || format!("{deed:?}"));
-            if matches!(deed, Deed::Lose(_) | Deed::Return(_)) {
-                self.is_lost = matches!(deed, Deed::Lose(_));
+            if matches!(deed, ScenarioAction::Lose(_) | ScenarioAction::Return(_)) {
+                self.is_lost = matches!(deed, ScenarioAction::Lose(_));
             }
         }
     }

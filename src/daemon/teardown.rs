@@ -14,16 +14,16 @@ use crate::cli::support::client::{Cluster, admin};
 use crate::cli::support::error::Outcome;
 
 /// Timeout for the whole teardown.
-const LONGEST: Duration = Duration::from_secs(8);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// From SIGTERM to SIGKILL.
 const GRACE_MS: u64 = 500;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Removes every framework and waits, with a timeout, until no task is left on a real node.
-pub async fn leave_nothing(cluster: &Cluster) {
-    match tokio::time::timeout(LONGEST, leave(cluster)).await {
+pub async fn tear_down(cluster: &Cluster) {
+    match tokio::time::timeout(TEARDOWN_TIMEOUT, leave(cluster)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::warn!(error = %error.sentence, "teardown failed; tasks may still be running")
@@ -77,7 +77,7 @@ async fn leave(cluster: &Cluster) -> Outcome {
                 async move { admin(channel).kill_tasks(request).await }
             })
             .await?;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -7,7 +7,7 @@ use super::trace::{Node, Pod};
 
 /// What is free on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct FreeCapacity {
     pub(super) cpu_milli: u64,
     pub(super) memory_bytes: u64,
     /// Thousandths of each GPU.
@@ -24,7 +24,7 @@ pub(super) enum Policy {
     BestFit,
 }
 
-impl Room {
+impl FreeCapacity {
     /// An empty node.
     pub(super) fn of(node: &Node) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl Room {
 }
 
 /// Places all tasks in their order; returns how many found room.
-pub(super) fn fill(rooms: &mut [Room], pods: &[Pod], policy: Policy) -> usize {
+pub(super) fn fill(rooms: &mut [FreeCapacity], pods: &[Pod], policy: Policy) -> usize {
     let mut placed = 0;
     for pod in pods {
         let places = rooms.iter().enumerate();
@@ -95,8 +95,8 @@ pub(super) fn fill(rooms: &mut [Room], pods: &[Pod], policy: Policy) -> usize {
 
 /// The share of free GPU capacity that a GPU task cannot use, averaged over these tasks, because
 /// the node lacks another resource or the GPU has too little left.
-pub(super) fn fragmentation(rooms: &[Room], pods: &[Pod]) -> Value {
-    let free: u64 = rooms.iter().map(Room::free_gpus).sum();
+pub(super) fn fragmentation(rooms: &[FreeCapacity], pods: &[Pod]) -> Value {
+    let free: u64 = rooms.iter().map(FreeCapacity::free_gpus).sum();
     let (mut lost, mut tasks) = (0, 0);
     for pod in pods.iter().filter(|pod| pod.gpus > 0) {
         tasks += 1;
@@ -107,8 +107,8 @@ pub(super) fn fragmentation(rooms: &[Room], pods: &[Pod]) -> Value {
 
 /// The results of a baseline policy on the empty cluster, compared with mete's `granted` GPUs.
 pub(super) fn told(nodes: &[Node], pods: &[Pod], policy: Policy, granted: u64) -> Value {
-    let mut rooms: Vec<Room> = nodes.iter().map(Room::of).collect();
-    let free = |rooms: &[Room]| rooms.iter().map(Room::free_gpus).sum::<u64>();
+    let mut rooms: Vec<FreeCapacity> = nodes.iter().map(FreeCapacity::of).collect();
+    let free = |rooms: &[FreeCapacity]| rooms.iter().map(FreeCapacity::free_gpus).sum::<u64>();
     let all = free(&rooms);
     let placed = fill(&mut rooms, pods, policy);
     let used = all - free(&rooms);
@@ -124,8 +124,8 @@ pub(super) fn told(nodes: &[Node], pods: &[Pod], policy: Policy, granted: u64) -
 mod tests {
     use super::*;
 
-    fn node(gpus: &[u32], cpu_milli: u64) -> Room {
-        Room {
+    fn node(gpus: &[u32], cpu_milli: u64) -> FreeCapacity {
+        FreeCapacity {
             cpu_milli,
             memory_bytes: 100,
             gpus: gpus.to_vec(),
@@ -153,7 +153,7 @@ mod tests {
             Pod::wanting(1, 100),
             Pod::wanting(0, 0),
         ];
-        let lost = |rooms: &[Room]| fragmentation(rooms, &pods).as_f64();
+        let lost = |rooms: &[FreeCapacity]| fragmentation(rooms, &pods).as_f64();
         assert_eq!(lost(&[node(&[1000], 9000)]), Some(0.0));
         assert_eq!(
             lost(&[node(&[1000, 1000], 9000), node(&[500], 9000)]),

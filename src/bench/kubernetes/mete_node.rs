@@ -11,16 +11,16 @@ use crate::bench::masters::Masters;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::plane::control::ControlPlane;
 use crate::plane::own_address;
-use crate::plane::part::Part;
+use crate::plane::process::LoggedProcess;
 
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
 /// The processes, in the order in which they are dropped.
 #[derive(Debug)]
-pub(super) struct Ours {
-    framework: Part,
-    agent: Part,
+pub(super) struct MeteNode {
+    framework: LoggedProcess,
+    agent: LoggedProcess,
     _records: Records,
     _masters: Masters,
 }
@@ -46,7 +46,7 @@ pub(super) fn framework(
     home: &Path,
     extender: &str,
     are_served: bool,
-) -> Outcome<Part> {
+) -> Outcome<LoggedProcess> {
     let all = masters.addresses.join(",");
     let mut framework = Command::new(own_program()?);
     framework.args(["kube", "start", "--master", &all, "--listen", extender]);
@@ -54,14 +54,14 @@ pub(super) fn framework(
     if are_served {
         framework.args(["--nodes-listen", &format!("{}:0", own_address())]);
     }
-    Ok(Part::begin("framework", home, &mut framework)?.gentle())
+    Ok(LoggedProcess::begin("framework", home, &mut framework)?.gentle())
 }
 
 fn own_program() -> Outcome<PathBuf> {
     std::env::current_exe().map_err(|error| CliError::new(Code::File, error.to_string()))
 }
 
-impl Ours {
+impl MeteNode {
     /// Starts them; the agent is the node `name` with this container runtime, the framework listens
     /// for the scheduler at `extender`.
     ///
@@ -87,14 +87,14 @@ impl Ours {
         agent.arg("--run-dir").arg(&runs);
         agent.arg("--containers").arg(socket);
         Ok(Self {
-            agent: Part::begin("agent", home, &mut agent)?.gentle(),
+            agent: LoggedProcess::begin("agent", home, &mut agent)?.gentle(),
             framework: framework(plane, &masters, home, extender, true)?,
             _records: records,
             _masters: masters,
         })
     }
 
-    /// See [`Part::check`].
+    /// See [`LoggedProcess::check`].
     ///
     /// # Errors
     /// One has ended.
