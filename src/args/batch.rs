@@ -1,4 +1,4 @@
-//! Jobs.
+//! Arguments of the `mete batch` commands. Doc comments on flags and variants are the help text.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `mete batch hold`, `release`, `requeue`, `signal`, `set`: jobs that are there go on otherwise.
+//! `mete batch hold`, `release`, `requeue`, `signal` and `set`: commands that change existing jobs.
 
 use mete_model::Code;
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
@@ -9,7 +9,7 @@ use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::verdicts;
 
-/// What was done, or would be.
+/// Picks the wording for a real run or a dry run.
 fn word(client: &Client, done: &'static str, would: &'static str) -> &'static str {
     if client.globals.dry_run { would } else { done }
 }
@@ -28,10 +28,10 @@ async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) 
     verdicts::show(client, "ChangedJobs", &names, &answer.jobs, done, 0)
 }
 
-/// Holds jobs, or lets them go.
+/// Holds or releases jobs.
 ///
 /// # Errors
-/// The first one that was refused; the others are held or released.
+/// The first rejected job; the others are still changed.
 pub async fn hold(client: &Client, jobs: Vec<String>, held: bool) -> Outcome {
     let changes = Changes {
         held: Some(held),
@@ -45,10 +45,10 @@ pub async fn hold(client: &Client, jobs: Vec<String>, held: bool) -> Outcome {
     change(client, &jobs, changes, done).await
 }
 
-/// Sessions take no more jobs, and end with the last one.
+/// Drains sessions: they reject new jobs and end after their last task.
 ///
 /// # Errors
-/// The first one that was refused; the others close.
+/// The first rejected session; the others are still drained.
 pub async fn close(client: &Client, sessions: &[String]) -> Outcome {
     let changes = Changes {
         closing: Some(true),
@@ -65,7 +65,7 @@ pub async fn close(client: &Client, sessions: &[String]) -> Outcome {
 /// Changes jobs.
 ///
 /// # Errors
-/// `USAGE` when nothing is to be changed; else the first refusal.
+/// `USAGE` if no flag is given; otherwise the first rejected job.
 pub async fn set(client: &Client, flags: Set) -> Outcome {
     let changes = Changes {
         held: None,
@@ -86,10 +86,10 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
     change(client, &flags.jobs, changes, done).await
 }
 
-/// Has jobs run once more.
+/// Requeues jobs or elements.
 ///
 /// # Errors
-/// The first one that was refused; `USAGE` when the context is protected and its name is not given.
+/// The first rejected job; `USAGE` if the context is protected and was not confirmed.
 pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
     let ending = names.iter().map(|job| format!("job {job} starts anew"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
@@ -108,7 +108,7 @@ pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
 /// Sends a signal.
 ///
 /// # Errors
-/// The first job that did not get it.
+/// The first job that did not receive the signal.
 pub async fn signal(client: &Client, flags: Signal) -> Outcome {
     let names = flags.jobs;
     let request = SignalRequest {

@@ -1,4 +1,4 @@
-//! `mete batch cancel`: ends jobs or elements of them.
+//! `mete batch cancel`: cancels jobs or array elements.
 
 use mete_proto::batch::v1::CancelRequest;
 
@@ -7,11 +7,11 @@ use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::verdicts;
 
-/// Cancels them.
+/// Cancels the named jobs or elements.
 ///
 /// # Errors
-/// The first one that was refused; the others are cancelled. `USAGE` when the context is protected
-/// and its name is not given.
+/// The first rejected job; the others are still cancelled. `USAGE` if the context is protected and
+/// was not confirmed.
 pub async fn cancel(client: &Client, names: Vec<String>) -> Outcome {
     let ending = names.iter().map(|job| format!("job {job} ends"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
@@ -34,7 +34,7 @@ pub async fn cancel(client: &Client, names: Vec<String>) -> Outcome {
 /// Cancels one job and prints nothing: for a Ctrl-C in `run`.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn cancel_quietly(client: &Client, job: &str) -> Outcome {
     let request = CancelRequest {
         jobs: vec![job.to_owned()],
@@ -44,7 +44,7 @@ pub async fn cancel_quietly(client: &Client, job: &str) -> Outcome {
         .cluster
         .ask_batch(|mut batch| async move { batch.cancel(request).await });
     match answer.await?.jobs.first() {
-        // Over already: nothing is left to end.
+        // A job that has already ended is not an error.
         Some(verdict) if verdict.code != "OK" && verdict.code != "ALREADY_TERMINAL" => {
             Err(CliError::from_verdict(&verdict.code, &verdict.detail))
         }

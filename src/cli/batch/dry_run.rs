@@ -1,4 +1,5 @@
-//! A submit that is only tried: when the job would start, or why not, as the leader works it out.
+//! Prints the result of `submit --dry-run`: the leader's forecast of whether and where the job
+//! would start, or why it would wait.
 
 use mete_model::Code;
 use mete_proto::batch::v1::SubmitResponse;
@@ -12,13 +13,13 @@ use crate::cli::support::print::print_one;
 use crate::cli::support::words;
 use crate::cli::why;
 
-/// Nodes named in the text for people.
+/// Maximum number of nodes named in text output.
 const MOST_NAMED: usize = 8;
 
-/// Says what would become of a job that the batch framework would take.
+/// Asks the leader to preview the claim of a dry-run submission, and prints the forecast.
 ///
 /// # Errors
-/// The leader's refusal; stdout cannot be written.
+/// The leader rejected the request, or stdout cannot be written.
 pub async fn say(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
     let request = PreviewRequest {
         framework: answer.framework_id.clone(),

@@ -1,7 +1,8 @@
-//! How a job ended, as an exit code, and who says so.
+//! Maps the way a job ended to the exit code of `mete run` and `mete batch wait`.
 //!
-//! A command's own code passes through; ends that we or the machine made never look like one of
-//! them, except for `128 + n`, which is the shells' word for a signal.
+//! The command's own exit code passes through. Other ends follow shell conventions: `128 + n` for a
+//! signal, 126 and 127 if the command could not be executed, 125 if mete failed before it started,
+//! and otherwise 1.
 
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_proto::types::v1::exit::How;
@@ -15,20 +16,20 @@ use crate::cli::support::words;
 pub enum By {
     /// The command itself.
     Command,
-    /// mete, about the command.
+    /// mete, on the command's behalf.
     Mete,
 }
 
 /// An exit code, and where it comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// For the shell.
+    /// The process exit code.
     pub code: u8,
     /// Who produced it.
     pub by: By,
 }
 
-/// What is known of an end.
+/// How a job or element ended.
 #[derive(Clone, Debug, Default)]
 pub struct End<'a> {
     /// The job's or element's state.
@@ -37,9 +38,9 @@ pub struct End<'a> {
     pub code: Option<u32>,
     /// Signal that ended it, if one did.
     pub signal: Option<u32>,
-    /// Stable reason.
+    /// Stable reason code.
     pub reason: &'a str,
-    /// What the agent said.
+    /// The agent's message.
     pub message: &'a str,
 }
 
@@ -70,7 +71,7 @@ pub fn of(end: &End<'_>) -> Ending {
     }
 }
 
-/// Reasons of ends before the command ran.
+/// Reason codes that mean the command never started.
 const NEVER_RAN: [&str; 5] = [
     "PREPARE_FAILED",
     "LAUNCH_TIMEOUT",
@@ -79,7 +80,7 @@ const NEVER_RAN: [&str; 5] = [
     "DEVICE_GONE",
 ];
 
-/// 127 for a command that was not found, 126 for one that could not be executed, as shells say it.
+/// The shell's exit code for a failed exec: 127 if the command was not found, otherwise 126.
 #[must_use]
 pub fn not_executed(message: &str) -> u8 {
     if message.starts_with("change directory") || message.starts_with("open the output file") {
@@ -93,7 +94,7 @@ pub fn not_executed(message: &str) -> u8 {
     }
 }
 
-/// The ending of one element.
+/// The exit code of one element.
 #[must_use]
 pub fn of_element(element: &Element) -> Ending {
     let how = element.exit.as_ref().and_then(|exit| exit.how.as_ref());
@@ -112,7 +113,8 @@ pub fn of_element(element: &Element) -> Ending {
     })
 }
 
-/// The ending of a whole job: its highest code; a signal counts before a code of the command.
+/// The exit code of a whole job: the highest of its elements. A signal takes precedence over a
+/// code.
 #[must_use]
 pub fn of_row(row: &JobRow) -> Ending {
     of(&End {
@@ -124,7 +126,7 @@ pub fn of_row(row: &JobRow) -> Ending {
     })
 }
 
-/// As facts.
+/// The JSON form of a job's end.
 #[must_use]
 pub fn facts(row: &JobRow, ending: Ending) -> Value {
     let by = match ending.by {

@@ -1,4 +1,4 @@
-//! `mete batch exec`: a command beside an element of a job.
+//! `mete batch exec`: runs a command inside a running element of a job.
 
 use mete_broker::admin::find::abbreviates;
 use mete_model::Code;
@@ -12,20 +12,20 @@ use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
 
-/// Elements that are named at the most.
+/// Maximum number of elements listed in an error.
 const MOST_NAMED: usize = 8;
 
-/// Runs it.
+/// Runs the command and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when the command did not run for our reasons.
+/// Exit code 125 if mete could not start the command.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
     let place = place(client, &flags.job).await;
     let place = place.map_err(CliError::of_ours)?;
     sessions::exec::exec(client, &place, flags.beside, flags.command).await
 }
 
-/// The one element that is meant: of several none is picked at random.
+/// Finds the one running element that `job` names. Several matches are an error.
 async fn place(client: &Client, job: &str) -> Outcome<Source> {
     let (row, spec, elements) = show::get(client, job).await?;
     let given = job.split_once('/').map_or(job, |(name, _)| name);

@@ -1,7 +1,8 @@
-//! `mete batch executor`: the program of a session, fed with tasks.
+//! `mete batch executor`: the worker process of a session. It receives tasks from the batch
+//! framework, runs them one at a time and reports the results.
 //!
-//! One half keeps the program: a task in, a result out. The other half, [`desk`], keeps the stream
-//! to the batch framework, and what was not heard there yet. A stream that is lost stops no task.
+//! This module supervises the user's program. The `desk` module owns the gRPC stream and buffers
+//! unacknowledged results, so a lost connection does not interrupt a task.
 
 mod desk;
 mod oom;
@@ -24,28 +25,27 @@ use crate::cli::support::print::note;
 use crate::cli::support::words;
 use crate::daemon::stop_signal;
 
-/// Starts of the program in a row without a task done, before the executor is given up.
+/// Consecutive starts of the program without a completed task before the executor gives up.
 const MOST_STARTS: u32 = 3;
 
-/// Before the program is started once more.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a shell says of a process that SIGTERM has ended.
+/// The shell's exit code for a process killed by SIGTERM.
 const TERMINATED: u8 = 143;
 
-/// Why a task is over.
+/// The result of a task and its effect on the executor.
 struct End {
     result: TaskResult,
-    /// The program goes on.
+    /// The program is still usable.
     lives: bool,
-    /// Nothing more is to be done.
+    /// The executor was told to exit.
     leaves: bool,
 }
 
-/// Runs tasks until nothing more comes.
+/// Runs tasks until the framework tells the executor to exit.
 ///
 /// # Errors
-/// Exit 125 when this is no executor's place; exit 1 when the program fails again and again.
+/// Exit code 125 outside a session's task; 1 if the program fails repeatedly.
 pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
     let own = own_run()?;
     let mut stop = std::pin::pin!(stop_signal());
@@ -56,7 +56,8 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
             starts: 0,
             flags,
         };
-        // It is there while it loads: a framework that begins anew waits for all executors.
+        // Attach before the program is ready, because a restarted framework waits for all
+        // executors.
         let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
         let given_up = if keeper.flags.spawn {
             let failed = spawn_each(&keeper.flags, &desk, &mut orders).await.err();
@@ -96,7 +97,7 @@ fn not_ended(error: &std::io::Error) -> CliError {
     CliError::new(Code::ExecFailed, sentence)
 }
 
-/// Has a process for each task.
+/// Runs each task in a new process.
 async fn spawn_each(
     flags: &Executor,
     desk: &Desk,
@@ -108,7 +109,7 @@ async fn spawn_each(
         if !end.lives {
             process::terminate(Duration::from_millis(flags.grace.0)).await?;
         }
-        // Its next try may begin as soon as the result is heard.
+        // Clean up first: the next attempt may start as soon as the result is reported.
         process::sweep().await?;
         desk.result(end.result);
         if end.leaves {
@@ -118,24 +119,24 @@ async fn spawn_each(
     Ok(())
 }
 
-/// The next task; `None` = it is to leave.
+/// The next task, or `None` if the executor must exit.
 async fn next_order(orders: &mut mpsc::Receiver<Order>) -> Option<RunTask> {
     loop {
         match orders.recv().await? {
             Order::Run(task) => return Some(task),
-            // It was over when that was said.
+            // These refer to a task that has already ended.
             Order::Abandon(_) | Order::SetTimeout(_) => {}
             Order::Leave => return None,
         }
     }
 }
 
-/// Keeps the program running.
+/// Starts the program, and restarts it after a crash or after `--recycle` tasks.
 struct Keeper {
     program: Option<Program>,
-    /// Tasks that this program has done.
+    /// Tasks completed since the program started.
     done: u32,
-    /// Starts in a row without a task done.
+    /// Consecutive starts without a completed task.
     starts: u32,
     flags: Executor,
 }
@@ -163,8 +164,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// The next task, once the program is ready for it; `None` = there is none any more. A program
-    /// that still loads is not waited for then.
+    /// Waits for a task and for the program to be ready. Returns `None`, without waiting for the
+    /// program, if the executor must exit.
     async fn next_task(
         &mut self,
         desk: &Desk,
@@ -207,7 +208,7 @@ impl Keeper {
             if end.lives {
                 self.done += 1;
             }
-            // One that was ended at somebody's word has not failed.
+            // A program that was stopped on request has not failed.
             if end.lives || end.result.outcome() == Ended::Abandoned {
                 self.starts = 0;
             }
@@ -232,7 +233,7 @@ impl Keeper {
     }
 }
 
-/// One task. What it is answered ends it, or its time, or somebody's word.
+/// Waits until the task is answered, times out or is abandoned.
 async fn one(
     answer: impl Future<Output = Answer>,
     task: &RunTask,
@@ -268,7 +269,7 @@ async fn one(
                     limit = Duration::from_millis(set.timeout_ms);
                     continue;
                 }
-                // Nobody gives a second task before the first is over.
+                // The framework never sends a second task while one is running.
                 Some(Order::Abandon(_) | Order::SetTimeout(_) | Order::Run(_)) => continue,
                 Some(Order::Leave) | None => {
                     (leaves, is_closed) = (true, order.is_none());

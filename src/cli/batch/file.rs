@@ -1,4 +1,5 @@
-//! The job file: TOML, every key known or refused by name.
+//! Parses TOML job files into a `JobSpec`. Unknown and unsupported keys are rejected with their
+//! name and line number.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -18,7 +19,7 @@ use crate::args::values::{self, DeviceCount};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::text_file::{self, bad_toml};
 
-/// The only schema there is.
+/// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
 
 #[derive(Debug, Default, Deserialize)]
@@ -106,7 +107,7 @@ enum Amount {
 }
 
 impl Amount {
-    /// As it would be typed; the model's readers say what is permitted.
+    /// The value as text, for the parsers that also read flags.
     fn text(&self) -> String {
         match self {
             Self::Whole(number) => number.to_string(),
@@ -134,8 +135,8 @@ struct GpuTable {
 /// Reads a job file or a script.
 ///
 /// # Errors
-/// `FILE` when it cannot be read; `USAGE` with file, line and what is permitted; `UNSUPPORTED` with
-/// the key that this release does not do.
+/// `FILE` if it cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
+/// this release does not implement.
 pub fn read(path: &Path, lenient: bool) -> Outcome<JobSpec> {
     let text = text_file::read(path, "job file")?;
     if script::is_script(&text) {
@@ -162,7 +163,7 @@ impl Reader<'_> {
         self.refuse(&file.limits.stop_time, "limits.stop_time")?;
         self.refuse(&file.limits.no_reclaim, "limits.no_reclaim")?;
         self.refuse(&file.logs.keep, "logs.keep")?;
-        // As `--time`: nothing at all would be the same as no limit.
+        // Zero is rejected, as for `--time`, because it would mean no limit.
         let span = |time: &Option<Spanned<String>>, name: &str| match time {
             Some(time) => values::some_time(time.get_ref())
                 .map_err(|fault| self.wrong(time, format!("limits.{name}: {fault}"))),
@@ -212,7 +213,7 @@ impl Reader<'_> {
         Ok(spec)
     }
 
-    /// The text of a script beside the job file, and its name.
+    /// The text and file name of `run.script`, whose path is relative to the job file.
     fn script(&self, run: &Run) -> Outcome<(String, Option<String>)> {
         let Some(named) = &run.script else {
             return Ok((String::new(), None));
@@ -235,7 +236,7 @@ impl Reader<'_> {
             .map_err(|fault| self.wrong(cpus, format!("limits.cpus: {fault}")))
     }
 
-    /// As `--gang-min`: nothing at all would be the same as all of them.
+    /// Reads `task.min`. Zero is rejected, as for `--gang-min`, because it would mean all.
     fn least(&self, task: &Task) -> Outcome<u32> {
         let Some(min) = &task.min else { return Ok(0) };
         let is_gang = task.gang.as_ref().is_some_and(|gang| *gang.get_ref());
@@ -249,7 +250,7 @@ impl Reader<'_> {
         }
     }
 
-    /// As `--throttle`: nothing at all would be the same as no throttle.
+    /// Reads `task.throttle`. Zero is rejected, as for `--throttle`, because it would mean none.
     fn throttle(&self, task: &Task) -> Outcome<u32> {
         match &task.throttle {
             Some(throttle) if *throttle.get_ref() == 0 => {

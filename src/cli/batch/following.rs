@@ -1,4 +1,5 @@
-//! A job's states as they change, over broken streams.
+//! Watches a job through the batch framework's `Watch` stream, and reconnects when the stream
+//! breaks.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,25 +16,25 @@ use crate::cli::support::client::{Client, Cluster};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 
-/// How long a framework that was there may be away before the watch gives up.
+/// How long to keep reconnecting to a framework that was reachable before.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Pause before a broken stream is opened again.
+/// Delay before a broken stream is reopened or a submission is retried.
 pub(super) const PAUSE: Duration = Duration::from_millis(300);
 
 /// A stream that is being opened.
 type Opening = Pin<Box<dyn Future<Output = Outcome<Streaming<WatchResponse>>> + Send>>;
 
-/// A job that is watched.
+/// A reconnecting watch of one job.
 pub struct Following<'a> {
     client: &'a Client,
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
     opening: Option<Opening>,
     over: bool,
-    /// Since when nothing came, once something had come.
+    /// When the current outage began.
     broken: Option<Instant>,
-    /// The framework has spoken of the job already.
+    /// The job is known to exist, so transient errors are retried.
     begun: bool,
 }
 
@@ -64,8 +65,8 @@ impl<'a> Following<'a> {
         }
     }
 
-    /// With `is_own` the job was submitted a moment ago: a framework that is away before its first
-    /// word is waited for too.
+    /// Set `is_own` if this process just submitted the job. Transient errors are then retried even
+    /// before the first response.
     #[must_use]
     pub fn submitted(mut self, is_own: bool) -> Self {
         self.begun = is_own;
@@ -74,11 +75,10 @@ impl<'a> Following<'a> {
 
     /// The next change; `None` once the job is over.
     ///
-    /// May be dropped while it waits: nothing is lost, since a stream begins with the present
-    /// state.
+    /// Cancel-safe: every stream begins with the job's current state.
     ///
     /// # Errors
-    /// The refusal, or what kept the framework out of reach for too long.
+    /// The request was rejected, or the framework stayed unreachable for too long.
     pub async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
         loop {
             if self.over {
@@ -101,7 +101,7 @@ impl<'a> Following<'a> {
         }
     }
 
-    /// An error that may pass is borne for a while, if the job was seen before.
+    /// Tolerates transient errors for a limited time, if the job is known to exist.
     fn bear(&mut self, error: CliError) -> Outcome {
         let passing = error.is_passing() || error.is(Code::TimedOut);
         if !self.begun || !passing {
@@ -119,8 +119,8 @@ impl<'a> Following<'a> {
 
     async fn read(&mut self) -> Outcome<Option<WatchResponse>> {
         if self.stream.is_none() {
-            // Kept while nobody waits for it: whoever looks at a clock in between would otherwise
-            // never get through to a master that takes its time.
+            // The future survives cancellation. Otherwise a caller that selects on a timer would
+            // never finish connecting to a slow master.
             let opening = self.opening.get_or_insert_with(|| {
                 Box::pin(open(self.client.cluster.clone(), self.request.clone()))
             });

@@ -1,4 +1,4 @@
-//! Containers of a job, out of its file or of flags.
+//! Builds a job's container group from the image keys of a job file or from `--image`.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use crate::args::values;
 
-/// The name of the container that is the task.
+/// The name of the job's main container.
 const TASK: &str = "main";
 
-/// What a job file may say of an image, in `[run]` and for each container beside it.
+/// An init container (`[[run.init]]`) or sidecar (`[[run.beside]]`) in a job file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Step {
@@ -74,7 +74,7 @@ impl TryFrom<String> for Size {
     }
 }
 
-/// A directory of the node, as it is typed.
+/// A mount in the syntax of `--mount`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct MountText(Mount);
@@ -87,28 +87,28 @@ impl TryFrom<String> for MountText {
     }
 }
 
-/// What `[run]` says of the containers.
+/// The container settings of a job file's `[run]` table.
 #[derive(Debug, Default)]
 pub struct Images {
-    /// The task's own; empty = it has none.
+    /// The main container's image; empty if there is none.
     pub image: String,
     /// When it is pulled.
     pub pull: Pull,
-    /// In place of the image's.
+    /// Overrides the image's entry point.
     pub entrypoint: Vec<String>,
-    /// What it sees of the node.
+    /// The main container's mounts.
     pub mounts: Vec<MountText>,
-    /// Where the ports are.
+    /// The network that all containers share.
     pub network: Network,
-    /// One after another before it.
+    /// Init containers, which run in order before the main container.
     pub init: Vec<Step>,
-    /// Beside it.
+    /// Sidecars.
     pub beside: Vec<Step>,
 }
 
 impl Images {
-    /// The group, if the job has an image. The job's own command, variables and directory are added
-    /// by who runs it.
+    /// The container group, if the job has an image. The batch framework adds the job's command at
+    /// launch.
     #[must_use]
     pub fn group(self) -> Option<ContainerGroup> {
         if self.image.is_empty() && self.init.is_empty() && self.beside.is_empty() {
@@ -136,7 +136,7 @@ impl Images {
     }
 }
 
-/// The container that is the task.
+/// The job's main container.
 #[must_use]
 pub fn single(image: String, mounts: Vec<Mount>) -> Container {
     Container {

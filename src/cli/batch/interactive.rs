@@ -1,7 +1,7 @@
-//! `mete run -it`: a job of one element with the caller's terminal.
+//! `mete run -it`: connects the caller's terminal to a single-element job.
 //!
-//! What a terminal shows is no log: it has prompts without an end of line, and is drawn over. So it
-//! comes from the task itself, and only of a task that was over too soon from its log.
+//! Terminal output has prompts and redraws that a line-based log cannot carry, so this attaches to
+//! the task itself. It falls back to the log only if the task has already ended.
 
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec};
@@ -17,15 +17,15 @@ use crate::cli::support::logs::{Copying, Source, copy};
 use crate::cli::support::print::note;
 use crate::cli::support::progress::Progress;
 
-/// How it was over.
+/// How an interactive run ended.
 pub(super) enum Over {
-    /// The job is.
+    /// The job ended.
     Job(Box<JobRow>, Ending),
-    /// The caller left, with this exit code; the job goes on.
+    /// The user detached, with this exit code; the job continues.
     Left(u8),
 }
 
-/// Refuses a job that one terminal cannot be shared by.
+/// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {
     if (spec.stdin || spec.terminal) && !spec.array.is_empty() {
         let sentence = "-i and -t are for a job of one task: there is one terminal here";
@@ -37,10 +37,10 @@ pub(super) fn check(spec: &JobSpec) -> Outcome {
     Ok(())
 }
 
-/// Gives a job this terminal, each of its attempts in turn.
+/// Attaches this terminal to each attempt of the job in turn.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
     let mut following = Following::new(client, job, true).submitted(true);
     let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C leaves it");
@@ -84,7 +84,7 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
     Ok(Over::Job(Box::new(row), ending))
 }
 
-/// The exit code with which the caller left, if they did.
+/// Attaches to one attempt. Returns an exit code if the user detached.
 async fn talk(client: &Client, place: Source) -> Outcome<Option<u8>> {
     match converse(client, &place, "", false).await {
         Ok(Talked::Left(code)) => Ok(Some(code)),

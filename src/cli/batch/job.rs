@@ -1,4 +1,4 @@
-//! A job out of flags, a file and the caller's surroundings.
+//! Builds a `JobSpec` from a job file, flags, defaults and the submitter's environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,16 +15,15 @@ use crate::args::values::{DeviceCount, once};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::words;
 
-/// CPUs of an element when nothing is said.
 const USUAL_CPUS: MilliCpu = MilliCpu(500);
 
-/// Longest name in a job's id.
+/// Maximum length of the name in a job's id.
 const NAME_BYTES: usize = 64;
 
-/// Variables of the caller that a job gets.
+/// Environment variables that a job inherits from its submitter.
 const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"];
 
-/// The job that is meant: the file first, then the flags over it, then what is usual.
+/// Reads the file, applies the flags over it and fills in defaults.
 ///
 /// # Errors
 /// `USAGE` when there is no command, or the file has a mistake; `FILE` when it cannot be read.
@@ -36,7 +35,7 @@ pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> O
     if !command.is_empty() && spec.script.is_empty() {
         spec.command = command;
     } else {
-        // What a script is given stands behind its name.
+        // For a script, the words after `--` are its arguments.
         spec.command.extend(command);
     }
     let has_image = spec.containers.is_some() || flags.image.is_some();
@@ -51,7 +50,7 @@ pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> O
     Ok(spec)
 }
 
-/// An image of a flag takes the place of the file's, with what the file says beside it.
+/// `--image` replaces the file's main image and keeps its other container settings.
 fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
     if flags.image.is_none() && flags.mounts.is_empty() {
         return;
@@ -70,10 +69,10 @@ fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
     }
 }
 
-/// Flags go before the file.
+/// Applies flags to `spec`, overriding what it already contains.
 ///
 /// # Errors
-/// `USAGE` when a flag says nothing that can be done.
+/// None at present.
 pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     apply_image(flags, spec);
     let set = |to: &mut String, from: &Option<String>| {
@@ -142,7 +141,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     Ok(())
 }
 
-/// What is usual where nothing was said.
+/// Fills in the default CPU request and job name.
 fn finish(spec: &mut JobSpec) {
     let shape = spec.shape.get_or_insert_default();
     if shape.cpu_milli == 0 && shape.cores == 0 {
@@ -152,14 +151,14 @@ fn finish(spec: &mut JobSpec) {
         let mut images = spec.containers.iter().flat_map(|group| &group.containers);
         let task = images.next().map(|task| task.image.as_str());
         let program = spec.command.first().map(String::as_str);
-        // Of an image without registry, tag and digest.
+        // The image name without registry, tag and digest.
         let last = task.and_then(|image| image.rsplit('/').next()?.split([':', '@']).next());
         let source = last.or(program).unwrap_or_default().to_owned();
         name_after(spec, &source);
     }
 }
 
-/// How what an element gets shall lie on its machine.
+/// Applies the topology and huge-page flags.
 fn apply_layout(flags: &JobFlags, shape: &mut Shape) {
     let mut layout = shape.layout.take().unwrap_or_default();
     layout.whole_cores |= flags.needs.whole_cores;
@@ -176,7 +175,7 @@ fn apply_layout(flags: &JobFlags, shape: &mut Shape) {
     }
 }
 
-/// Huge pages as a claim wants them.
+/// Converts a huge-page request to its protobuf form.
 #[must_use]
 pub fn want_pages((size, count): &(Bytes, u64)) -> Pages {
     Pages {
@@ -185,7 +184,7 @@ pub fn want_pages((size, count): &(Bytes, u64)) -> Pages {
     }
 }
 
-/// Devices as a claim wants them.
+/// Converts a device request to its protobuf form.
 #[must_use]
 pub fn want(device: &DeviceCount) -> DeviceWant {
     let whole = u32::try_from(device.milli / 1000).unwrap_or(u32::MAX);
@@ -198,7 +197,7 @@ pub fn want(device: &DeviceCount) -> DeviceWant {
     }
 }
 
-/// Licences as a claim wants them.
+/// Converts a licence request to its protobuf form.
 #[must_use]
 pub fn want_licence((name, count): &(CountedName, u64)) -> Amount {
     Amount {
@@ -207,7 +206,7 @@ pub fn want_licence((name, count): &(CountedName, u64)) -> Amount {
     }
 }
 
-/// The caller's directory, user and a few variables; what was said explicitly goes before them.
+/// Adds the submitter's directory, user name and inherited variables. Explicit settings win.
 fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     let directory = match &flags.needs.chdir {
         Some(directory) => Some(
@@ -252,7 +251,7 @@ fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     Ok(())
 }
 
-/// Who the caller is.
+/// The caller's user name.
 #[must_use]
 pub fn user() -> String {
     let named = ["USER", "LOGNAME"]
@@ -261,12 +260,12 @@ pub fn user() -> String {
     named.filter(|name| !name.is_empty()).unwrap_or_else(|| {
         let number = rustix::process::getuid().as_raw().to_string();
         let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-        // Without a name the number says it.
+        // Fall back to the numeric uid.
         account(&accounts, &number).unwrap_or(number)
     })
 }
 
-/// The name of a user number in a file of accounts.
+/// Looks up a uid in the text of `/etc/passwd`.
 fn account(accounts: &str, number: &str) -> Option<String> {
     accounts.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -292,7 +291,7 @@ pub fn keep_name_whole(spec: &mut JobSpec) {
     }
 }
 
-/// The command's own name, made fit for a job's.
+/// Derives a valid job name from a program's path.
 #[must_use]
 pub fn name_of(program: &str) -> String {
     let base = program.rsplit('/').next().unwrap_or_default();
@@ -312,7 +311,7 @@ pub fn name_of(program: &str) -> String {
     }
 }
 
-/// What a job asks of each element, for people.
+/// Describes the resources of one element.
 #[must_use]
 pub fn shape_text(shape: &Option<Shape>) -> String {
     let shape = shape.clone().unwrap_or_default();

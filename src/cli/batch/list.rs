@@ -1,4 +1,4 @@
-//! `mete batch list`: jobs, newest first, and of each that waits the reason.
+//! `mete batch list`: lists jobs, newest first, with the reason why each pending job waits.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use crate::cli::support::print::{Listing, Row, nearest};
 use crate::cli::support::words;
 use crate::cli::why;
 
-/// The label of a claim that says which job it is of.
+/// The claim label that holds the job's id.
 const LABEL: &str = "job";
 
-/// States by the words that flags take.
+/// The states that `--state` accepts.
 const STATES: [JobState; 10] = [
     JobState::Pending,
     JobState::Running,
@@ -33,15 +33,15 @@ const STATES: [JobState; 10] = [
     JobState::Deadline,
 ];
 
-/// Lists them.
+/// Lists jobs.
 ///
 /// # Errors
-/// `USAGE` for an unknown state, or the refusal.
+/// `USAGE` for an unknown state, or the request failed.
 pub async fn list(client: &Client, flags: List) -> Outcome {
     show(client, flags, |_job| true).await
 }
 
-/// Lists those jobs that are meant.
+/// Lists the jobs that match both the flags and `which`.
 ///
 /// # Errors
 /// As [`list`].
@@ -91,7 +91,7 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
 /// Why jobs wait, by name: `(code, detail)`.
 pub type Waits = BTreeMap<String, (String, String)>;
 
-/// The leader's reason for every job of which nothing runs yet, with one question for all.
+/// Fetches the leader's waiting reason for every pending job in one request.
 async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let mut waiting = jobs.iter().filter(|job| job.state() == JobState::Pending);
     let mut filter = Filter {
@@ -108,7 +108,7 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
     let mut waits: Waits = claims.into_iter().filter_map(reason).collect();
     for job in jobs.iter().filter(|job| job.state() == JobState::Pending) {
-        // Submitted or put back this moment: its claim or its first decision is still to come.
+        // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
             let detail = "its claim has not been looked at yet";
             (Code::NotDecided.to_string(), detail.to_owned())
@@ -118,7 +118,7 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     Ok(waits)
 }
 
-/// The job that a claim is of, and why it waits.
+/// The job that a claim belongs to, and its waiting reason.
 fn reason(object: Object) -> Option<(String, (String, String))> {
     let Some(Content::Claim(row)) = object.object else {
         return None;
@@ -148,7 +148,7 @@ fn state(word: &str) -> Outcome<i32> {
     .fact(format!("states are {}", known.join(", "))))
 }
 
-/// A state as tables and programs have it.
+/// The name of a state in tables and JSON.
 #[must_use]
 pub fn shown(state: JobState) -> String {
     words::bare(state.as_str_name(), "JOB_STATE_")
@@ -186,7 +186,7 @@ pub fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
     }
 }
 
-/// Says whether a command gave a code: not while it runs, nor when it never began.
+/// Whether the job has an exit code: it has ended, and its command ran.
 #[must_use]
 pub fn has_exit(row: &JobRow) -> bool {
     let some = row.exit_code != 0 || row.exit_signal != 0;
@@ -203,7 +203,7 @@ pub fn exit(row: &JobRow) -> String {
     }
 }
 
-/// How long it runs or ran.
+/// The job's run time so far.
 #[must_use]
 pub fn ran(row: &JobRow) -> String {
     match (row.started_ms, row.ended_ms) {
@@ -244,7 +244,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
     .amiss(amiss(job.state(), reason))
 }
 
-/// Wanted is that it runs or has completed, or that somebody cancelled it.
+/// Describes an unhealthy state; empty if the job is running, completed or cancelled.
 #[must_use]
 pub fn amiss(state: JobState, reason: &str) -> String {
     use JobState::{Cancelled, Completed, Running};
@@ -258,7 +258,7 @@ pub fn amiss(state: JobState, reason: &str) -> String {
     }
 }
 
-/// A job's facts.
+/// The JSON form of a job.
 #[must_use]
 pub fn facts(job: &JobRow) -> serde_json::Value {
     json!({

@@ -1,4 +1,4 @@
-//! `mete batch logs`: what a job writes, from the agents that ran it.
+//! `mete batch logs`: reads a job's output from the agents that ran its elements.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::{Copying, Source, Target, copy, say_end};
 use crate::cli::support::print::note;
 
-/// Logs that are read at a time; those of further elements wait for their turn.
+/// Maximum number of logs read concurrently; the rest are queued.
 pub const MOST_READ: usize = 128;
 
 /// Elements that reuse grants write into the logs of their executors.
@@ -35,10 +35,10 @@ async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> 
     Ok(super::ending::of_row(&row).code)
 }
 
-/// Shows them.
+/// Prints a job's logs.
 ///
 /// # Errors
-/// The refusal; `NOT_FOUND` when nothing of the job has run.
+/// The request failed; `NOT_FOUND` if no element has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     let (row, spec, elements) = show::get(client, &flags.job).await?;
     if spec.reuse > 0 {
@@ -115,7 +115,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// What people call an element: the job alone if it is no array.
+/// An element's display name: `JOB/INDEX` in an array, otherwise the job's id.
 #[must_use]
 pub fn label(row: &JobRow, element: &Element) -> String {
     if row.array {
@@ -125,10 +125,10 @@ pub fn label(row: &JobRow, element: &Element) -> String {
     }
 }
 
-/// The log of an element's present or last attempt, or of the one before.
+/// The log of an element's latest attempt, or of the one before.
 ///
 /// # Errors
-/// `NOT_FOUND` when there is no attempt before; as [`Source::new`].
+/// `NOT_FOUND` if there is no previous attempt; otherwise as [`Source::new`].
 pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
     let mut reference = element.run.clone();
     let label = label(row, element);
@@ -146,7 +146,7 @@ pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source
     Source::new(&label, reference.as_ref(), &element.node_address)
 }
 
-/// Why an element never wrote anything, if that is so: it belongs into its log.
+/// A line to print in place of the log of an element that could not be started.
 #[must_use]
 pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
     let failed = ["EXEC_FAILED", "PREPARE_FAILED", "LAUNCH_TIMEOUT"];
@@ -174,7 +174,7 @@ async fn nothing(client: &Client, row: &JobRow) -> CliError {
         .next(format!("mete why job {}", row.job), "see why it waits")
 }
 
-/// Logs that are copied side by side, so many at a time.
+/// Copies logs concurrently, at most [`MOST_READ`] at a time.
 #[derive(Debug)]
 pub struct Copies {
     cluster: Cluster,
@@ -185,7 +185,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// None yet. With `say_end` each ends with a line on stderr that says why.
+    /// With `say_end`, prints to stderr why each log ended.
     #[must_use]
     pub fn new(cluster: Cluster, how: Copying, say_end: bool) -> Self {
         Self {
@@ -197,7 +197,7 @@ impl Copies {
         }
     }
 
-    /// One more; it begins when there is room.
+    /// Queues a log for copying.
     pub fn add(&mut self, source: Source) {
         self.waiting.push_back(source);
         self.fill();
@@ -219,8 +219,7 @@ impl Copies {
         }
     }
 
-    /// Waits for one to end, and returns whether all of it was delivered; `None` when there is
-    /// none. May be dropped while it waits.
+    /// Waits for one copy to finish and returns its result, or `None` if none is left. Cancel-safe.
     pub async fn step(&mut self) -> Option<(Source, Outcome)> {
         self.fill();
         let joined = self.running.join_next().await?;

@@ -1,7 +1,8 @@
-//! Jobs: a client of the batch framework, found through a master.
+//! The `mete batch` commands: a gRPC client of the batch framework, which it finds through a
+//! master.
 //!
-//! [`job`] and [`mod@file`] make a job of flags and files, [`ending`] an exit code of how it ended;
-//! the other rooms talk. What is submitted, cancelled or retried is decided by the framework.
+//! [`job`] and [`mod@file`] build a job spec from flags and files, and [`ending`] derives exit
+//! codes. Most other modules implement one command. All scheduling decisions are the framework's.
 
 pub mod alter;
 pub mod cancel;
@@ -35,10 +36,10 @@ use super::support::error::{CliError, Outcome};
 use crate::args::Globals;
 use crate::args::batch::Batch;
 
-/// Does what was asked. `batch start` is not here: it is no client.
+/// Dispatches a `mete batch` subcommand and returns its exit code.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
     let done = |()| 0;
     match command {
@@ -49,7 +50,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         }
         Batch::Submit(flags) => submit::submit(&Client::new(globals)?, flags).await,
         Batch::Run(flags) => {
-            // Nothing ran: that is ours, not the command's.
+            // Exit code 125: this is mete's failure, not the command's.
             let client = Client::new(globals).map_err(CliError::of_ours)?;
             Box::pin(run::run(&client, flags)).await
         }

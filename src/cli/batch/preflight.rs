@@ -1,4 +1,4 @@
-//! Has the leader compare a job with its role's quota before the job is submitted.
+//! Asks the leader to check a job against its role's quota before the job is submitted.
 
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitResponse};
@@ -56,7 +56,7 @@ pub async fn check_claim(cluster: &Cluster, claim: &Claim) -> Outcome {
             let command = format!("mete quota set {} --max-band {band}", claim.role);
             Err(error.next(command, "permit the band, as an administrator"))
         }
-        // An older master lacks the call, and a job is not refused for want of advice.
+        // An older master lacks this call, and missing advice must not block a submission.
         Err(_) => Ok(()),
     }
 }

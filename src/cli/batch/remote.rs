@@ -1,5 +1,5 @@
-//! `mete batch remote`: what mpirun takes for ssh. The command runs at another element of the same
-//! job, in its groups and within its limits, and ends with it.
+//! `mete batch remote`: the ssh replacement that mpirun uses. It runs a command in another element
+//! of the same job, inside that element's cgroup. The command ends with the element.
 
 use mete_model::Code;
 use mete_proto::batch::v1::JobState;
@@ -11,7 +11,7 @@ use crate::cli::sessions;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Options of ssh that a value follows.
+/// The ssh options that take a value.
 const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
 
 /// Daemons of Open MPI clear their host's session directory when they start. Where elements share
@@ -20,12 +20,12 @@ const APART: &str = r#"d=${METE_GRANT_FILE%/*}
 [ -w "$d" ] && export OMPI_MCA_orte_tmpdir_base="$d" PRTE_MCA_prte_tmpdir_base="$d"
 "#;
 
-/// The rank that a name in the file of hosts stands for, as the batch framework writes it.
+/// The rank that a host name from `METE_HOSTFILE` refers to.
 fn rank(host: &str) -> Option<u32> {
     host.strip_prefix("mete-")?.parse().ok()
 }
 
-/// Host and command behind what was meant for ssh.
+/// Skips ssh options and returns the host and the command.
 fn apart(words: &[String]) -> Option<(&String, String)> {
     let mut words = words.iter();
     let host = loop {
@@ -41,10 +41,10 @@ fn apart(words: &[String]) -> Option<(&String, String)> {
     (!command.is_empty()).then(|| (host, command.join(" ")))
 }
 
-/// Runs it and gives its exit code.
+/// Runs the command and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when it did not run for our reasons.
+/// Exit code 125 if mete could not start the command.
 pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let usage = |text: String| CliError::new(Code::Usage, text).of_ours();
     let (host, command) =
@@ -59,7 +59,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
             "'{host}' is no host of this job: METE_HOSTFILE has them"
         ))
     })?;
-    // One element, and not all of a large job: each rank asks.
+    // Fetch only one element, because this runs once per rank of a possibly large job.
     let (row, _, elements) = show::get(client, &format!("{job}/{rank}"))
         .await
         .map_err(CliError::of_ours)?;

@@ -1,11 +1,12 @@
-//! What flags, job files and scripts say of when, where and how a job runs, put into its spec.
+//! Copies start conditions, retry rules, output files and placement constraints into a `JobSpec`.
+//! Flags, job files and scripts all use it.
 
 use mete_proto::batch::v1::{Conditions, Ends, JobSpec, OutputFiles, Warning};
 use mete_proto::types::v1::Constraints;
 
 use crate::args::rules;
 
-/// Everything together, over what the spec says already.
+/// Applies all four groups, overriding what `spec` already contains.
 pub fn apply(
     (when, ends, files, places): (&rules::When, &rules::Ends, &rules::Files, &rules::Places),
     spec: &mut JobSpec,
@@ -61,7 +62,7 @@ fn apply_ends(ends: &rules::Ends, spec: &mut JobSpec) {
 fn apply_places(places: &rules::Places, spec: &mut JobSpec) {
     let mut all = spec.constraints.take().unwrap_or_default();
     for test in &places.constraint {
-        // Of the attributes of a class of devices, or of a node's labels.
+        // A constraint tests either device attributes or node labels.
         if test.starts_with("dev/") {
             all.devices.push(test.clone());
         } else {

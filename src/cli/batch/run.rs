@@ -1,7 +1,7 @@
-//! `mete run`: submit, stream what the command writes, exit with its code.
+//! `mete run`: submits a job, streams its output and exits with its exit code.
 //!
-//! The client is a spectator: it may leave at any time (Ctrl-C) and the job goes on. Also the
-//! following half of `mete logs -f`, which may come back.
+//! The client only observes: after Ctrl-C the job keeps running. `mete logs -f` uses the same code
+//! to follow an unfinished job.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use crate::cli::support::logs::{self, Copying, Source, Target};
 use crate::cli::support::print::{note, print_one};
 use crate::cli::support::progress::Progress;
 
-/// How long a job may wait before its reason is said, and between two of them.
+/// How often the waiting reason of a pending job is fetched.
 const SAY_WHY: Duration = Duration::from_secs(3);
 
-/// How often a line that says what is waited for is drawn again.
+/// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
 
 /// How long after the first Ctrl-C a second one still cancels.
@@ -34,8 +34,7 @@ const SECOND_CHANCE: Duration = Duration::from_secs(2);
 /// Submits and follows.
 ///
 /// # Errors
-/// Exit 125 when the command did not run for our reasons or its output is missing, 2 for a job that
-/// was not well formed.
+/// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job::spec(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
@@ -106,7 +105,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     Ok(ending.code)
 }
 
-/// Ends that the command did not choose are said.
+/// Reports an end that mete caused or observed, as opposed to the command's own exit.
 fn say_ending(row: &JobRow, ending: Ending) {
     if ending.by == By::Mete {
         let reason = if row.reason.is_empty() {
@@ -128,10 +127,10 @@ fn say_ending(row: &JobRow, ending: Ending) {
     }
 }
 
-/// `mete logs -f` of a job that is not over: also elements that begin later.
+/// Implements `mete logs -f` for an unfinished job, including elements that start later.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) -> Outcome<u8> {
     let target = if client.style.format.is_machine() {
         Target::Json
@@ -158,7 +157,7 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
 enum Watched {
     /// The job is over.
     Over(Box<JobRow>, Ending),
-    /// The user has left, the job goes on.
+    /// The user detached; the job continues.
     Left,
 }
 
@@ -167,18 +166,18 @@ struct Spectator<'a> {
     job: String,
     copies: Copies,
     how: Copying,
-    /// Elements and attempts whose log is read or was.
+    /// The (index, attempt) pairs whose logs have been requested.
     seen: BTreeSet<(u32, u32)>,
     row: Option<JobRow>,
-    /// The last element that was heard of; the only one if the job is no array.
+    /// The most recently updated element.
     element: Option<Element>,
     progress: Progress,
     missing: MissingOutput,
-    /// A Ctrl-C only ends the watching: the job is not this call's.
+    /// Ctrl-C never cancels, because this process did not submit the job.
     only_leaves: bool,
     /// Only this element of the array.
     only: Option<u32>,
-    /// What is read here goes to the first attempt.
+    /// Forward stdin to the first attempt.
     feeds: bool,
 }
 
@@ -312,7 +311,7 @@ impl<'a> Spectator<'a> {
         });
     }
 
-    /// What the node does first for the task that is placed and does not run yet.
+    /// The node's preparation stage for an element that is placed but not yet running.
     async fn preparing(&self) -> Option<String> {
         let element = self.element.as_ref()?;
         let is_placed = !element.node_address.is_empty();
@@ -324,7 +323,7 @@ impl<'a> Spectator<'a> {
         asked.await.ok().flatten()
     }
 
-    /// Says why nothing runs yet, when the reason is new.
+    /// Shows on the progress line why the job has not started.
     async fn say_why(&mut self) {
         if let Some(stage) = self.preparing().await {
             self.progress.say(&stage);
@@ -339,7 +338,8 @@ impl<'a> Spectator<'a> {
         }
     }
 
-    /// The first Ctrl-C: says how to come back; `true` unless a second one cancels the job.
+    /// Handles the first Ctrl-C. Returns `true` to detach, or `false` if a second one cancelled the
+    /// job.
     async fn leave(&mut self) -> bool {
         self.progress.clear();
         let job = &self.job;

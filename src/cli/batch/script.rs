@@ -1,4 +1,5 @@
-//! Scripts that say in comments what they need: `#BATCH` with our flags, `#SBATCH` with Slurm's.
+//! Parses job scripts with directives in comments, `#BATCH` for mete's flags and `#SBATCH` for
+//! Slurm's options. Also implements `mete batch convert`.
 
 use std::path::Path;
 
@@ -15,10 +16,10 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::text_file;
 
-/// Lines that are refused together, beside the first, in what people read.
+/// How many more unsupported lines an error lists after the first.
 const MOST_SAID: usize = 3;
 
-/// Flags as they stand in a script.
+/// The flags of a directive.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
 struct Lines {
@@ -26,24 +27,24 @@ struct Lines {
     job: JobFlags,
 }
 
-/// A line that says something to whoever runs the script.
+/// One `#BATCH` or `#SBATCH` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Directive {
     /// Counted from 1.
     pub line: usize,
-    /// Its words, without the mark.
+    /// Its words, without the marker.
     pub words: Vec<String>,
-    /// It stands behind the first command, or behind blanks.
+    /// It is indented or follows the first command, so it does not count.
     pub late: bool,
 }
 
-/// Says whether a file is a script: its first line names a program.
+/// Whether the text starts with a shebang.
 #[must_use]
 pub fn is_script(text: &str) -> bool {
     text.starts_with("#!")
 }
 
-/// The lines of a script that begin with a mark.
+/// Finds the lines that start with `mark`.
 ///
 /// # Errors
 /// A quote that is not closed, with its line.
@@ -66,8 +67,7 @@ pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
     Ok(found)
 }
 
-/// Words as a shell takes them apart, without anything else that a shell does. A `#` in front of a
-/// word begins a comment.
+/// Splits words with shell quoting but no expansion. A `#` at the start of a word begins a comment.
 fn split(text: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -96,12 +96,11 @@ fn split(text: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// The script as a job: its text, its name as the first word of the command, and what its lines
-/// say.
+/// Builds a job from a script and its directives. The script's name is the command's first word.
 ///
 /// # Errors
-/// `USAGE` with the line; `UNSUPPORTED` with all lines of Slurm that cannot be done, unless that is
-/// no matter.
+/// `USAGE` with the line of a mistake; unless `lenient`, `UNSUPPORTED` with the `#SBATCH` lines
+/// that cannot be translated.
 pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
     let name = path
         .file_name()
@@ -151,7 +150,7 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
     Ok(spec)
 }
 
-/// What a line says, with what else is taken from the caller.
+/// Applies one directive's flags to the spec.
 fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     job::apply(flags, spec)?;
     if flags.name.is_some() {
@@ -176,7 +175,7 @@ fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
     Ok(lines.job)
 }
 
-/// What Slurm's lines come to, if there are any.
+/// Translates the `#SBATCH` lines, if there are any.
 fn translate(path: &Path, text: &str) -> Outcome<Option<slurm::Translated>> {
     let found = directives(text, "#SBATCH")
         .map_err(|fault| CliError::new(Code::Usage, format!("{}, {fault}", path.display())))?;
@@ -187,7 +186,7 @@ fn translate(path: &Path, text: &str) -> Outcome<Option<slurm::Translated>> {
     Ok(Some(slurm::translate(text, &found, &config.slurm_roles)))
 }
 
-/// Names every line that does not do here what it does there.
+/// Prints the translation's notes, and fails on unsupported lines unless `lenient`.
 fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     for said in &theirs.notes {
         note(&format!("{}, {said}", path.display()));
@@ -217,10 +216,10 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     Err(error.next(command, "leave these lines out"))
 }
 
-/// `mete batch convert`: the script with our lines in place of Slurm's.
+/// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.
 ///
 /// # Errors
-/// `USAGE` when it is no script for Slurm.
+/// `USAGE` if the script has no `#SBATCH` line.
 pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     let text = text_file::read(path, "script")?;
     let Some(theirs) = translate(path, &text)? else {
@@ -243,7 +242,7 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     Ok(())
 }
 
-/// Our lines stand where the first of Slurm's stood.
+/// Puts all `#BATCH` lines at the position of the first `#SBATCH` line.
 fn converted(text: &str, theirs: &slurm::Translated) -> String {
     let mut script = String::new();
     let mut open = true;

@@ -1,4 +1,5 @@
-//! `mete batch session`: programs that stay and take tasks; and what these are, and answer.
+//! `mete batch session`: starts, lists and stops sessions (pools of long-lived executors). Also
+//! reads the task file of `submit --session` and prints the tasks' answers.
 
 use std::io::Read;
 use std::path::Path;
@@ -14,16 +15,16 @@ use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, note, out, print_one};
 
-/// Between two questions for further answers.
+/// How often `-f` polls for new answers.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// Bytes of a file of tasks at the most, and what is read beyond to notice it.
+/// Maximum size of a task file. One more byte is read, so that the framework detects an excess.
 const MOST_BYTES: u64 = 16 << 20;
 
-/// Does what was asked.
+/// Dispatches a `session` subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
     match command {
         Session::Start(flags) => start(client, *flags).await?,
@@ -74,10 +75,10 @@ fn spec(flags: StartSession) -> Outcome<JobSpec> {
     Ok(spec)
 }
 
-/// The tasks in a file, as a job for a session.
+/// Reads a task file and returns the job for a session, with its input.
 ///
 /// # Errors
-/// `FILE`, or `USAGE` with the line that is no JSON.
+/// `FILE` if it cannot be read; `USAGE` for an inapplicable flag or a line that is not JSON.
 pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, Vec<u8>)> {
     let others = Needs {
         priority: flags.needs.priority,
@@ -136,10 +137,10 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
     Ok((spec, text.into_bytes()))
 }
 
-/// Prints what tasks have answered, one on each line; with `-f` until the job is over.
+/// Prints the tasks' answers, one per line; with `-f`, until the job ends.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8> {
     let only = flags
         .job

@@ -14,13 +14,13 @@ use crate::cli::support::print::{Listing, Row, print_checked};
 use crate::cli::support::words;
 use crate::cli::why;
 
-/// Elements in the table for people; programs get all.
+/// Maximum number of elements in text output; JSON has all.
 const MOST_SHOWN: usize = 20;
 
-/// Shows it.
+/// Prints a job.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn show(client: &Client, name: &str) -> Outcome {
     let whole = whole(client, name).await?;
     let (row, spec, elements) = (whole.row, whole.spec, whole.elements);
@@ -42,32 +42,32 @@ pub async fn show(client: &Client, name: &str) -> Outcome {
     )
 }
 
-/// A job with all that is known of it.
+/// A job with its elements and earlier attempts.
 #[derive(Clone, Debug)]
 pub struct Whole {
-    /// What adds up.
+    /// The summary.
     pub row: JobRow,
     /// As submitted.
     pub spec: JobSpec,
-    /// All of them.
+    /// All elements.
     pub elements: Vec<Element>,
-    /// Attempts after which there was another one.
+    /// Attempts that were followed by another.
     pub past: Vec<PastAttempt>,
 }
 
 /// A job and all its elements.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
     let whole = whole(client, name).await?;
     Ok((whole.row, whole.spec, whole.elements))
 }
 
-/// The same with its earlier attempts.
+/// Like [`get`], but includes earlier attempts.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
     let mut page_token = String::new();
@@ -102,8 +102,7 @@ pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
     }
 }
 
-/// The dominant reason of a job that waits, as the leader tells it; `None` when it does not wait or
-/// nobody can say.
+/// The main reason why a job waits; `None` if it does not wait or the leader cannot be asked.
 pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     if row.pending == 0 || row.ended_ms != 0 {
         return None;
@@ -131,7 +130,7 @@ fn ceilings(spec: &JobSpec) -> String {
     cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
 }
 
-/// How many elements a job has; that a session is an array too is nothing to its user.
+/// The size line of a job: its array spec, or a session's range of executors.
 fn breadth(spec: &JobSpec) -> (&'static str, String) {
     let Some(session) = spec.session else {
         return ("array", spec.array.clone());
@@ -221,7 +220,7 @@ fn text(
     ))
 }
 
-/// Says of how many ended elements only state, attempt and exit are left, if of any.
+/// A note on elements whose details have been discarded, if there are any.
 #[must_use]
 pub fn dropped(elements: &[Element]) -> Option<String> {
     let dropped = elements.iter().filter(|it| it.details_dropped).count();
@@ -234,7 +233,7 @@ pub fn dropped(elements: &[Element]) -> Option<String> {
     })
 }
 
-/// Those that failed or run, before those that wait or are done.
+/// Selects the elements to show: failed first, then running, pending and finished.
 fn interesting(elements: &[Element]) -> Vec<Element> {
     use mete_proto::batch::v1::JobState;
     let rank = |element: &Element| match element.state() {
@@ -348,7 +347,7 @@ pub(super) fn past_facts(past: &PastAttempt) -> Value {
     })
 }
 
-/// One line for each earlier attempt, the last ones.
+/// One line for each of the most recent earlier attempts.
 pub(super) fn past_text(past: &[PastAttempt]) -> String {
     let last = past.iter().rev().take(MOST_SHOWN).rev();
     let lines = last.map(|past| {

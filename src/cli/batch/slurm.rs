@@ -1,8 +1,7 @@
-//! Lines `#SBATCH` of scripts for Slurm, as flags of ours.
+//! Translates the `#SBATCH` lines of a Slurm script into mete flags.
 //!
-//! Every option that Slurm knows is in [`TABLE`]: it becomes a flag, it is noted because nothing
-//! that runs depends on it, or it is refused with what to write instead. None is dropped in
-//! silence.
+//! Every `sbatch` option is in [`TABLE`]. It becomes a flag, is ignored with a note because it does
+//! not affect execution, or is rejected with an alternative.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +15,24 @@ mod table;
 mod tests;
 mod values;
 
-/// Roles by the names that partitions, accounts and qualities of service have at Slurm.
+/// Maps Slurm partition, account and QOS names to roles.
 pub type Roles = BTreeMap<String, String>;
 
-/// What the lines of a script come to.
+/// The result of translating a script.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Translated {
-    /// Flags of ours, each with its values.
+    /// mete flags, each with its values.
     pub flags: Vec<Vec<String>>,
     /// Variables that Slurm would set from these lines.
     pub environment: BTreeMap<String, String>,
-    /// What does nothing here, or something else, by its line.
+    /// Notes on lines that are ignored or behave differently.
     pub notes: Vec<String>,
-    /// What cannot be done, by its line, with what to write instead.
+    /// Unsupported lines, each with an alternative.
     pub refused: Vec<String>,
 }
 
 impl Translated {
-    /// The flags one after another.
+    /// The flags as one argument list.
     pub fn words(&self) -> impl Iterator<Item = String> {
         self.flags.iter().flatten().cloned()
     }
@@ -71,7 +70,7 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
     done
 }
 
-/// One option with its value; `next` gives the word behind it.
+/// Translates one option; `next` yields the following word.
 fn option<'a>(
     word: &'a str,
     next: impl FnOnce() -> Option<&'a str>,
@@ -120,7 +119,7 @@ fn option<'a>(
     }
 }
 
-/// An option by its name or the only one that begins so.
+/// Finds an option by its name or a unique prefix.
 fn by_name(name: &str) -> Option<&'static table::Known> {
     let exact = TABLE.iter().find(|known| known.long == name);
     exact.or_else(|| {
@@ -130,7 +129,7 @@ fn by_name(name: &str) -> Option<&'static table::Known> {
     })
 }
 
-/// Commands of Slurm's own in the script: there is nobody who would answer them.
+/// Reports calls of Slurm commands in the script, which would fail under mete.
 fn steps(text: &str) -> Vec<String> {
     const COMMANDS: [(&str, &str); 5] = [
         (
@@ -151,7 +150,7 @@ fn steps(text: &str) -> Vec<String> {
         if code.starts_with('#') {
             continue;
         }
-        // Where a command can stand: first, or behind what ends or opens another one.
+        // Split wherever a new command can start.
         let parts = code.split(['|', ';', '&', '(', '`']);
         let first = parts.filter_map(|part| {
             let assigns = |word: &&str| word.contains('=') || BEFORE.contains(word);

@@ -1,4 +1,5 @@
-//! `mete batch stats`: what a job used beside what it asked for, and what to ask for next time.
+//! `mete batch stats`: compares a job's resource usage with its request and suggests smaller
+//! requests, like Slurm's `seff`.
 
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
@@ -11,13 +12,13 @@ use crate::cli::support::error::Outcome;
 use crate::cli::support::print::print_one;
 use crate::cli::support::words;
 
-/// What a job uses less of than this part of what it asked for is worth a word, in percent.
+/// Suggest a smaller request when peak usage is below this percentage of it.
 const WORTH_A_WORD: u64 = 50;
 
-/// Memory is asked for in steps of this.
+/// Suggested memory sizes are multiples of this.
 const STEP: u64 = 64 << 20;
 
-/// One amount: what was asked of each element, the most that one used, and the mean.
+/// The per-element request, peak and mean of one resource.
 struct Stat {
     what: &'static str,
     asked: u64,
@@ -27,10 +28,10 @@ struct Stat {
     show: fn(u64) -> String,
 }
 
-/// Shows it.
+/// Prints a job's statistics.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn stats(client: &Client, name: &str) -> Outcome {
     let show::Whole {
         row,
@@ -88,7 +89,7 @@ fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     ]
 }
 
-/// The most of an amount that one element used, and the mean of all.
+/// The maximum and the mean over all elements.
 fn peak_and_mean(usages: &[Usage], read: fn(&Usage) -> u64) -> (u64, u64) {
     let count = u64::try_from(usages.len()).unwrap_or(u64::MAX).max(1);
     let sum = usages.iter().map(read).fold(0, u64::saturating_add);

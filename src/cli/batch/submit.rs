@@ -1,4 +1,4 @@
-//! `mete batch submit`: a job into the queue; its id alone on stdout.
+//! `mete batch submit`: submits a job and prints only its id to stdout.
 
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
@@ -12,13 +12,13 @@ use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, note, out, print_one};
 
-/// One element, several elements.
+/// The singular or plural of "element".
 #[must_use]
 pub fn noun(elements: u32) -> &'static str {
     if elements == 1 { "element" } else { "elements" }
 }
 
-/// What was submitted.
+/// The JSON form of a submission.
 #[must_use]
 pub fn facts(answer: &SubmitResponse) -> serde_json::Value {
     json!({
@@ -35,10 +35,10 @@ pub fn facts(answer: &SubmitResponse) -> serde_json::Value {
     })
 }
 
-/// Submits, and waits if that was asked.
+/// Submits a job, and waits for it with `--wait`.
 ///
 /// # Errors
-/// Wrong flags or file, or the framework's refusal.
+/// Invalid flags or file, or the framework rejected the job.
 pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let tried = client.globals.dry_run;
     let (spec, input) = match (&flags.session, &flags.path) {
@@ -64,7 +64,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
             print_one(&client.style, "Submitted", None, item, "")
         }
     };
-    // Who does not hear of it would submit it again.
+    // A user who does not see the id might submit the job again.
     said.map_err(|error| error.fact(format!("the job {} was submitted all the same", answer.job)))?;
     if flags.wait {
         let deadline = client.globals.timeout.map(|it| Instant::now() + it.into());
@@ -77,10 +77,10 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Sends a job; an answer that is lost is asked for again under the same key.
+/// Submits a job, retrying under one idempotency key so that it is created at most once.
 ///
 /// # Errors
-/// The framework's refusal.
+/// The framework rejected the job or did not answer.
 pub async fn send(client: &Client, spec: JobSpec, dry_run: bool) -> Outcome<SubmitResponse> {
     send_with(client, spec, Vec::new(), dry_run).await
 }
@@ -113,7 +113,7 @@ async fn call(
         dry_run,
         input: input.into(),
     };
-    // Who is not there at all need not be asked again; for a lost answer he is waited for.
+    // Fail at once if there is no framework; retry only when a response may have been lost.
     let mut batch = Ok(client.cluster.batch().await?);
     let (begun, limit) = (Instant::now(), client.cluster.timeout());
     let mut is_doubtful = false;

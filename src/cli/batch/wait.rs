@@ -1,4 +1,4 @@
-//! `mete batch wait`: until jobs run or end; the exit code is theirs.
+//! `mete batch wait`: waits until jobs are running or have ended, and exits with their exit code.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::{Listing, Row, note};
 use crate::cli::support::progress::Progress;
 
-/// Waits for all of them, and gives the highest code.
+/// Waits for all jobs and returns the highest exit code.
 ///
 /// # Errors
-/// The refusal; `TIMED_OUT` when `--timeout` has passed: the jobs go on.
+/// The request failed; `TIMED_OUT` if `--timeout` expires, which does not affect the jobs.
 pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     let deadline = client
         .globals
@@ -42,7 +42,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
 /// Waits for the end of one job, and gives its code; for `submit --wait`.
 ///
 /// # Errors
-/// The refusal, or `TIMED_OUT`.
+/// The request failed, or `TIMED_OUT`.
 pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Outcome<u8> {
     let row = one(client, (job, true), WaitFor::Ended, deadline).await?;
     let ending = ending::of_row(&row);
@@ -50,20 +50,20 @@ pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Out
     Ok(ending.code)
 }
 
-/// How often a line of progress is drawn again.
+/// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Between two questions why a job waits.
+/// How often the waiting reason of a pending job is fetched.
 const ASK_WHY: Duration = Duration::from_secs(2);
 
-/// A Ctrl-C ends the waiting and nothing else.
+/// The error for Ctrl-C, which stops only the wait.
 fn left(job: &str) -> CliError {
     CliError::new(Code::TimedOut, format!("left; {job} goes on"))
         .next(format!("mete batch wait {job}"), "wait again")
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
-/// How far a job is.
+/// The text of the progress line.
 fn state(row: &JobRow) -> String {
     if row.array {
         let done = row
@@ -119,7 +119,7 @@ async fn one(
                         progress.say(&state(row));
                     }
                     progress.tick();
-                    // Why it waits is asked for now and then, and never waited for long.
+                    // Fetch the waiting reason periodically, with a timeout.
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)
                         && said.elapsed() >= ASK_WHY
                     {

@@ -1,4 +1,7 @@
-//! The stream of an executor to the batch framework, and what was not heard there yet.
+//! The executor's gRPC stream to the batch framework, with reconnection and heartbeats.
+//!
+//! Results are numbered and kept until the framework acknowledges them. Each new stream starts with
+//! the current task and all unacknowledged results, so delivery is at least once.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,19 +22,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Between two signs of life.
 const BEAT: Duration = Duration::from_secs(3);
 
-/// Before a stream is opened again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// An executor with nothing to do leaves when no framework was there for so long.
+/// An idle executor exits after this long without contact with the framework.
 const ALONE: Duration = Duration::from_secs(600);
 
-/// How long the last results are waited for to be taken.
+/// How long an exiting executor waits for its last results to be acknowledged.
 const SETTLE: Duration = Duration::from_secs(30);
 
-/// What is to be done.
+/// An instruction from the framework.
 #[derive(Debug)]
 pub(super) enum Order {
     Run(RunTask),
@@ -45,14 +46,15 @@ struct Papers {
     work: Option<Assigned>,
     /// The program is not ready.
     loading: bool,
-    /// Results that nobody has said to have.
+    /// Results that the framework has not acknowledged.
     results: VecDeque<TaskResult>,
     last: u64,
 }
 
 impl Papers {
-    /// What a stream has not carried yet, given the last result and `loading` that it has. That
-    /// goes first: a result is answered with the next task.
+    /// The messages that a stream has not sent yet, given the last result number and `loading` flag
+    /// that it sent. The flag goes first, because the framework answers a result with the next
+    /// task.
     fn news(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
         let has_changed = std::mem::replace(loading, self.loading) != self.loading;
         let beat = has_changed.then_some(Up::Heartbeat(Heartbeat { loading: *loading }));
@@ -64,7 +66,7 @@ impl Papers {
     }
 }
 
-/// The papers, and the stream on which they are read.
+/// Handle to the background task that maintains the stream.
 #[derive(Debug)]
 pub(super) struct Desk {
     papers: Arc<watch::Sender<()>>,
@@ -73,7 +75,7 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    /// Says that the executor is there, and what it hears then.
+    /// Starts connecting, and returns the receiver of the framework's orders.
     pub(super) fn open(
         client: &Client,
         own: Assigned,
@@ -103,13 +105,13 @@ impl Desk {
         (desk, told)
     }
 
-    /// The program is not ready from now on, or it is.
+    /// Reports whether the program is still loading.
     pub(super) fn loading(&self, loading: bool) {
         change(&self.inside, |papers| papers.loading = loading);
         self.papers.send_replace(());
     }
 
-    /// A task is over.
+    /// Queues a task's result for delivery.
     pub(super) fn result(&self, mut result: TaskResult) {
         change(&self.inside, |papers| {
             papers.last += 1;
@@ -120,7 +122,7 @@ impl Desk {
         self.papers.send_replace(());
     }
 
-    /// Waits, not for ever, until all results are taken.
+    /// Waits, with a timeout, until all results are acknowledged.
     pub(super) async fn settle(&self) {
         let mut papers = self.papers.subscribe();
         let taken = papers.wait_for(|()| change(&self.inside, |papers| papers.results.is_empty()));
@@ -138,7 +140,7 @@ struct Talk {
     papers: Arc<watch::Sender<()>>,
     inside: Arc<Mutex<Papers>>,
     orders: mpsc::Sender<Order>,
-    /// When the framework was last heard.
+    /// The last contact with the framework.
     heard: Instant,
 }
 
@@ -154,7 +156,7 @@ impl Talk {
             let is_idle = change(&self.inside, |papers| papers.work.is_none());
             let is_alone = is_idle && self.heard.elapsed() > ALONE;
             if is_alone || ended.as_ref().is_err_and(is_over) {
-                // Who would hear it has ended.
+                // The receiver may be gone already.
                 drop(self.orders.send(Order::Leave).await);
                 return;
             }
@@ -162,7 +164,7 @@ impl Talk {
         }
     }
 
-    /// One stream, until it ends.
+    /// Opens one stream and serves it until it ends.
     async fn stream(&mut self) -> Outcome {
         let channel = self.client.cluster.batch_channel().await?;
         let (up, words) = mpsc::channel(64);
@@ -178,7 +180,7 @@ impl Talk {
         });
         let mut sent = ready.results.last().map_or(0, |result| result.number);
         let mut loading = ready.loading;
-        // The channel is new, and has room.
+        // The channel is new, so it cannot be full.
         let _ = up.try_send(say(Up::Ready(ready)));
         let mut client = ExecutorServiceClient::new(channel);
         let attached = client.attach(ReceiverStream::new(words)).await;
@@ -232,7 +234,7 @@ impl Talk {
         });
         self.papers.send_replace(());
         if let Some(order) = order {
-            // Who would do it has ended.
+            // The receiver may be gone already.
             drop(self.orders.send(order).await);
         }
     }

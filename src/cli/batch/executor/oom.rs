@@ -1,4 +1,5 @@
-//! Tells which task of an executor lost a process to the kernel's out-of-memory killer.
+//! Attributes out-of-memory kills to the executor's current task, using the `oom_kill` counter of
+//! its cgroup.
 
 use mete_proto::batch::v1::{Outcome, TaskResult};
 use mete_proto::exec::OOM_COUNTER;

@@ -1,4 +1,5 @@
-//! A task that is a process of its own, with the executor's output.
+//! Runs a task as a child process (`executor --spawn`), and cleans up a task's process tree. The
+//! executor acts as a subreaper, so that it also finds daemonized descendants.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,13 +17,13 @@ use tokio::process::Command;
 
 use super::program::Answer;
 
-/// What a shell says of a command that it cannot start.
+/// The shell's exit code for a command that cannot be started.
 const NOT_STARTED: i32 = 127;
 
-/// Between looks at what was killed, and how many there are at most.
+/// Interval and maximum number of polls for killed processes.
 const LOOKS: (Duration, u32) = (Duration::from_millis(5), 2_000);
 
-/// Whatever a task leaves behind becomes a child of this process, in whichever group it is.
+/// Makes this process a subreaper, so that it adopts the orphans of its tasks.
 pub(super) fn adopt_orphans() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
@@ -83,7 +84,7 @@ pub(super) async fn terminate(grace: Duration) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills and reaps all that is left of a task.
+/// Kills and reaps all remaining processes of a task.
 pub(super) async fn sweep() -> io::Result<()> {
     for _ in 0..LOOKS.1 {
         if reap()? {
@@ -100,7 +101,7 @@ pub(super) async fn sweep() -> io::Result<()> {
     Err(io::ErrorKind::TimedOut.into())
 }
 
-/// Runs the command to its end, with the variables that are the task's input.
+/// Runs the command to completion. The task's input is a JSON map of environment variables.
 pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
     let ran = async {
         let exec = Exec::decode(command)?;

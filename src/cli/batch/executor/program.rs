@@ -1,4 +1,5 @@
-//! A program that takes a task on each line of its input, and answers it on a line of its output.
+//! The JSON Lines protocol between an executor and the user's program: one task per line on stdin,
+//! one answer per line on stdout.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,44 +12,43 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// Bytes of an answer.
 const LONGEST: usize = 64 << 10;
 
-/// How long a program may take to leave after the end of its input.
+/// How long the program may take to exit after its stdin is closed.
 const FAREWELL: Duration = Duration::from_secs(10);
 
-/// How long it may load its data.
+/// How long the program may take to report that it is ready.
 const READY: Duration = Duration::from_secs(3600);
 
-/// What came of a task.
+/// The outcome of a task.
 pub(super) enum Answer {
     /// Its output, in JSON.
     Done(String),
-    /// Why not, by the program's own word.
+    /// The error that the program reported.
     Failed(String),
-    /// A process has failed: its exit code, or its signal below zero; and that in words.
+    /// A process failed: its exit code or negated signal number, and a description.
     Exited(i32, String),
-    /// The program can do no more.
+    /// The program crashed or broke the protocol, and must be restarted.
     Lost(String),
 }
 
-/// What the program says.
+/// One line of the program's stdout.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Said {
     ready: bool,
-    /// The task that it answers, if it says so.
+    /// The task being answered; optional.
     task: Option<String>,
     ok: Option<bool>,
     output: Option<Box<RawValue>>,
     error: Value,
 }
 
-/// A running program. It is ended, with all that it has started, when this is dropped.
+/// A running program. Dropping it kills its process group.
 #[derive(Debug)]
 pub(super) struct Program {
     child: Child,
-    /// Its group, which may outlast it.
+    /// Its process group, which may outlive it.
     group: Option<Pid>,
     /// Closed by dropping it, and by nothing else.
     input: Option<ChildStdin>,
@@ -58,14 +58,14 @@ pub(super) struct Program {
 impl Drop for Program {
     fn drop(&mut self) {
         if let Some(group) = self.group {
-            // Nobody is left in a group that has ended.
+            // This fails harmlessly if the group is already empty.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
 impl Program {
-    /// Starts it, and waits until it says that it is ready.
+    /// Starts the program and waits for its ready line.
     pub(super) async fn start(command: &[String]) -> Result<Self, String> {
         let (name, arguments) = command.split_first().ok_or("there is no command")?;
         let mut child = Command::new(name)
@@ -92,16 +92,16 @@ impl Program {
         Err("its first line is not {\"ready\":true}".to_owned())
     }
 
-    /// Waits for its end, and says how it was.
+    /// Waits for the program to exit and describes its exit status.
     pub(super) async fn ended(&mut self) -> String {
         let status = self.child.wait().await;
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
 
-    /// Gives it a task, and waits for the answer.
+    /// Sends a task and waits for the answer.
     pub(super) async fn ask(&mut self, task: &RunTask) -> Answer {
         let work = task.work.clone().unwrap_or_default();
-        // As it is written: numbers keep all their digits.
+        // Passed on verbatim, so that numbers keep all their digits.
         let input: &RawValue = match serde_json::from_str(&task.input) {
             Ok(input) => input,
             Err(error) => return Answer::Failed(format!("its input is no JSON: {error}")),
@@ -160,7 +160,7 @@ impl Program {
         }
     }
 
-    /// Closes its input, and lets it go.
+    /// Closes the program's stdin and waits, with a timeout, for it to exit.
     pub(super) async fn leave(mut self) {
         self.input = None;
         let _late = tokio::time::timeout(FAREWELL, self.child.wait()).await;

@@ -1,7 +1,7 @@
-//! What all lines of a script ask for together: how many elements, and how large each is.
+//! Combines all `#SBATCH` options into a job layout: the number of elements and the size of each.
 //!
-//! Slurm counts tasks and says apart from that on how many nodes they run. Here the nodes of `-N`
-//! are elements that start together; without it everything is one element, at one node.
+//! Slurm counts tasks and nodes separately. Here each node of `-N` becomes one element of a gang.
+//! Without `-N`, all tasks share one element.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use mete_model::Bytes;
 use super::{Roles, values};
 use crate::cli::support::words;
 
-/// Everything that was asked for.
+/// The options collected from a script.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Asked {
     pub(super) account: Option<String>,
@@ -21,15 +21,15 @@ pub(super) struct Asked {
     pub(super) tasks_per_node: Option<u32>,
     pub(super) nodes: Option<u32>,
     pub(super) cpus_per_task: Option<u32>,
-    /// In bytes; for each CPU if the second says so.
+    /// Bytes, and whether they are per CPU.
     memory: Option<(u64, bool)>,
-    /// Model, number, and whether that is for all, for each node, or for each task.
+    /// Model, count, and scope: 0 for the whole job, 1 per node, 2 per task.
     gpus: Option<(String, u32, u8)>,
-    /// Flags that need nothing else.
+    /// Flags that do not depend on other options.
     flags: Vec<Vec<String>>,
 }
 
-/// Flags of ours.
+/// The resulting mete flags and environment.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
     pub(super) flags: Vec<Vec<String>>,
@@ -47,7 +47,7 @@ impl Flags {
 }
 
 impl Asked {
-    /// The last one of a flag counts, as it does for Slurm; those that may be repeated add up.
+    /// Adds a flag. As in Slurm, the last value wins, except for repeatable flags.
     pub(super) fn flag(&mut self, flag: &str, value: &str) {
         const REPEATED: [&str; 2] = ["--constraint", "--licence"];
         if !REPEATED.contains(&flag) {
@@ -101,7 +101,7 @@ impl Asked {
         Ok(())
     }
 
-    /// Makes flags of all of it.
+    /// Converts the collected options to flags.
     pub(super) fn lay_out(
         self,
         roles: &Roles,
@@ -208,8 +208,7 @@ impl Asked {
         Ok(())
     }
 
-    /// Who is charged: the first of account, quality of service and partition that the user's
-    /// configuration knows.
+    /// Picks the role: the first of account, QOS and partition that `slurm_roles` maps to one.
     fn charge(&self, roles: &Roles, flags: &mut Flags, notes: &mut Vec<String>) {
         let said = [
             ("account", "SLURM_JOB_ACCOUNT", &self.account),
@@ -251,7 +250,7 @@ impl Asked {
             || launcher_files.any(|path| value.starts_with(path.as_str())))
     }
 
-    /// The variables of whoever submits: all of them, unless the script says otherwise.
+    /// Passes on the submitter's environment as `--export` specifies; by default, all of it.
     fn surround(&self, flags: &mut Flags) -> Result<(), String> {
         let export = self.export.as_deref().unwrap_or("ALL");
         let own = |name: &str| std::env::var(name).ok();

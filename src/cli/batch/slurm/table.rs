@@ -1,4 +1,4 @@
-//! Every option of `sbatch`, and what becomes of it.
+//! The translation rule for every `sbatch` option.
 
 use super::layout::Asked;
 use super::values;
@@ -13,16 +13,16 @@ pub(super) enum Takes {
     Value,
 }
 
-/// What becomes of an option.
+/// How an option is translated.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rule {
-    /// Read into what the script asks for.
+    /// Parsed into the request by this function.
     Becomes(fn(&mut Asked, &str) -> Result<(), String>),
-    /// It is so in any case.
+    /// Accepted silently, because mete already behaves this way.
     Same,
-    /// Nothing that runs depends on it; what to do instead.
+    /// Ignored with this note, because it does not affect execution.
     Noted(&'static str),
-    /// It cannot be done; what to write instead.
+    /// Rejected with this advice.
     Refused(&'static str),
 }
 
@@ -30,7 +30,7 @@ pub(super) enum Rule {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
     pub(super) long: &'static str,
-    /// A blank where there is none.
+    /// A space if there is no short form.
     pub(super) short: char,
     pub(super) takes: Takes,
     pub(super) rule: Rule,
@@ -48,7 +48,7 @@ const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Kno
 use Rule::{Becomes, Noted, Refused, Same};
 use Takes::{Nothing, Perhaps, Value};
 
-/// Where an answer is a number of something.
+/// Stores the option's value as a positive number.
 macro_rules! number {
     ($field:ident) => {
         Becomes(|asked, text| {
@@ -58,7 +58,7 @@ macro_rules! number {
     };
 }
 
-/// Where the text is taken as it is.
+/// Stores the option's value verbatim.
 macro_rules! text {
     ($field:ident) => {
         Becomes(|asked, text| {
@@ -68,7 +68,7 @@ macro_rules! text {
     };
 }
 
-/// A flag of ours with the same value.
+/// Passes the option's value to a mete flag.
 macro_rules! flag {
     ($flag:literal) => {
         Becomes(|asked, text| {
@@ -84,7 +84,7 @@ const PLACES: &str = "mete places by cores: mete submit --align or --spread-core
 const OWN: &str = "mete knows one cluster at a time: mete --context NAME";
 const USER: &str = "a job runs as the one who submits it";
 
-/// All of them, in the order of the alphabet.
+/// All options, in alphabetical order.
 pub(super) const TABLE: &[Known] = &[
     known("account", 'A', Value, text!(account)),
     known(

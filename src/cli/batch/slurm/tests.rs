@@ -1,11 +1,12 @@
-//! Forty scripts as their users write them: what each line becomes, and that none is lost.
+//! Translates forty typical Slurm scripts and checks that every line becomes a flag, a note or an
+//! error.
 
 use std::collections::BTreeMap;
 
 use super::{Translated, translate};
 use crate::cli::batch::script::{directives, is_script, read};
 
-/// The lines behind `#!/bin/bash`, what they become, and the lines that are noted and refused.
+/// The script after `#!/bin/bash`, the expected flags, and the noted and rejected line numbers.
 type Case = (
     &'static str,
     &'static str,
@@ -249,7 +250,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
         &[],
     ),
-    // Mistakes that Slurm does not tell of.
+    // Mistakes that Slurm does not report.
     (
         "#SBATCH --mem=4G four gigs are enough\n#SBATCH --tiem=10\necho\n#SBATCH --time=10",
         "--cpus 1 --memory 4GiB",
@@ -265,7 +266,7 @@ fn translated(script: &str) -> Translated {
     translate(&text, &found, &roles)
 }
 
-/// The lines that are named; 0 = what no single line is at fault for.
+/// The line number of each message; 0 if it has none.
 fn lines(said: &[String]) -> Vec<usize> {
     let line = |said: &String| {
         let rest = said.strip_prefix("line ")?;

@@ -1,11 +1,11 @@
-//! Values as Slurm writes them.
+//! Parsers for the values of `sbatch` options: sizes, times, node lists, GRES and others.
 
 use mete_model::Bytes;
 
 use super::layout::Asked;
 use crate::args::rules::signal_number;
 
-/// Elements of one list of nodes at the most.
+/// Maximum number of names in a node list.
 const MOST_NODES: usize = 10_000;
 
 pub(super) fn count(text: &str) -> Result<u32, String> {
@@ -13,7 +13,7 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
     count.ok_or_else(|| "it is a whole number from 1".to_owned())
 }
 
-/// `4-8` nodes are at least four: as many as are asked for surely.
+/// Reads `--nodes`. For a range such as `4-8`, uses the minimum.
 pub(super) fn nodes(asked: &mut Asked, text: &str) -> Result<(), String> {
     let least = text.split('-').next().unwrap_or_default();
     asked.nodes = Some(count(least)?);
@@ -80,7 +80,7 @@ fn span(asked: &mut Asked, flag: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// `1d12h30m`; a time as it is shown leaves the smaller units out.
+/// Formats a duration such as `1d12h30m` without rounding.
 fn exactly(mut seconds: u64) -> String {
     let mut text = String::new();
     for (unit, length) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
@@ -117,7 +117,7 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A feature is a label of ours: all of `a&b`, or values of one label as `cpu=a|b`.
+/// Maps Slurm features to node labels: `a&b` requires both, and `cpu=a|b` either value.
 pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
@@ -193,8 +193,8 @@ pub(super) fn open_mode(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-/// Slurm's steps are fine, ours are worth ten minutes of waiting: a hundred of them are one of
-/// ours.
+/// Converts `--nice` to a priority. A mete priority point is worth ten minutes of waiting, so 100
+/// nice points make one.
 pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
     let nice: i64 = match text {
         "" => 100,
@@ -208,7 +208,7 @@ pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// `n1,rack[2-4,7]` name by name.
+/// Expands a host list such as `n1,rack[2-4,7]`.
 pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
     let bad = || format!("'{text}' is no list of nodes such as n1,n[2-4]");
     let mut names = Vec::new();
