@@ -17,134 +17,144 @@ use crate::settings::flags::Flags;
 /// `batch …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Batch {
-    /// Run the batch framework until it is told to stop; its tasks go on
+    /// Run the batch framework; stopping it leaves its tasks running
     Start(Flags<crate::settings::batch::Batch>),
-    /// Submit a job and return at once
+    /// Submit a job and print its id
     Submit(Submit),
-    /// Submit a job, stream its output, exit with its code
+    /// Submit a job, stream its output and exit with its exit code
     Run(Run),
-    /// Jobs and their states
+    /// List jobs and their states
+    #[command(after_help = "Example:\n  mete batch list --all --state pending,running")]
     List(List),
-    /// List jobs that are over
+    /// List jobs that have ended
+    #[command(after_help = "Example:\n  mete batch history --state failed")]
     History(List),
-    /// One job in full
+    /// Show a job and its elements
+    #[command(after_help = "Example:\n  mete batch show train-41")]
     Show(Show),
-    /// What a job writes
+    /// Print the output of a job
     Logs(Logs),
-    /// Run a command beside a job, in what it sees and within its limits
+    /// Run a command inside a running job, with the job's environment and limits
     Exec(BatchExec),
-    /// From a launcher's place, run a command at another place of its job, as ssh would: mpirun
-    /// does it by itself
+    /// Run a command in another rank of the current job; mpirun calls this instead of ssh
     Remote(Remote),
-    /// Wait for jobs, and exit with their code
+    /// Wait for jobs and exit with their exit code
     Wait(Wait),
-    /// End jobs or elements of them
+    /// Cancel jobs or array elements
     Cancel(Cancel),
-    /// Keep jobs that wait from starting
+    /// Prevent pending jobs from starting
+    #[command(after_help = "Example:\n  mete batch hold train-41")]
     Hold(Jobs),
-    /// Let jobs go that are held
+    /// Release held jobs
+    #[command(after_help = "Example:\n  mete batch release train-41")]
     Release(Jobs),
-    /// Run jobs or elements once more from their start, also what has ended
+    /// Restart running or ended jobs or array elements from the beginning
+    #[command(after_help = "Example:\n  mete batch requeue train-41/1-3")]
     Requeue(Jobs),
-    /// Send what runs of jobs a signal
+    /// Send a signal to the running elements of jobs
     Signal(Signal),
-    /// Change a job that is not over
+    /// Change the settings of a pending or running job
     Set(Set),
-    /// What a job used, beside what it asked for
+    /// Compare a job's resource usage with its request
+    #[command(after_help = "Example:\n  mete batch stats train-41")]
     Stats(Show),
-    /// Print a Slurm script with the lines that mete has for it
+    /// Print a Slurm script with its #SBATCH lines translated to #BATCH
     Convert(Convert),
-    /// Programs that stay, and take one small task after another
+    /// Manage sessions: pools of long-lived executors that run many short tasks
     #[command(subcommand)]
     Session(Session),
-    /// In an executor's place, feed its program with tasks: a session does it by itself
+    /// Pass a session's tasks to its program; the batch framework starts this in each executor
     Executor(Executor),
 }
 
 /// `session …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Session {
-    /// Start a session: executors come with its tasks
+    /// Start a session; executors start when tasks arrive
     Start(Box<StartSession>),
-    /// Sessions, and how many executors they have
+    /// List sessions and their executor counts
+    #[command(after_help = "Example:\n  mete batch session list --all")]
     List(List),
-    /// End sessions, and what waits for them
+    /// Stop sessions and cancel their pending tasks
     Stop(StopSession),
 }
 
 /// `session start`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-The program loads its data, prints {\"ready\":true}, and then reads one task on each line:
+The program initializes, prints {\"ready\":true}, and then reads one task per line from stdin:
   {\"task\":\"price-7/12\",\"attempt\":1,\"input\":…}
 It answers each with one line: {\"ok\":true,\"output\":…} or {\"ok\":false,\"error\":\"…\"}.
-What it writes to stderr is its log. At the end of its input it leaves.
+Its stderr goes to the log. It must exit when stdin is closed.
 
+Example:
   mete batch session start price --max 8 -- python3 price.py
   mete batch submit --session price trades.jsonl
   mete batch logs price-2")]
 pub struct StartSession {
-    /// Its name
+    /// Name of the session
     #[arg(value_name = "NAME", value_parser = values::some_text)]
     pub name: String,
-    /// Executors that stay though nothing waits
+    /// Minimum number of executors, kept running even when no task is pending
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
-    /// Executors at a time
+    /// Maximum number of executors
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = values::some)]
     pub max: u32,
-    /// How long an executor beyond the least stays with nothing to do [default: 1m]
+    /// Stop executors above --min after they have been idle this long [default: 1m]
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub idle: Option<Span>,
-    /// The program begins anew after so many tasks
+    /// Restart the program after this many tasks
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub recycle: Option<u32>,
-    /// How long one task may take
+    /// Time limit of each task
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub task_timeout: Option<Span>,
-    /// The session ends when a task has failed for good
+    /// Stop the session when a task fails and has no retries left
     #[arg(long)]
     pub abort_on_failure: bool,
-    /// What each executor needs.
+    /// The resources of each executor.
     #[command(flatten, next_help_heading = "Each executor")]
     pub needs: Needs,
-    /// The program, after `--`, as it is
+    /// The program and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
 }
 
 /// `session stop`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch session stop price-1 --drain")]
 pub struct StopSession {
-    /// The sessions
+    /// The sessions to stop
     #[arg(value_name = "SESSION", required = true, add = names::jobs())]
     pub sessions: Vec<String>,
-    /// Do what waits first; only new jobs are refused
+    /// Reject new jobs, but finish the pending tasks before stopping
     #[arg(long)]
     pub drain: bool,
 }
 
 /// `executor`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch executor --recycle 100 -- python3 price.py")]
 pub struct Executor {
-    /// Start the command anew for each task
+    /// Start a new process for each task
     #[arg(long)]
     pub spawn: bool,
-    /// The time from SIGTERM to SIGKILL when a task is stopped
+    /// Time between SIGTERM and SIGKILL when a task is stopped
     #[arg(long, value_name = "SPAN", default_value = "10s")]
     pub grace: Span,
-    /// The program begins anew after so many tasks; 0 = never
+    /// Restart the program after this many tasks; 0 for never
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub recycle: u32,
-    /// The program, after `--`, as it is
+    /// The program and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
 }
 
-/// What each element of a job needs, and in whose name: the same for the executors of a session.
+/// Resources, role and environment of each element of a job, or of each executor of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Needs {
-    /// CPUs of each element, such as 2, 0.5 or 500m [default: 0.5]
+    /// CPUs per element, such as 2, 0.5 or 500m [default: 0.5]
     #[arg(
         long,
         value_name = "CPUS",
@@ -152,85 +162,85 @@ pub struct Needs {
         value_parser = values::some_cpus
     )]
     pub cpus: Option<MilliCpu>,
-    /// Exclusive logical CPUs of each element, instead of --cpus
+    /// Exclusive logical CPUs per element, instead of --cpus
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub cores: Option<u32>,
-    /// Exclusive CPUs are whole physical cores: nobody runs beside them
+    /// Allocate exclusive CPUs as whole physical cores, so that no other task shares a core
     #[arg(long)]
     pub whole_cores: bool,
-    /// Cores, memory, pages and devices of each element within one core, cache, numa (node) or
-    /// socket of its machine; with ? behind it (numa?) it rather runs apart than waits
+    /// Keep each element's cores, memory, huge pages and devices within one core, cache, numa
+    /// (node) or socket; a trailing ? (numa?) makes this a preference
     #[arg(long, value_name = "LEVEL")]
     pub align: Option<Align>,
-    /// Exclusive CPUs evenly over the cores, caches, NUMA nodes or sockets of the machine
+    /// Spread exclusive CPUs evenly over the node's cores, caches, NUMA nodes or sockets
     #[arg(long, value_name = "LEVEL")]
     pub spread_cores: Option<Level>,
-    /// Huge pages of each element, such as 2MiB=512; may be repeated
+    /// Huge pages per element, such as 2MiB=512; may be repeated
     #[arg(long, value_name = "SIZE=N", value_parser = values::pages)]
     pub pages: Vec<(Bytes, u64)>,
-    /// Memory of each element, such as 512MiB
+    /// Memory per element, such as 512MiB
     #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
     pub memory: Option<Bytes>,
-    /// Disk of each element
+    /// Disk space per element
     #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
     pub disk: Option<Bytes>,
-    /// GPUs of each element, such as 1, 0.5 or 2:a100
+    /// GPUs per element, such as 1, 0.5 or 2:a100
     #[arg(long, value_name = "N[:MODEL]", value_parser = values::gpus)]
     pub gpus: Option<DeviceCount>,
-    /// Devices of each element; may be repeated
+    /// Devices per element; may be repeated
     #[arg(long = "device", value_name = "CLASS=N", value_parser = values::device_count)]
     pub devices: Vec<DeviceCount>,
-    /// Licences of each element, out of those that the cluster has (`mete quota set / --count`);
-    /// may be repeated
+    /// Licences per element, from the cluster's pool (`mete quota set / --count`); may be repeated
     #[arg(long = "licence", alias = "license", value_name = "NAME=N")]
     #[arg(value_parser = values::licence)]
     pub licences: Vec<(CountedName, u64)>,
-    /// Order within the role: higher goes first
+    /// Priority within the role; higher starts first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i32>,
     /// Priority across roles: spill, batch, production or system, up to the role's --max-band. A
     /// higher band can preempt lower ones [default: batch]
     #[arg(long, value_name = "BAND", value_parser = values::band)]
     pub band: Option<Band>,
-    /// Who is charged
+    /// Role to charge the resources to
     #[arg(long, value_name = "NAME", value_parser = values::some_text, add = names::roles())]
     pub role: Option<String>,
-    /// A variable of the command's environment; may be repeated
+    /// Set an environment variable; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
     pub environment: Vec<(String, String)>,
-    /// Working directory on the node, or in the container; the present one by default, in a
-    /// container the image's
+    /// Working directory on the node or in the container; defaults to the current directory, or to
+    /// the image's in a container
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub chdir: Option<PathBuf>,
 }
 
-/// What a job is.
+/// The flags that describe a job, shared by `submit`, `run` and `#BATCH` lines.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "The job")]
 pub struct JobFlags {
-    /// A job file (TOML) or a script; flags go before what it says
+    /// Read the job from a job file (TOML) or script; flags override the file
     #[arg(short, long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub file: Option<PathBuf>,
-    /// Take a Slurm script although some of its lines cannot be done, and warn of them
+    /// Warn about unsupported lines of a Slurm script instead of rejecting it
     #[arg(long)]
     pub lenient: bool,
-    /// Variables of the environment also have the names that Slurm gives them
+    /// Also set Slurm's environment variables (SLURM_JOB_ID and others)
     #[arg(long)]
     pub slurm_names: bool,
-    /// Name of the job; the command's by default
+    /// Name of the job; defaults to the name of the command
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub name: Option<String>,
-    /// What each element needs.
+    /// The resources of each element.
     #[command(flatten)]
     pub needs: Needs,
-    /// Many elements: 0-99, 0-99:2, 1,3,7; %8 behind it runs 8 at a time. Index in METE_INDEX
+    /// Run an array: 0-99, 0-99:2 or 1,3,7; append %8 to run 8 at a time. Each element finds its
+    /// index in METE_INDEX
     #[arg(long, value_name = "SPEC", value_parser = values::some_text)]
     pub array: Option<String>,
-    /// How many elements of an array run at a time
+    /// Maximum number of array elements that run at a time
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub throttle: Option<u32>,
-    /// So many elements that start together or not at all, on several nodes if need be. Each finds
-    /// its rank in METE_RANK, their number in METE_SIZE, their nodes in METE_HOSTS
+    /// Run N elements that start together or not at all, on several nodes if necessary. Each gets
+    /// METE_RANK, METE_SIZE and METE_HOSTS
     #[arg(
         long,
         value_name = "N",
@@ -238,55 +248,56 @@ pub struct JobFlags {
         value_parser = values::some
     )]
     pub gang: Option<u32>,
-    /// How many of the gang start together at the least: the others join when there is room, and
-    /// may be lost without ending the rest
+    /// Minimum number of elements to start the gang; the others join when resources allow, and
+    /// losing one of them does not stop the gang
     #[arg(long, value_name = "N", requires = "gang", value_parser = values::some)]
     pub gang_min: Option<u32>,
-    /// The command runs at rank 0 alone and starts the others itself, as mpirun does: it finds them
-    /// by METE_HOSTFILE. When it ends, the job ends
+    /// Run the command only on rank 0 and let it start the other ranks listed in METE_HOSTFILE, as
+    /// mpirun does. The job ends when the command ends
     #[arg(long, requires = "gang", conflicts_with = "gang_min")]
     pub launcher: bool,
-    /// Further attempts after a failure of the command itself
+    /// Number of retries after the command fails
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,
-    /// How long an element may run, such as 4h
+    /// Time limit of each element, such as 4h
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time: Option<Span>,
-    /// Start earlier where at least so much of --time is free; METE_TIME_LIMIT has the seconds
+    /// Accept a time limit as short as this if the job can then start earlier; METE_TIME_LIMIT
+    /// holds the granted limit in seconds
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time_min: Option<Span>,
-    /// For short elements: they run one after another in at most N grants, which are made once
+    /// Run the elements one after another in at most N long-lived executors; for short elements
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub reuse: Option<u32>,
-    /// An element takes no more CPU than this, also while nobody else wants any
+    /// Hard CPU limit per element, enforced even when the node is idle
     #[arg(long, value_name = "CPUS", conflicts_with = "cores", value_parser = values::some_cpus)]
     pub cpu_limit: Option<MilliCpu>,
-    /// An element has no more processes and threads at a time
+    /// Maximum number of processes and threads per element
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub pids_limit: Option<u32>,
-    /// The command's input stays open: `run` sends what is read here, `mete task attach` does later
+    /// Keep stdin open: `run` forwards its own stdin, and `mete task attach` can connect later
     #[arg(short = 'i', long)]
     pub stdin: bool,
-    /// The command has a terminal; with `run -i`, this one
+    /// Allocate a terminal; with `run -i`, connect it to this terminal
     #[arg(short = 't', long)]
     pub tty: bool,
-    /// Run it in a container of this image: the command goes behind the image's entry point
+    /// Run in a container of this image; the command is appended to the image's entry point
     #[arg(long, value_name = "IMAGE", value_parser = values::some_text)]
     pub image: Option<String>,
-    /// A directory of the node that the container sees, such as /data or /srv/out:/out:ro; may be
+    /// Mount a directory of the node in the container, such as /data or /srv/out:/out:ro; may be
     /// repeated
     #[arg(long = "mount", value_name = "DIR[:TARGET][:ro]", value_parser = values::mount)]
     pub mounts: Vec<Mount>,
-    /// When it runs.
+    /// Dependencies, holds and start times.
     #[command(flatten)]
     pub when: rules::When,
-    /// How it ends.
+    /// Retry rules and warning signals.
     #[command(flatten)]
     pub ends: rules::Ends,
-    /// Its output.
+    /// Output files.
     #[command(flatten)]
     pub files: rules::Files,
-    /// Where it runs.
+    /// Placement constraints.
     #[command(flatten)]
     pub places: rules::Places,
 }
@@ -294,9 +305,13 @@ pub struct JobFlags {
 /// `submit`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-The job's id alone goes to stdout, hints go to stderr.
-A script may say in lines #BATCH, before its first command, what flags say here. Lines #SBATCH of
-Slurm are understood: what cannot be done as they say is refused with its line.")]
+The job id goes to stdout, and hints go to stderr.
+A script can set these flags in #BATCH lines before its first command. Slurm's #SBATCH lines are
+translated; an unsupported one is rejected with its line number.
+
+Examples:
+  mete submit --array 0-99%8 --cpus 2 --time 1h -- ./simulate
+  mete submit job.sh")]
 pub struct Submit {
     /// A job file (TOML) or a script
     #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath, conflicts_with = "file")]
@@ -304,11 +319,10 @@ pub struct Submit {
     /// The job.
     #[command(flatten)]
     pub job: JobFlags,
-    /// Wait for the end, and exit with the job's code
+    /// Wait for the job to end and exit with its exit code
     #[arg(long)]
     pub wait: bool,
-    /// FILE holds tasks for the executors of this session: one on each line, in JSON; - is what is
-    /// read here
+    /// Submit FILE as tasks for this session, one JSON value per line; FILE may be - for stdin
     #[arg(
         long,
         value_name = "SESSION",
@@ -317,7 +331,7 @@ pub struct Submit {
         add = names::jobs()
     )]
     pub session: Option<String>,
-    /// The command, after `--`, as it is; of a script its arguments
+    /// The command and its arguments, after `--`; for a script, only the arguments
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 }
@@ -325,20 +339,23 @@ pub struct Submit {
 /// `run`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Exit code: the command's own; 128 + n if signal n ended it; 127 if it was not found, 126 if it could
-not be executed, 125 if we failed before it began, 1 if we ended it (time limit, lost node).
-Ctrl-C leaves the job running and says how to attach again; a second one cancels it.
-The command runs on a node: it reads what is read here only with -i (-it for a shell), and has the
-variables that --env gives it.
-With -o json the output of the command goes to stderr, and how it ended to stdout.")]
+Exit code: the command's own; 128 + n if signal n killed it; 127 if it was not found; 126 if it was
+not executable; 125 if mete failed before it started; 1 if mete stopped it (time limit, lost node).
+Ctrl-C detaches and leaves the job running; a second Ctrl-C cancels it.
+The command runs on a node. It receives stdin only with -i (-it for a shell); use --env to pass
+environment variables.
+With -o json, the command's output goes to stderr and the job's result to stdout.
+
+Example:
+  mete run --cpus 2 --memory 4GiB -- ./analyse")]
 pub struct Run {
     /// The job.
     #[command(flatten)]
     pub job: JobFlags,
-    /// The first Ctrl-C already cancels the job
+    /// Cancel the job on the first Ctrl-C
     #[arg(long)]
     pub kill_on_interrupt: bool,
-    /// The command, after `--`, as it is
+    /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 }
@@ -346,13 +363,13 @@ pub struct Run {
 /// `list`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct List {
-    /// Jobs of all users
+    /// List the jobs of all users
     #[arg(short = 'A', long)]
     pub all: bool,
-    /// Jobs of this user
+    /// List the jobs of this user
     #[arg(long, value_name = "NAME", conflicts_with = "all")]
     pub user: Option<String>,
-    /// Only these states, such as pending,running
+    /// List only jobs in these states, such as pending,running
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',')]
     pub states: Vec<String>,
 }
@@ -360,47 +377,48 @@ pub struct List {
 /// `show`.
 #[derive(Clone, Debug, Args)]
 pub struct Show {
-    /// The job, by its id or a unique prefix; JOB/INDEX for one element
+    /// The job's id or a unique prefix; JOB/INDEX for one element
     #[arg(value_name = "JOB", add = names::jobs())]
     pub job: String,
 }
 
 /// `logs`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete logs -f train-41/7")]
 pub struct Logs {
-    /// The job, by its id or a unique prefix; JOB/INDEX for one element
+    /// The job's id or a unique prefix; JOB/INDEX for one element
     #[arg(value_name = "JOB[/INDEX]", add = names::jobs())]
     pub job: String,
-    /// How to read.
+    /// Which lines to print.
     #[command(flatten)]
     pub reading: Reading,
-    /// The attempt before the last one
+    /// Print the output of the previous attempt
     #[arg(long)]
     pub previous: bool,
-    /// Exit with the job's code when it is over; with -f
+    /// With -f, exit with the job's exit code when it ends
     #[arg(long, requires = "follow")]
     pub exit_code: bool,
 }
 
-/// How a log is read.
+/// The flags that select and format log lines.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Reading {
-    /// Go on with what is written later, until the end
+    /// Keep printing new output until the task ends
     #[arg(short, long)]
     pub follow: bool,
-    /// Only the last lines
+    /// Print only the last N lines
     #[arg(long, value_name = "N")]
     pub tail: Option<u64>,
-    /// Only lines not older than this
+    /// Print only lines newer than this, such as 10m
     #[arg(long, value_name = "SPAN")]
     pub since: Option<Span>,
-    /// Only what was written to stderr
+    /// Print only stderr
     #[arg(long)]
     pub stderr: bool,
-    /// Begin each line with where it comes from
+    /// Prefix each line with its source
     #[arg(long)]
     pub prefix: bool,
-    /// Of a task made of containers: this one, in place of the first
+    /// Read this container's log instead of the first container's
     #[arg(long, value_name = "NAME")]
     pub container: Option<String>,
 }
@@ -408,30 +426,33 @@ pub struct Reading {
 /// What `wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum WaitFor {
-    /// It runs, or is over
+    /// The job is running or has ended
     Running,
-    /// It is over
+    /// The job has ended
     Ended,
 }
 
 /// `wait`.
 #[derive(Clone, Debug, Args)]
-#[command(
-    after_help = "Exit code: the job's, the highest of several; 7 when --timeout has passed."
-)]
+#[command(after_help = "\
+Exit code: the job's, or the highest among several jobs; 7 if --timeout expires.
+
+Example:
+  mete batch wait train-41 --for running")]
 pub struct Wait {
-    /// The jobs
+    /// The jobs to wait for
     #[arg(value_name = "JOB", required = true, add = names::jobs())]
     pub jobs: Vec<String>,
-    /// What for
+    /// The state to wait for
     #[arg(long = "for", value_name = "WHAT", value_enum, default_value_t = WaitFor::Ended)]
     pub until: WaitFor,
 }
 
 /// `cancel`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch cancel train-41 sweep-42/1-3")]
 pub struct Cancel {
-    /// The jobs, or elements: train-41, train-41/7, train-41/1-3
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = names::jobs())]
     pub jobs: Vec<String>,
 }
@@ -439,56 +460,62 @@ pub struct Cancel {
 /// `hold`, `release`, `requeue`.
 #[derive(Clone, Debug, Args)]
 pub struct Jobs {
-    /// The jobs: train-41, and with `requeue` elements of them: train-41/7, train-41/1-3
+    /// Jobs, such as train-41; `requeue` also accepts elements: train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = names::jobs())]
     pub jobs: Vec<String>,
 }
 
 /// `signal`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch signal USR1 train-41")]
 pub struct Signal {
-    /// Such as USR1, or its number
+    /// Signal name or number, such as USR1
     #[arg(value_name = "SIGNAL", value_parser = rules::signal_number)]
     pub signal: u8,
-    /// The jobs, or elements: train-41, train-41/7, train-41/1-3
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = names::jobs())]
     pub jobs: Vec<String>,
 }
 
 /// `set`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "A new --time also applies to running elements, counted from their start.")]
+#[command(after_help = "\
+A new --time also applies to running elements, counted from their start.
+
+Example:
+  mete batch set train-41 --priority 5 --time 2h")]
 pub struct Set {
-    /// The jobs
+    /// The jobs to change
     #[arg(value_name = "JOB", required = true, add = names::jobs())]
     pub jobs: Vec<String>,
-    /// Order within the role: higher goes first
+    /// Priority within the role; higher starts first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i32>,
-    /// How many elements of an array run at a time; 0 for no throttle
+    /// Maximum number of array elements that run at a time; 0 for no limit
     #[arg(long, value_name = "N")]
     pub throttle: Option<u32>,
-    /// Further attempts after a failure of the command itself
+    /// Number of retries after the command fails
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,
-    /// How long an element may run, such as 4h; 0 for no limit
+    /// Time limit of each element, such as 4h; 0 for no limit
     #[arg(long, value_name = "SPAN")]
     pub time: Option<Span>,
-    /// Not before: now, now+2h, 16:00 or 2026-07-01T08:00
+    /// Earliest start time: now, now+2h, 16:00 or 2026-07-01T08:00
     #[arg(long, value_name = "WHEN")]
     pub begin: Option<Moment>,
-    /// Over by then, or not at all; now for no deadline
+    /// Cancel the job if it cannot finish by this time; `now` removes the deadline
     #[arg(long, value_name = "WHEN")]
     pub deadline: Option<Moment>,
-    /// Other jobs that go before it, as `submit` has them; "" for none
+    /// Jobs to wait for, in the syntax of `submit --dependency`; "" removes the dependency
     #[arg(short = 'd', long, alias = "after", value_name = "SPEC")]
     pub dependency: Option<String>,
 }
 
 /// `remote`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch remote mete-1 hostname")]
 pub struct Remote {
-    /// Options of ssh (they mean nothing), a host of METE_HOSTFILE, and the command for a shell
+    /// A host from METE_HOSTFILE and a shell command; leading ssh options are ignored
     #[arg(
         value_name = "HOST CMD",
         required = true,
@@ -500,8 +527,9 @@ pub struct Remote {
 
 /// `convert`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "Example:\n  mete batch convert job.sh > converted.sh")]
 pub struct Convert {
-    /// The script, with lines #SBATCH
+    /// A script with #SBATCH lines
     #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub path: PathBuf,
 }

@@ -56,8 +56,8 @@ pub async fn close(client: &Client, sessions: &[String]) -> Outcome {
     };
     let done = word(
         client,
-        "ends with its last task",
-        "would end with its last task",
+        "will end after its last task",
+        "would end after its last task",
     );
     change(client, sessions, changes, done).await
 }
@@ -79,7 +79,7 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         closing: None,
     };
     if changes == Changes::default() {
-        let sentence = "nothing is to be changed; say what, such as --priority 5";
+        let sentence = "no change given; pass a flag such as --priority 5";
         return Err(CliError::new(Code::Usage, sentence));
     }
     let done = word(client, "is changed", "would be changed");
@@ -91,7 +91,9 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
 /// # Errors
 /// The first rejected job; `USAGE` if the context is protected and was not confirmed.
 pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
-    let ending = names.iter().map(|job| format!("job {job} starts anew"));
+    let ending = names
+        .iter()
+        .map(|job| format!("job {job} will be restarted"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
     let request = RequeueRequest {
         jobs: names.clone(),
@@ -101,7 +103,7 @@ pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
         .cluster
         .ask_batch(|mut batch| async move { batch.requeue(request).await });
     let answer = answer.await?;
-    let done = word(client, "runs once more", "would run once more");
+    let done = word(client, "is requeued", "would be requeued");
     verdicts::show(client, "RequeuedJobs", &names, &answer.jobs, done, 0)
 }
 
@@ -120,6 +122,6 @@ pub async fn signal(client: &Client, flags: Signal) -> Outcome {
         .cluster
         .ask_batch(|mut batch| async move { batch.signal(request).await });
     let answer = answer.await?;
-    let done = word(client, "has the signal", "would get the signal");
+    let done = word(client, "was signalled", "would be signalled");
     verdicts::show(client, "SignalledJobs", &names, &answer.jobs, done, 0)
 }

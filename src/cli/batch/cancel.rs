@@ -13,7 +13,9 @@ use crate::cli::support::verdicts;
 /// The first rejected job; the others are still cancelled. `USAGE` if the context is protected and
 /// was not confirmed.
 pub async fn cancel(client: &Client, names: Vec<String>) -> Outcome {
-    let ending = names.iter().map(|job| format!("job {job} ends"));
+    let ending = names
+        .iter()
+        .map(|job| format!("job {job} will be cancelled"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
     let request = CancelRequest {
         jobs: names.clone(),

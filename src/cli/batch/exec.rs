@@ -31,7 +31,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
     let given = job.split_once('/').map_or(job, |(name, _)| name);
     if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
         let sentence = format!(
-            "no job is called '{given}'; if you mean {}, give its whole id",
+            "no job is named '{given}'; if you mean {}, give its full id",
             row.job
         );
         return Err(CliError::new(Code::Ambiguous, sentence));
@@ -40,7 +40,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
         return Err(error.next(
             format!("mete batch exec {} -- …", row.in_session),
-            "at one of these",
+            "run the command in one of the executors",
         ));
     }
     let mut running = elements
@@ -54,7 +54,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         return source(&row, only, false);
     }
     let several = others.len() + 1;
-    let sentence = format!("{several} elements of {} run; say which", row.job);
+    let sentence = format!("{several} elements of {} are running; choose one", row.job);
     let mut error = CliError::new(Code::Ambiguous, sentence);
     let named = std::iter::once(only).chain(others).take(MOST_NAMED);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
@@ -62,23 +62,23 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
     error = error.fact(format!("{}{more}", named.join(", ")));
     if let Some(first) = named.first() {
         let command = format!("mete batch exec {first} -- …");
-        error = error.next(command, "the same at the first of them");
+        error = error.next(command, "run the command in the first one");
     }
     Err(error)
 }
 
 fn none_runs(row: &JobRow) -> CliError {
     let sentence = format!(
-        "{} is {}: nothing of it runs",
+        "{} is {}: none of its elements is running",
         row.job,
         list::shown(row.state())
     );
     if row.ended_ms != 0 {
         return CliError::new(Code::AlreadyTerminal, sentence)
-            .next(format!("mete logs {}", row.job), "see what it wrote");
+            .next(format!("mete logs {}", row.job), "read its output");
     }
     CliError::new(Code::NotReady, sentence).next(
         format!("mete batch wait {} --for running", row.job),
-        "wait for it",
+        "wait for it to start",
     )
 }

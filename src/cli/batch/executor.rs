@@ -86,14 +86,15 @@ fn own_run() -> Outcome<Assigned> {
     let attempt = variable("METE_ATTEMPT").and_then(|attempt| attempt.parse().ok());
     let own = variable("METE_TASK").zip(attempt);
     let (task, attempt) = own.ok_or_else(|| {
-        let text = "this runs as a task of a session; start one with mete batch session start";
+        let text =
+            "this command only runs inside a session; start one with mete batch session start";
         CliError::new(Code::Usage, text).of_ours()
     })?;
     Ok(Assigned { task, attempt })
 }
 
 fn not_ended(error: &std::io::Error) -> CliError {
-    let sentence = format!("cannot end the processes of a task: {error}");
+    let sentence = format!("cannot stop the processes of a task: {error}");
     CliError::new(Code::ExecFailed, sentence)
 }
 
@@ -158,7 +159,7 @@ impl Keeper {
                     self.program = Some(program);
                     desk.loading(false);
                 }
-                Err(why) => note(&format!("the program is not ready: {why}")),
+                Err(why) => note(&format!("the program did not become ready: {why}")),
             }
         }
         Ok(())
@@ -190,7 +191,7 @@ impl Keeper {
                 task = &mut next => return Ok(task),
                 why = program.ended() => why,
             };
-            note(&format!("the program ended with nothing to do: {why}"));
+            note(&format!("the program exited while idle: {why}"));
             self.program = None;
             desk.loading(true);
         }
@@ -259,11 +260,11 @@ async fn one(
                 Answer::Lost(why) => (Ended::Crashed, why, false),
             },
             () = tokio::time::sleep_until(until) => {
-                (Ended::Timeout, format!("it took longer than {limit:?}"), false)
+                (Ended::Timeout, format!("the task exceeded its time limit of {limit:?}"), false)
             }
             order = orders.recv(), if !is_closed => match order {
                 Some(Order::Abandon(work)) if Some(&work) == task.work.as_ref() => {
-                    (Ended::Abandoned, "it was not to go on".to_owned(), false)
+                    (Ended::Abandoned, "the batch framework stopped the task".to_owned(), false)
                 }
                 Some(Order::SetTimeout(set)) if set.work == task.work => {
                     limit = Duration::from_millis(set.timeout_ms);

@@ -155,7 +155,7 @@ impl Reader<'_> {
     fn job(&self, file: File) -> Outcome<JobSpec> {
         if let Some(schema) = file.schema.filter(|schema| schema.get_ref() != SCHEMA) {
             let fault = format!(
-                "schema '{}' is not known, it is \"{SCHEMA}\"",
+                "unknown schema '{}'; expected \"{SCHEMA}\"",
                 schema.get_ref()
             );
             return Err(self.wrong(&schema, fault));
@@ -221,7 +221,7 @@ impl Reader<'_> {
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let text = text_file::read(&folder.join(named.get_ref()), "script")?;
         if text.is_empty() {
-            return Err(self.wrong(named, "the script of run.script is empty".to_owned()));
+            return Err(self.wrong(named, "the file named by run.script is empty".to_owned()));
         }
         let name = named.get_ref().rsplit('/').next().unwrap_or_default();
         Ok((text, Some(name.to_owned())))
@@ -243,9 +243,9 @@ impl Reader<'_> {
         match *min.get_ref() {
             0 => Err(self.wrong(
                 min,
-                "task.min is at least 1; leave it out for all".to_owned(),
+                "task.min must be at least 1; omit it to require all elements".to_owned(),
             )),
-            _ if !is_gang => Err(self.wrong(min, "task.min goes with task.gang = true".to_owned())),
+            _ if !is_gang => Err(self.wrong(min, "task.min requires task.gang = true".to_owned())),
             least => Ok(least),
         }
     }
@@ -254,7 +254,7 @@ impl Reader<'_> {
     fn throttle(&self, task: &Task) -> Outcome<u32> {
         match &task.throttle {
             Some(throttle) if *throttle.get_ref() == 0 => {
-                let fault = "task.throttle is at least 1; leave it out for none".to_owned();
+                let fault = "task.throttle must be at least 1; omit it for no limit".to_owned();
                 Err(self.wrong(throttle, fault))
             }
             Some(throttle) => Ok(*throttle.get_ref()),
@@ -267,11 +267,11 @@ impl Reader<'_> {
         match (&task.array, &task.count) {
             (Some(_), Some(count)) => Err(self.wrong(
                 count,
-                "task.count and task.array say the same; give one".to_owned(),
+                "task.count and task.array cannot be combined; remove one".to_owned(),
             )),
             (Some(array), None) => Ok(array.get_ref().clone()),
             (None, Some(count)) => match *count.get_ref() {
-                0 => Err(self.wrong(count, "task.count is at least 1".to_owned())),
+                0 => Err(self.wrong(count, "task.count must be at least 1".to_owned())),
                 1 => Ok(String::new()),
                 count => Ok(format!("0-{}", count.saturating_sub(1))),
             },
@@ -287,7 +287,7 @@ impl Reader<'_> {
                 .map_err(|fault| self.wrong(cpus, format!("task.cpus: {fault}")))?;
             match pinned {
                 Some(pinned) if !milli.is_multiple_of(1000) => {
-                    let fault = "pinned cores are whole: task.cpus is not".to_owned();
+                    let fault = "task.pinned requires a whole number in task.cpus".to_owned();
                     return Err(self.wrong(pinned, fault));
                 }
                 Some(_) => shape.cores = u32::try_from(milli / 1000).unwrap_or(u32::MAX),
@@ -338,7 +338,7 @@ impl Reader<'_> {
             && matches!(gpus.get_ref(), Gpus::Table(table) if table.same_numa == Some(true))
         {
             if task.align.is_some() {
-                let fault = "task.gpus.same_numa and task.align say the same; give one".to_owned();
+                let fault = "task.gpus.same_numa and task.align cannot be combined".to_owned();
                 return Err(self.wrong(gpus, fault));
             }
             layout.align = Level::Numa.to_string();
@@ -386,7 +386,7 @@ impl Reader<'_> {
     fn later(&self, place: &Spanned<impl Sized>, key: &str) -> CliError {
         let line = self.line(place);
         let sentence = format!(
-            "{}, line {line}: this release does not do {key}",
+            "{}, line {line}: this release does not support {key}",
             self.path.display()
         );
         CliError::new(Code::Unsupported, sentence).exit(crate::cli::support::error::exit::USAGE)
@@ -504,7 +504,7 @@ restart = "on-failure"
             (
                 "[task]\nthrottle = 0\n",
                 "line 2",
-                "task.throttle is at least 1",
+                "task.throttle must be at least 1",
             ),
             ("[task]\ncpus = 0\n", "line 2", "more than nothing"),
             (

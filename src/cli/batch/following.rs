@@ -108,11 +108,11 @@ impl<'a> Following<'a> {
             return Err(error);
         }
         let since = *self.broken.get_or_insert_with(|| {
-            note(&format!("-- {}; asking again --", error.sentence));
+            note(&format!("-- {}; retrying --", error.sentence));
             Instant::now()
         });
         if since.elapsed() > PATIENCE {
-            return Err(error.fact(format!("the job {} goes on", self.request.job)));
+            return Err(error.fact(format!("job {} was not cancelled", self.request.job)));
         }
         Ok(())
     }

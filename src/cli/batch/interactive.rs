@@ -28,10 +28,10 @@ pub(super) enum Over {
 /// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {
     if (spec.stdin || spec.terminal) && !spec.array.is_empty() {
-        let sentence = "-i and -t are for a job of one task: there is one terminal here";
+        let sentence = "-i and -t cannot be used with an array or gang";
         return Err(CliError::new(Code::Usage, sentence).next(
             "mete batch exec JOB/INDEX -it -- …",
-            "a command beside one of several",
+            "open a terminal in one element",
         ));
     }
     Ok(())
@@ -43,7 +43,7 @@ pub(super) fn check(spec: &JobSpec) -> Outcome {
 /// The request failed or was rejected.
 pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
     let mut following = Following::new(client, job, true).submitted(true);
-    let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C leaves it");
+    let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C detaches");
     let mut last: Option<(JobRow, Option<Element>)> = None;
     let mut seen = 0;
     loop {
@@ -51,8 +51,8 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
             change = following.next() => change?,
             _ = tokio::signal::ctrl_c() => {
                 progress.clear();
-                note(&format!("-- left; {job} goes on --"));
-                note(&format!("  again:   mete task attach {job}"));
+                note(&format!("-- detached; {job} continues --"));
+                note(&format!("  attach:  mete task attach {job}"));
                 note(&format!("  cancel:  mete batch cancel {job}"));
                 return Ok(Over::Left(exit::SIGNAL_BASE.saturating_add(2)));
             }

@@ -41,8 +41,8 @@ pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> O
     let has_image = spec.containers.is_some() || flags.image.is_some();
     if spec.command.is_empty() && !has_image {
         return Err(CliError::new(Code::Usage, "the job has no command")
-            .next("mete run -- echo hello", "the command goes after `--`")
-            .next("mete submit job.toml", "or into a job file"));
+            .next("mete run -- echo hello", "put the command after `--`")
+            .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec)?;
     finish(&mut spec);
@@ -222,7 +222,7 @@ fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     if let Some(directory) = directory {
         let text = directory.into_os_string().into_string().map_err(|odd| {
             let sentence = format!("the working directory {} is not UTF-8", odd.display());
-            CliError::new(Code::Usage, sentence).next("--chdir /", "run it somewhere else")
+            CliError::new(Code::Usage, sentence).next("--chdir /", "choose another directory")
         })?;
         let group = spec.containers.as_mut();
         if let Some(task) = group.and_then(|group| group.containers.first_mut()) {

@@ -76,7 +76,10 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         Ok(waits) => (waits, None),
         Err(error) => (
             Waits::new(),
-            Some(format!("no master says why jobs wait: {}", error.sentence)),
+            Some(format!(
+                "cannot get waiting reasons from the masters: {}",
+                error.sentence
+            )),
         ),
     };
     waits.extend(jobs.iter().filter_map(|job| {
@@ -110,7 +113,7 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     for job in jobs.iter().filter(|job| job.state() == JobState::Pending) {
         // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
-            let detail = "its claim has not been looked at yet";
+            let detail = "the leader has not evaluated the job's claim yet";
             (Code::NotDecided.to_string(), detail.to_owned())
         });
         waits.insert(job.job.clone(), reason);
@@ -141,11 +144,10 @@ fn state(word: &str) -> Outcome<i32> {
     let known: Vec<&str> = names.iter().map(String::as_str).collect();
     let near = nearest(&wanted, &known)
         .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-    Err(CliError::new(
-        Code::Usage,
-        format!("no state of a job is called '{word}'{near}"),
+    Err(
+        CliError::new(Code::Usage, format!("unknown job state '{word}'{near}"))
+            .fact(format!("valid states: {}", known.join(", "))),
     )
-    .fact(format!("states are {}", known.join(", "))))
 }
 
 /// The name of a state in tables and JSON.

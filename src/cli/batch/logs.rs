@@ -18,7 +18,9 @@ pub const MOST_READ: usize = 128;
 
 /// Elements that reuse grants write into the logs of their executors.
 async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {
-    note(&format!("-- its elements share the logs of {job} --"));
+    note(&format!(
+        "-- the elements of this job write to the logs of {job} --"
+    ));
     Box::pin(logs(
         client,
         Logs {
@@ -50,11 +52,11 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     if let Some(files) = spec.files.filter(|files| !files.output.is_empty()) {
         let (file, place) = (files.output, spec.working_directory);
         note(&format!(
-            "-- its output goes to {file} in {place} on its node --"
+            "-- the job writes its output to {file} in {place} on its node --"
         ));
     }
     let mut missing = show::dropped(&elements).map(|dropped| {
-        let sentence = format!("no log can be found of some elements: {dropped}");
+        let sentence = format!("cannot locate the logs of some elements: {dropped}");
         CliError::new(Code::LogIncomplete, sentence)
     });
     if let Some(unknown) = unreachable::summary(&elements) {
@@ -138,7 +140,7 @@ pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source
             .and_then(|reference| reference.run.as_mut())
     {
         if run.attempt <= 1 {
-            let sentence = format!("{label} has no attempt before its first");
+            let sentence = format!("{label} has no previous attempt");
             return Err(CliError::new(Code::NotFound, sentence));
         }
         run.attempt = run.attempt.saturating_sub(1);
@@ -163,14 +165,14 @@ async fn nothing(client: &Client, row: &JobRow) -> CliError {
     );
     if row.ended_ms != 0 {
         return error
-            .fact("it never ran, or only on simulated nodes, which write nothing")
+            .fact("the job never ran, or ran only on simulated nodes, which keep no logs")
             .next(format!("mete batch show {}", row.job), "see how it ended");
     }
     if let Some(reason) = show::waiting_reason(client, row).await {
         error = error.fact(reason);
     }
     error
-        .next(format!("mete logs -f {}", row.job), "wait for it")
+        .next(format!("mete logs -f {}", row.job), "wait for its output")
         .next(format!("mete why job {}", row.job), "see why it waits")
 }
 

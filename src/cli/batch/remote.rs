@@ -47,16 +47,14 @@ fn apart(words: &[String]) -> Option<(&String, String)> {
 /// Exit code 125 if mete could not start the command.
 pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let usage = |text: String| CliError::new(Code::Usage, text).of_ours();
-    let (host, command) =
-        apart(words).ok_or_else(|| usage("a host and a command are needed".to_owned()))?;
+    let (host, command) = apart(words).ok_or_else(|| usage("missing HOST or CMD".to_owned()))?;
     let job = std::env::var("METE_JOB").map_err(|_| {
-        let text = "this runs at a place of a job, as mpirun starts it; from elsewhere use \
-                    mete batch exec";
+        let text = "this command only runs inside a job; from outside, use mete batch exec";
         usage(text.to_owned())
     })?;
     let rank = rank(host).ok_or_else(|| {
         usage(format!(
-            "'{host}' is no host of this job: METE_HOSTFILE has them"
+            "'{host}' is not a host of this job; see METE_HOSTFILE"
         ))
     })?;
     // Fetch only one element, because this runs once per rank of a possibly large job.
@@ -66,7 +64,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let mut running = elements.iter();
     let place = running.find(|it| it.state() == JobState::Running && it.run.is_some());
     let Some(place) = place else {
-        let text = format!("rank {rank} of {job} does not run");
+        let text = format!("rank {rank} of {job} is not running");
         return Err(CliError::new(Code::NotReady, text).of_ours());
     };
     let place = source(&row, place, false).map_err(CliError::of_ours)?;

@@ -39,9 +39,12 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job::spec(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
-        let sentence = "elements that reuse a grant have no output of their own to follow";
-        return Err(CliError::new(mete_model::Code::Usage, sentence)
-            .next("mete submit --wait", "with --out for a file of each"));
+        let sentence =
+            "mete run does not support --reuse: the elements share their executors' logs";
+        return Err(CliError::new(mete_model::Code::Usage, sentence).next(
+            "mete submit --wait",
+            "add --out to write one file per element",
+        ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
     let ours = |error: CliError| error.exit(exit::OURS);
@@ -83,10 +86,10 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     };
     let watched = watched.unwrap_or_else(|_late| {
         let job = &answer.job;
-        let sentence = format!("{job} is not over yet; it goes on");
+        let sentence = format!("timed out waiting for {job}; the job continues");
         Err(CliError::new(mete_model::Code::TimedOut, sentence)
             .next(format!("mete logs -f {job}"), "follow it again")
-            .next(format!("mete batch cancel {job}"), "end it"))
+            .next(format!("mete batch cancel {job}"), "cancel it"))
     });
     let (row, ending) = match watched? {
         Watched::Over(row, ending) => (row, ending),
@@ -120,7 +123,7 @@ fn say_ending(row: &JobRow, ending: Ending) {
         ));
         if row.state() == mete_proto::batch::v1::JobState::Evicted {
             note(&format!(
-                "it was preempted; see by whom: mete batch show {}",
+                "the job was preempted; for details: mete batch show {}",
                 row.job
             ));
         }
@@ -191,7 +194,7 @@ impl<'a> Spectator<'a> {
             seen: BTreeSet::new(),
             row: None,
             element: None,
-            progress: Progress::new(client.globals.progress, job, "Ctrl-C leaves it"),
+            progress: Progress::new(client.globals.progress, job, "Ctrl-C detaches"),
             missing: MissingOutput::default(),
             only_leaves: false,
             only: None,
@@ -290,7 +293,7 @@ impl<'a> Spectator<'a> {
                     self.copies.add(place);
                 } else {
                     note(&format!(
-                        "-- {label} runs on a simulated node and writes nothing --"
+                        "-- {label} runs on a simulated node and produces no output --"
                     ));
                 }
             }
@@ -306,7 +309,7 @@ impl<'a> Spectator<'a> {
             if let Err(error) = send_input(&client, &place).await
                 && !error.is(mete_model::Code::AlreadyTerminal)
             {
-                note(&format!("-- the input is not sent: {} --", error.sentence));
+                note(&format!("-- cannot forward stdin: {} --", error.sentence));
             }
         });
     }
@@ -343,13 +346,13 @@ impl<'a> Spectator<'a> {
     async fn leave(&mut self) -> bool {
         self.progress.clear();
         let job = &self.job;
-        note(&format!("-- left; {job} goes on --"));
-        note(&format!("  again:   mete logs -f {job}"));
+        note(&format!("-- detached; {job} continues --"));
+        note(&format!("  follow:  mete logs -f {job}"));
         note(&format!("  cancel:  mete batch cancel {job}"));
         if self.only_leaves {
             return true;
         }
-        note("  (Ctrl-C once more within 2s cancels it)");
+        note("  (press Ctrl-C again within 2s to cancel the job)");
         match tokio::time::timeout(SECOND_CHANCE, tokio::signal::ctrl_c()).await {
             Err(_nothing_came) => true,
             Ok(_) => {

@@ -123,8 +123,8 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
         .split_once('\n')
         .is_some_and(|(first, _)| first.ends_with('\r'))
     {
-        let fault = "line 1: it ends with CR LF, and a shell takes each CR for a part of a word; \
-                     save the script with the line ends of Unix";
+        let fault = "line 1: the line ends with CR LF, which a shell cannot parse; save the \
+                     script with Unix line endings";
         return Err(faulty(fault.to_owned()));
     }
     let theirs = translate(path, text)?;
@@ -137,13 +137,14 @@ pub fn read(path: &Path, text: &str, lenient: bool) -> Outcome<JobSpec> {
     for directive in directives(text, "#BATCH").map_err(faulty)? {
         let line = directive.line;
         if directive.late {
-            let fault = format!("line {line}: #BATCH begins a line before the first command");
+            let fault =
+                format!("line {line}: #BATCH must be unindented and come before the first command");
             return Err(faulty(fault));
         }
         let flags = parse(directive.words.into_iter());
         let flags = flags.map_err(|fault| faulty(format!("line {line}: {fault}")))?;
         if flags.file.is_some() {
-            return Err(faulty(format!("line {line}: a script names no other file")));
+            return Err(faulty(format!("line {line}: #BATCH cannot use --file")));
         }
         take(&flags, &mut spec)?;
     }
@@ -197,7 +198,7 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     if lenient {
         for said in &theirs.refused {
             note(&format!(
-                "{}, {said} (submitted all the same)",
+                "{}, {said} (ignored because of --lenient)",
                 path.display()
             ));
         }
@@ -213,7 +214,7 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
         error = error.fact(format!("and {more} more: mete batch convert shows them"));
     }
     let command = format!("mete submit --lenient {}", path.display());
-    Err(error.next(command, "leave these lines out"))
+    Err(error.next(command, "ignore these lines"))
 }
 
 /// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.
@@ -284,7 +285,7 @@ mod tests {
         assert_eq!(read_text(text).expect("a job").array, "");
         let found = directives(text, "#SBATCH").expect("closed quotes");
         let notes = slurm::translate(text, &found, &BTreeMap::new()).notes;
-        let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("blanks");
+        let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("indented");
         assert!(notes.iter().any(is_said), "{notes:?}");
     }
 
@@ -336,7 +337,7 @@ mod tests {
                 "line 3",
                 "before the first command",
             ),
-            ("#!/bin/sh\n#BATCH -f x\n", "line 2", "no other file"),
+            ("#!/bin/sh\n#BATCH -f x\n", "line 2", "cannot use --file"),
         ] {
             let error = read_text(text).expect_err(text);
             let (said, exit) = (&error.sentence, error.exit);

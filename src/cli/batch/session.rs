@@ -49,7 +49,7 @@ async fn start(client: &Client, flags: StartSession) -> Outcome {
             print_one(&client.style, "Submitted", None, submit::facts(&answer), "")?;
         }
     }
-    note("its executors come with tasks; next:");
+    note("session started; executors start when tasks arrive; next:");
     note(&format!("  mete batch submit --session {name} TASKS.jsonl"));
     note(&format!("  mete batch session stop {name}"));
     Ok(())
@@ -85,21 +85,22 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         ..Needs::default()
     };
     let of_jobs = [
-        ("what each element needs", flags.needs != others),
+        ("resource, role or environment flags", flags.needs != others),
         ("--array", flags.array.is_some()),
         ("--gang", flags.gang.is_some()),
         ("--reuse", flags.reuse.is_some()),
         (
-            "limits",
+            "--cpu-limit or --pids-limit",
             flags.cpu_limit.is_some() || flags.pids_limit.is_some(),
         ),
         ("--time", flags.time.is_some()),
         ("--image", flags.image.is_some()),
     ];
     if let Some((what, _)) = of_jobs.iter().find(|(_, is_given)| *is_given) {
-        let sentence = format!("tasks of a session are not told {what}: their executors are");
+        let sentence =
+            format!("cannot use {what} with --session: tasks run with the session's settings");
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete batch session start --help", "see what these are told"));
+            .next("mete batch session start --help", "see the session's flags"));
     }
     let mut text = String::new();
     let read = if path == Path::new("-") {

@@ -165,7 +165,7 @@ fn text(
         String::new()
     } else if spec.time_min_ms > 0 {
         let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(words::span);
-        format!("{limit}, {least} at the least")
+        format!("{limit}, at least {least}")
     } else {
         words::span(spec.time_limit_ms)
     };
@@ -184,7 +184,7 @@ fn text(
         ("command", row.command.join(" ")),
         ("directory", spec.working_directory.clone()),
         if row.in_session.is_empty() {
-            ("each asks", job::shape_text(&spec.shape))
+            ("requests", job::shape_text(&spec.shape))
         } else {
             ("runs in", row.in_session.clone())
         },
@@ -208,7 +208,7 @@ fn text(
     let mut footers = Vec::new();
     if more > 0 {
         footers.push(format!(
-            "{more} more; all of them: mete batch show {} -o json",
+            "{more} more elements; to see all: mete batch show {} -o json",
             row.job
         ));
     }
@@ -226,9 +226,9 @@ pub fn dropped(elements: &[Element]) -> Option<String> {
     let dropped = elements.iter().filter(|it| it.details_dropped).count();
     (dropped > 0).then(|| {
         format!(
-            "{dropped} ended too long ago: of these only state, attempt and exit are kept; node, \
-             times, reason and message are kept for the last 16384 elements of a job that failed \
-             and the last 16384 others"
+            "details of {dropped} elements were discarded, leaving only state, attempt and exit \
+             code; a job keeps details for its last 16384 failed elements and its last 16384 \
+             others"
         )
     })
 }
@@ -295,7 +295,7 @@ fn element_row(element: &Element) -> Row {
             words::exit(&element.exit),
             element.reason.clone(),
             if element.details_dropped {
-                "details kept no longer".to_owned()
+                "details discarded".to_owned()
             } else {
                 element.message.clone()
             },
@@ -356,7 +356,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
                 words::span(usage.cpu_ms),
                 mete_model::Bytes(usage.memory_peak_bytes),
             );
-            format!("  used {cpu} of cpu, {memory} at most")
+            format!("  used {cpu} of cpu, peak memory {memory}")
         });
         let message = match past.message.as_str() {
             "" => String::new(),
@@ -441,8 +441,8 @@ mod tests {
         let style = crate::cli::support::print::Style::default();
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");
-        assert!(table.contains("details kept no longer"), "{table}");
+        assert!(table.contains("details discarded"), "{table}");
         let said = dropped(&[element]).expect("said");
-        assert!(said.starts_with("1 ended too long ago"), "{said}");
+        assert!(said.starts_with("details of 1 elements were"), "{said}");
     }
 }

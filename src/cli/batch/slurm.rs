@@ -47,8 +47,8 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
         let line = directive.line;
         if directive.late {
             let said = format!(
-                "line {line}: Slurm reads no #SBATCH behind the first command or behind blanks, \
-                 and neither does mete; move it if it was meant"
+                "line {line}: #SBATCH is ignored when it is indented or follows the first \
+                 command, as in Slurm; move it to the top if it should apply"
             );
             done.notes.push(said);
             continue;
@@ -94,7 +94,7 @@ fn option<'a>(
         )
     } else {
         return Err(format!(
-            "'{word}' is no option; put a # in front of a comment, or it hides what follows"
+            "'{word}' is not an option; if it is a comment, put # before it"
         ));
     };
     let known = known.ok_or_else(|| format!("sbatch has no option {shown}"))?;
@@ -112,10 +112,10 @@ fn option<'a>(
         }
         Rule::Same => Ok(()),
         Rule::Noted(what) => {
-            notes.push(format!("line {line}: {shown} does nothing here: {what}"));
+            notes.push(format!("line {line}: {shown} is ignored: {what}"));
             Ok(())
         }
-        Rule::Refused(what) => Err(format!("{shown} is not done here: {what}")),
+        Rule::Refused(what) => Err(format!("{shown} is not supported: {what}")),
     }
 }
 
@@ -134,9 +134,9 @@ fn steps(text: &str) -> Vec<String> {
     const COMMANDS: [(&str, &str); 5] = [
         (
             "srun",
-            "write the command alone, or mpirun in front of a program that uses MPI",
+            "run the command directly, or with mpirun if it uses MPI",
         ),
-        ("sbcast", "copy the file, or mete task cp from outside"),
+        ("sbcast", "use cp, or mete task cp from outside the job"),
         ("sbatch", "write mete submit"),
         ("scancel", "write mete batch cancel"),
         ("scontrol", "write mete batch show, set or requeue"),
@@ -161,7 +161,7 @@ fn steps(text: &str) -> Vec<String> {
             if let Some((command, instead)) = known {
                 let line = at.saturating_add(1);
                 said.push(format!(
-                    "line {line}: there is no {command} here: {instead}"
+                    "line {line}: {command} is not available: {instead}"
                 ));
             }
         }

@@ -63,12 +63,12 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
     });
     let text = if !row.in_session.is_empty() {
         format!(
-            "its executors are measured: mete batch stats {}",
+            "usage is measured per executor: mete batch stats {}",
             row.in_session
         )
     } else if measured == 0 {
         format!(
-            "{}: nothing of it has ended yet, so nothing is measured",
+            "{}: no usage is recorded yet, because no element has ended",
             row.job
         )
     } else {
@@ -149,7 +149,7 @@ fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
     let asked = spec.time_limit_ms;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.wall_ms);
     let advice = if spec.time_min_ms == 0 && is_wasted(asked, peak) {
-        "a shorter --time starts sooner".to_owned()
+        "a shorter --time may start sooner".to_owned()
     } else {
         String::new()
     };
@@ -185,7 +185,7 @@ fn text(stats: &[Stat], measured: usize, elements: usize) -> String {
     }
     if elements > 1 {
         lines.push(format!(
-            "of each element; {measured} of {elements} are measured"
+            "values are per element; {measured} of {elements} are measured"
         ));
     }
     lines.join("\n")
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!((stats[0].peak, stats[0].mean), (7_900, 7_500));
         assert_eq!(stats[0].advice, "");
         assert_eq!(stats[1].advice, "try --memory 12GiB");
-        assert_eq!(stats[2].advice, "a shorter --time starts sooner");
+        assert_eq!(stats[2].advice, "a shorter --time may start sooner");
         let text = text(&stats, 2, 3);
         assert!(text.contains("2 of 3 are measured"), "{text}");
     }

@@ -50,7 +50,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     };
     let answer = send_with(client, spec, input, tried).await?;
     if tried && answer.claim.is_none() {
-        note(&format!("{} tasks would be taken", answer.elements));
+        note(&format!("{} tasks would be accepted", answer.elements));
         return Ok(0);
     }
     if tried {
@@ -65,7 +65,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
         }
     };
     // A user who does not see the id might submit the job again.
-    said.map_err(|error| error.fact(format!("the job {} was submitted all the same", answer.job)))?;
+    said.map_err(|error| error.fact(format!("job {} was submitted anyway", answer.job)))?;
     if flags.wait {
         let deadline = client.globals.timeout.map(|it| Instant::now() + it.into());
         return wait::ended(&client.clone().patient(), &answer.job, deadline).await;
@@ -136,8 +136,8 @@ async fn call(
                 return Err(error);
             }
             return Err(error
-                .fact("the job may have been accepted all the same")
-                .next("mete ps", "see whether it was"));
+                .fact("the job may have been accepted anyway")
+                .next("mete ps", "check whether it was"));
         }
         tokio::time::sleep(PAUSE).await;
         batch = client.cluster.batch().await;

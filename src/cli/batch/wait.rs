@@ -58,7 +58,7 @@ const ASK_WHY: Duration = Duration::from_secs(2);
 
 /// The error for Ctrl-C, which stops only the wait.
 fn left(job: &str) -> CliError {
-    CliError::new(Code::TimedOut, format!("left; {job} goes on"))
+    CliError::new(Code::TimedOut, format!("interrupted; {job} continues"))
         .next(format!("mete batch wait {job}"), "wait again")
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
@@ -71,11 +71,11 @@ fn state(row: &JobRow) -> String {
             .saturating_add(row.failed)
             .saturating_add(row.cancelled);
         format!(
-            "{done} of {} elements over, {} run",
+            "{done} of {} elements ended, {} running",
             row.elements, row.running
         )
     } else {
-        "runs".to_owned()
+        "running".to_owned()
     }
 }
 
@@ -90,7 +90,7 @@ async fn one(
         let mut progress = Progress::new(
             client.globals.progress,
             job,
-            "Ctrl-C stops waiting, the job goes on",
+            "Ctrl-C stops waiting; the job continues",
         );
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -140,11 +140,12 @@ async fn one(
     tokio::time::timeout_at(deadline, waiting)
         .await
         .unwrap_or_else(|_late| {
-            Err(
-                CliError::new(Code::TimedOut, format!("{job} is not over yet; it goes on"))
-                    .next(format!("mete batch wait {job}"), "wait again")
-                    .next(format!("mete why job {job}"), "see why it takes so long"),
+            Err(CliError::new(
+                Code::TimedOut,
+                format!("timed out waiting for {job}; the job continues"),
             )
+            .next(format!("mete batch wait {job}"), "wait again")
+            .next(format!("mete why job {job}"), "see why it has not finished"))
         })
 }
 

@@ -130,6 +130,6 @@ pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
             let exit = status.code().or(status.signal().map(|signal| -signal));
             Answer::Exited(exit.unwrap_or(1), status.to_string())
         }
-        Err(error) => Answer::Exited(NOT_STARTED, format!("start its command: {error}")),
+        Err(error) => Answer::Exited(NOT_STARTED, format!("cannot start the command: {error}")),
     }
 }

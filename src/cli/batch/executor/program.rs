@@ -67,16 +67,16 @@ impl Drop for Program {
 impl Program {
     /// Starts the program and waits for its ready line.
     pub(super) async fn start(command: &[String]) -> Result<Self, String> {
-        let (name, arguments) = command.split_first().ok_or("there is no command")?;
+        let (name, arguments) = command.split_first().ok_or("no command given")?;
         let mut child = Command::new(name)
             .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()
-            .map_err(|error| format!("start {name}: {error}"))?;
+            .map_err(|error| format!("cannot start {name}: {error}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
-        let (input, output) = pipes.ok_or("it has no pipes")?;
+        let (input, output) = pipes.ok_or("the program has no stdin or stdout pipe")?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let mut program = Self {
             group: pid.and_then(Pid::from_raw),
@@ -85,11 +85,12 @@ impl Program {
             output: BufReader::new(output),
         };
         let said = tokio::time::timeout(READY, program.listen()).await;
-        let said = said.map_err(|_late| format!("nothing was said within {READY:?}"))??;
+        let said =
+            said.map_err(|_late| format!("the program printed nothing within {READY:?}"))??;
         if said.ready {
             return Ok(program);
         }
-        Err("its first line is not {\"ready\":true}".to_owned())
+        Err("the program's first line is not {\"ready\":true}".to_owned())
     }
 
     /// Waits for the program to exit and describes its exit status.
@@ -104,23 +105,25 @@ impl Program {
         // Passed on verbatim, so that numbers keep all their digits.
         let input: &RawValue = match serde_json::from_str(&task.input) {
             Ok(input) => input,
-            Err(error) => return Answer::Failed(format!("its input is no JSON: {error}")),
+            Err(error) => {
+                return Answer::Failed(format!("the task's input is not valid JSON: {error}"));
+            }
         };
         if !self.output.buffer().is_empty() {
-            let why = "the program said more than one line for the task before";
+            let why = "the program printed more than one line for the previous task";
             return Answer::Lost(why.to_owned());
         }
         let (name, attempt) = (Value::from(work.task.as_str()), work.attempt);
         let line = format!(r#"{{"task":{name},"attempt":{attempt},"input":{input}}}"#);
         if let Err(error) = self.tell(&format!("{line}\n")).await {
-            return Answer::Lost(format!("the program takes no task: {error}"));
+            return Answer::Lost(format!("cannot send the task to the program: {error}"));
         }
         let said = match self.listen().await {
             Ok(said) => said,
             Err(why) => return Answer::Lost(why),
         };
         if said.task.is_some_and(|task| task != work.task) {
-            return Answer::Lost("the program answered another task".to_owned());
+            return Answer::Lost("the program answered a different task".to_owned());
         }
         match (said.ok, said.error) {
             (Some(true), _) => Answer::Done(
@@ -147,15 +150,15 @@ impl Program {
         let mut output = (&mut self.output).take(most);
         let read = output.read_until(b'\n', &mut line).await;
         match read {
-            Err(error) => Err(format!("the program's output cannot be read: {error}")),
+            Err(error) => Err(format!("cannot read the program's output: {error}")),
             Ok(0) => Err(format!("the program ended: {}", self.ended().await)),
             Ok(bytes) if bytes > LONGEST => Err(format!(
-                "the program's answer is longer than {LONGEST} bytes: write it to a file, and \
-                 answer with its name"
+                "the program's answer is longer than {LONGEST} bytes; write it to a file and \
+                 return the file name"
             )),
             Ok(_) => serde_json::from_slice(&line).map_err(|error| {
                 let shown: String = String::from_utf8_lossy(&line).chars().take(60).collect();
-                format!("the program said '{}': {error}", shown.trim_end())
+                format!("the program printed '{}': {error}", shown.trim_end())
             }),
         }
     }
@@ -209,7 +212,7 @@ mod tests {
         let failed = program.ask(&task("\"bad\"")).await;
         assert!(matches!(failed, Answer::Failed(why) if why == "bad"));
         let lost = program.ask(&task("\"odd\"")).await;
-        assert!(matches!(lost, Answer::Lost(why) if why.contains("said 'odd'")));
+        assert!(matches!(lost, Answer::Lost(why) if why.contains("printed 'odd'")));
         program.leave().await;
     }
 
@@ -231,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_is_not_ready_is_none() {
         let why = start("echo hello").await.expect_err("not ready");
-        assert!(why.contains("said 'hello'"), "{why}");
+        assert!(why.contains("printed 'hello'"), "{why}");
         let why = start("exit 3").await.expect_err("it ended");
         assert!(why.contains("exit status: 3"), "{why}");
     }

@@ -65,7 +65,7 @@ impl Asked {
 
     pub(super) fn file(&mut self, flag: &str, text: &str) -> Result<(), String> {
         if text.contains("%s") || text.contains("%J") {
-            return Err("there are no steps: leave %s and %J out".to_owned());
+            return Err("mete has no job steps; remove %s and %J".to_owned());
         }
         self.flag(flag, text);
         Ok(())
@@ -81,7 +81,7 @@ impl Asked {
     pub(super) fn memory(&mut self, text: &str, per_cpu: bool) -> Result<(), String> {
         let Bytes(bytes) = values::bytes(text)?;
         if bytes == 0 {
-            return Err("all memory of a node cannot be asked for; say how much".to_owned());
+            return Err("requesting all memory of a node is not supported; give a size".to_owned());
         }
         self.memory = Some((bytes, per_cpu));
         Ok(())
@@ -118,8 +118,8 @@ impl Asked {
         let here = tasks.div_ceil(nodes).max(1);
         if !tasks.is_multiple_of(nodes) {
             return Err(format!(
-                "{tasks} tasks cannot be shared evenly by {nodes} nodes; write -n as a multiple of \
-                 -N"
+                "{tasks} tasks cannot be divided evenly among {nodes} nodes; make -n a multiple \
+                 of -N"
             ));
         }
         let cpus = self.cpus_per_task.unwrap_or(1).saturating_mul(here);
@@ -147,8 +147,8 @@ impl Asked {
                 .flatten()
                 .any(|flag| flag.starts_with("--array"))
             {
-                let fault = "an array of jobs that each run at several nodes is not done here; \
-                             submit them one by one";
+                let fault =
+                    "arrays of multi-node jobs are not supported; submit the jobs separately";
                 return Err(fault.to_owned());
             }
             flags.add("--gang", nodes);
@@ -157,7 +157,7 @@ impl Asked {
             flags.set("METE_SLOTS", here);
         } else if tasks > 1 && self.nodes.is_none() {
             notes.push(format!(
-                "its {tasks} tasks share one node; -N says that they need more"
+                "all {tasks} tasks will share one node; use -N for more nodes"
             ));
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Asked {
         let count = match each {
             0 if !count.is_multiple_of(nodes) => {
                 return Err(format!(
-                    "{count} GPUs cannot be shared evenly by {nodes} nodes"
+                    "{count} GPUs cannot be divided evenly among {nodes} nodes"
                 ));
             }
             0 => count / nodes,
@@ -231,7 +231,8 @@ impl Asked {
         }
         if !charged && !unknown.is_empty() {
             notes.push(format!(
-                "no role is known for {}; slurm_roles in the configuration says which, or --role",
+                "no role is configured for {}; add it to slurm_roles in the client configuration, \
+                 or pass --role",
                 unknown.join(", ")
             ));
         }
@@ -272,7 +273,9 @@ impl Asked {
         {
             match word.split_once('=') {
                 Some((name, value)) => flags.set(name, value),
-                None if word.is_empty() => return Err("--export names nothing".to_owned()),
+                None if word.is_empty() => {
+                    return Err("--export has an empty variable name".to_owned());
+                }
                 None => {
                     if let Some(value) = own(word) {
                         flags.set(word, value);

@@ -78,34 +78,29 @@ macro_rules! flag {
     };
 }
 
-const MAIL: &str = "no mail is sent; mete batch wait JOB && mail … does it";
-const WHOLE: &str = "ask for what it needs: -c, --mem, --gres";
-const PLACES: &str = "mete places by cores: mete submit --align or --spread-cores";
-const OWN: &str = "mete knows one cluster at a time: mete --context NAME";
-const USER: &str = "a job runs as the one who submits it";
+const MAIL: &str = "mete sends no mail; use mete batch wait JOB && mail …";
+const WHOLE: &str = "request resources explicitly with -c, --mem and --gres";
+const PLACES: &str = "use mete submit --align or --spread-cores";
+const OWN: &str = "select the cluster with mete --context NAME";
+const USER: &str = "a job's user cannot be chosen";
 
 /// All options, in alphabetical order.
 pub(super) const TABLE: &[Known] = &[
     known("account", 'A', Value, text!(account)),
-    known(
-        "acctg-freq",
-        ' ',
-        Value,
-        Noted("usage is measured all the time"),
-    ),
+    known("acctg-freq", ' ', Value, Noted("usage is always measured")),
     known("array", 'a', Value, flag!("--array")),
     known("batch", ' ', Value, Refused("write --constraint")),
     known(
         "bb",
         ' ',
         Value,
-        Refused("there are no burst buffers; copy in the script"),
+        Refused("mete has no burst buffers; copy files in the script"),
     ),
     known(
         "bbf",
         ' ',
         Value,
-        Refused("there are no burst buffers; copy in the script"),
+        Refused("mete has no burst buffers; copy files in the script"),
     ),
     known("begin", 'b', Value, flag!("--begin")),
     known("chdir", 'D', Value, flag!("--chdir")),
@@ -135,20 +130,20 @@ pub(super) const TABLE: &[Known] = &[
         "core-spec",
         'S',
         Value,
-        Refused("the agent's settings keep cores for the system"),
+        Refused("reserve system cores in the agent's settings"),
     ),
     known("cores-per-socket", ' ', Value, Refused(PLACES)),
     known(
         "cpu-freq",
         ' ',
         Value,
-        Refused("frequencies are the node's own"),
+        Refused("mete does not set CPU frequencies"),
     ),
     known(
         "cpus-per-gpu",
         ' ',
         Value,
-        Refused("write -c with the number for all"),
+        Refused("write -c with the total number of CPUs"),
     ),
     known("cpus-per-task", 'c', Value, number!(cpus_per_task)),
     known("deadline", ' ', Value, flag!("--deadline")),
@@ -156,14 +151,14 @@ pub(super) const TABLE: &[Known] = &[
         "delay-boot",
         ' ',
         Value,
-        Noted("nodes are not started for a job"),
+        Noted("mete does not boot nodes for a job"),
     ),
     known("dependency", 'd', Value, flag!("--dependency")),
     known(
         "distribution",
         'm',
         Value,
-        Noted("ranks follow one another node by node"),
+        Noted("ranks are assigned node by node"),
     ),
     known(
         "error",
@@ -198,13 +193,13 @@ pub(super) const TABLE: &[Known] = &[
         "gpu-bind",
         ' ',
         Value,
-        Refused("every task sees its own devices only"),
+        Refused("each task sees only its own devices"),
     ),
     known(
         "gpu-freq",
         ' ',
         Value,
-        Refused("frequencies are the node's own"),
+        Refused("mete does not set GPU frequencies"),
     ),
     known(
         "gpus",
@@ -256,7 +251,7 @@ pub(super) const TABLE: &[Known] = &[
     known("licenses", 'L', Value, Becomes(values::licences)),
     known("mail-type", ' ', Value, Noted(MAIL)),
     known("mail-user", ' ', Value, Noted(MAIL)),
-    known("mcs-label", ' ', Value, Refused("there are no such labels")),
+    known("mcs-label", ' ', Value, Refused("mete has no MCS labels")),
     known(
         "mem",
         ' ',
@@ -279,14 +274,14 @@ pub(super) const TABLE: &[Known] = &[
         "mem-per-gpu",
         ' ',
         Value,
-        Refused("write --mem with the memory for all"),
+        Refused("write --mem with the total memory"),
     ),
     known("mincpus", ' ', Value, Refused("write -c")),
     known(
         "network",
         ' ',
         Value,
-        Refused("write --constraint with a label of the nodes"),
+        Refused("write --constraint with a node label"),
     ),
     known("nice", ' ', Perhaps, Becomes(values::nice)),
     known(
@@ -335,27 +330,22 @@ pub(super) const TABLE: &[Known] = &[
         "overcommit",
         'O',
         Nothing,
-        Refused("write mete submit --cpus with parts of a CPU"),
+        Refused("write mete submit --cpus with a fraction of a CPU"),
     ),
     known(
         "oversubscribe",
         's',
         Nothing,
-        Noted("CPUs that are asked for are the job's own"),
+        Noted("requested CPUs are not shared with other jobs"),
     ),
     known("parsable", ' ', Nothing, Same),
     known("partition", 'p', Value, text!(partition)),
-    known(
-        "power",
-        ' ',
-        Value,
-        Refused("power is the node's own matter"),
-    ),
+    known("power", ' ', Value, Refused("mete does not manage power")),
     known(
         "prefer",
         ' ',
         Value,
-        Noted("only what is required counts: --constraint"),
+        Noted("mete has no soft constraints; use --constraint"),
     ),
     known("priority", ' ', Value, flag!("--priority")),
     known(
@@ -368,7 +358,7 @@ pub(super) const TABLE: &[Known] = &[
         "propagate",
         ' ',
         Perhaps,
-        Noted("resource limits are the agent's"),
+        Noted("tasks inherit the agent's resource limits"),
     ),
     known("qos", 'q', Value, text!(quality)),
     known("quiet", 'Q', Nothing, Same),
@@ -376,14 +366,14 @@ pub(super) const TABLE: &[Known] = &[
         "reboot",
         ' ',
         Nothing,
-        Refused("nodes are not started for a job"),
+        Refused("mete does not boot nodes for a job"),
     ),
     known("requeue", ' ', Nothing, Same),
     known(
         "reservation",
         ' ',
         Value,
-        Refused("write --role: a role's guarantee is kept for it"),
+        Refused("write --role with a role that has a guarantee"),
     ),
     known(
         "resv-ports",
@@ -424,7 +414,7 @@ pub(super) const TABLE: &[Known] = &[
         "thread-spec",
         ' ',
         Value,
-        Refused("the agent's settings keep cores for the system"),
+        Refused("reserve system cores in the agent's settings"),
     ),
     known("threads-per-core", ' ', Value, Becomes(values::threads)),
     known("time", 't', Value, Becomes(values::time)),
@@ -453,7 +443,7 @@ pub(super) const TABLE: &[Known] = &[
         "wait-all-nodes",
         ' ',
         Value,
-        Noted("no rank begins before all can"),
+        Noted("ranks always start together"),
     ),
     known("wckey", ' ', Value, Noted("comments are not kept")),
     known("workdir", ' ', Value, flag!("--chdir")),

@@ -10,7 +10,7 @@ const MOST_NODES: usize = 10_000;
 
 pub(super) fn count(text: &str) -> Result<u32, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
-    count.ok_or_else(|| "it is a whole number from 1".to_owned())
+    count.ok_or_else(|| "expected a whole number of at least 1".to_owned())
 }
 
 /// Reads `--nodes`. For a range such as `4-8`, uses the minimum.
@@ -29,13 +29,13 @@ pub(super) fn bytes(text: &str) -> Result<Bytes, String> {
         "" | "M" | "m" => 1 << 20,
         "G" | "g" => 1 << 30,
         "T" | "t" => 1 << 40,
-        _ => return Err("its unit is one of K, M, G and T".to_owned()),
+        _ => return Err("the unit must be K, M, G or T".to_owned()),
     };
     let count: Option<u64> = digits.parse().ok();
     let bytes = count.and_then(|count| count.checked_mul(unit));
     bytes
         .map(Bytes)
-        .ok_or_else(|| "it is a whole number with K, M, G or T behind it".to_owned())
+        .ok_or_else(|| "expected a whole number followed by K, M, G or T".to_owned())
 }
 
 pub(super) fn time(asked: &mut Asked, text: &str) -> Result<(), String> {
@@ -107,7 +107,8 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
     if !to_script {
         return Err(format!(
-            "Slurm sends it to what srun has started; write B:{rest} and let the script pass it on"
+            "without B:, Slurm signals only srun steps; write B:{rest} and forward the signal in \
+             the script"
         ));
     }
     let (signal, before) = rest.split_once('@').unwrap_or((rest, "60"));
@@ -121,8 +122,8 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
 pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
-            "only features that all hold are understood (a&b); write mete submit --constraint \
-             LABEL=a|b"
+            "only features joined by & are supported; for alternatives, write mete submit \
+             --constraint LABEL=a|b"
                 .to_owned(),
         );
     }
@@ -142,7 +143,7 @@ pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
             Some(("gpu", count)) => asked.gpus(count, 1)?,
             _ => {
                 return Err(format!(
-                    "'{one}' is no GPU; write mete submit --device CLASS=N"
+                    "'{one}' is not a GPU; write mete submit --device CLASS=N"
                 ));
             }
         }
@@ -153,7 +154,7 @@ pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
 /// `matlab:2,ansys`.
 pub(super) fn licences(asked: &mut Asked, text: &str) -> Result<(), String> {
     if text.contains(['@', '|']) {
-        return Err("servers and choices of licences are not known; write NAME:N".to_owned());
+        return Err("licence servers and alternatives are not supported; write NAME:N".to_owned());
     }
     for licence in text.split([',', ';']) {
         let (name, count) = licence.split_once([':', '=']).unwrap_or((licence, "1"));
@@ -173,7 +174,7 @@ pub(super) fn hint(asked: &mut Asked, text: &str) -> Result<(), String> {
 pub(super) fn threads(asked: &mut Asked, text: &str) -> Result<(), String> {
     match text {
         "1" => asked.switch("--whole-cores"),
-        _ => Err("only 1 is understood: whole cores".to_owned()),
+        _ => Err("only 1 is supported, which allocates whole cores".to_owned()),
     }
 }
 
@@ -200,7 +201,7 @@ pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
         "" => 100,
         text => text
             .parse()
-            .map_err(|_| "it is a whole number".to_owned())?,
+            .map_err(|_| "expected a whole number".to_owned())?,
     };
     let steps = nice.unsigned_abs().div_ceil(100);
     let sign = if nice < 0 { "" } else { "-" };
@@ -210,7 +211,7 @@ pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
 
 /// Expands a host list such as `n1,rack[2-4,7]`.
 pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
-    let bad = || format!("'{text}' is no list of nodes such as n1,n[2-4]");
+    let bad = || format!("'{text}' is not a node list such as n1,n[2-4]");
     let mut names = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
