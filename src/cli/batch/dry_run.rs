@@ -14,13 +14,13 @@ use crate::cli::support::words;
 use crate::cli::why;
 
 /// Maximum number of nodes named in text output.
-const MOST_NAMED: usize = 8;
+const MAX_LISTED_NODES: usize = 8;
 
 /// Asks the leader to preview the claim of a dry-run submission, and prints the forecast.
 ///
 /// # Errors
 /// The leader rejected the request, or stdout cannot be written.
-pub async fn say(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
+pub async fn print(client: &Client, answer: &SubmitResponse) -> Outcome<u8> {
     let request = PreviewRequest {
         framework: answer.framework_id.clone(),
         claims: answer.claim.iter().cloned().collect(),
@@ -122,7 +122,7 @@ fn text(elements: u32, preview: &ClaimPreview) -> String {
 
 /// ` on n1 (3), n2 and 4 more`
 fn places(preview: &ClaimPreview) -> String {
-    let named = preview.nodes.iter().take(MOST_NAMED);
+    let named = preview.nodes.iter().take(MAX_LISTED_NODES);
     let named: Vec<String> = named
         .map(|on| match on.tasks {
             1 => on.node.clone(),

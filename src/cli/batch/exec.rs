@@ -13,7 +13,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
 
 /// Maximum number of elements listed in an error.
-const MOST_NAMED: usize = 8;
+const MAX_LISTED_ELEMENTS: usize = 8;
 
 /// Runs the command and returns its exit code.
 ///
@@ -56,7 +56,9 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
     let several = others.len() + 1;
     let sentence = format!("{several} elements of {} are running; choose one", row.job);
     let mut error = CliError::new(Code::Ambiguous, sentence);
-    let named = std::iter::once(only).chain(others).take(MOST_NAMED);
+    let named = std::iter::once(only)
+        .chain(others)
+        .take(MAX_LISTED_ELEMENTS);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
     error = error.fact(format!("{}{more}", named.join(", ")));
@@ -71,7 +73,7 @@ fn none_runs(row: &JobRow) -> CliError {
     let sentence = format!(
         "{} is {}: none of its elements is running",
         row.job,
-        list::shown(row.state())
+        list::state_name(row.state())
     );
     if row.ended_ms != 0 {
         return CliError::new(Code::AlreadyTerminal, sentence)

@@ -1,10 +1,10 @@
 //! `mete batch executor`: the worker process of a session. It receives tasks from the batch
 //! framework, runs them one at a time and reports the results.
 //!
-//! This module supervises the user's program. The `desk` module owns the gRPC stream and buffers
-//! unacknowledged results, so a lost connection does not interrupt a task.
+//! This module supervises the user's program. The `connection` module owns the gRPC stream and
+//! buffers unacknowledged results, so a lost connection does not interrupt a task.
 
-mod desk;
+mod connection;
 mod oom;
 mod process;
 mod program;
@@ -16,7 +16,7 @@ use mete_proto::batch::v1::{Assigned, Outcome as Ended, RunTask, TaskResult};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use self::desk::{Desk, Order};
+use self::connection::{Connection, Order};
 use self::program::{Answer, Program};
 use crate::args::batch::Executor;
 use crate::cli::support::client::Client;
@@ -26,15 +26,15 @@ use crate::cli::support::words;
 use crate::daemon::stop_signal;
 
 /// Consecutive starts of the program without a completed task before the executor gives up.
-const MOST_STARTS: u32 = 3;
+const MAX_FAILED_STARTS: u32 = 3;
 
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The shell's exit code for a process killed by SIGTERM.
 const TERMINATED: u8 = 143;
 
 /// The result of a task and its effect on the executor.
-struct End {
+struct TaskEnd {
     result: TaskResult,
     /// The program is still usable.
     lives: bool,
@@ -50,7 +50,7 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
     let own = own_run()?;
     let mut stop = std::pin::pin!(stop_signal());
     let mut work = Box::pin(async {
-        let mut keeper = Keeper {
+        let mut supervisor = Supervisor {
             program: None,
             done: 0,
             starts: 0,
@@ -58,15 +58,17 @@ pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
         };
         // Attach before the program is ready, because a restarted framework waits for all
         // executors.
-        let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
-        let given_up = if keeper.flags.spawn {
-            let failed = spawn_each(&keeper.flags, &desk, &mut orders).await.err();
+        let (connection, mut orders) = Connection::open(client, own, !supervisor.flags.spawn);
+        let given_up = if supervisor.flags.spawn {
+            let failed = spawn_each(&supervisor.flags, &connection, &mut orders)
+                .await
+                .err();
             failed.as_ref().map(not_ended)
         } else {
-            keeper.work(&desk, &mut orders).await.err()
+            supervisor.work(&connection, &mut orders).await.err()
         };
-        desk.settle().await;
-        if let Some(program) = keeper.program.take() {
+        connection.flush().await;
+        if let Some(program) = supervisor.program.take() {
             program.leave().await;
         }
         given_up.map_or(Ok(0), Err)
@@ -101,7 +103,7 @@ fn not_ended(error: &std::io::Error) -> CliError {
 /// Runs each task in a new process.
 async fn spawn_each(
     flags: &Executor,
-    desk: &Desk,
+    connection: &Connection,
     orders: &mut mpsc::Receiver<Order>,
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
@@ -112,7 +114,7 @@ async fn spawn_each(
         }
         // Clean up first: the next attempt may start as soon as the result is reported.
         process::sweep().await?;
-        desk.result(end.result);
+        connection.result(end.result);
         if end.leaves {
             break;
         }
@@ -133,7 +135,7 @@ async fn next_order(orders: &mut mpsc::Receiver<Order>) -> Option<RunTask> {
 }
 
 /// Starts the program, and restarts it after a crash or after `--recycle` tasks.
-struct Keeper {
+struct Supervisor {
     program: Option<Program>,
     /// Tasks completed since the program started.
     done: u32,
@@ -142,22 +144,22 @@ struct Keeper {
     flags: Executor,
 }
 
-impl Keeper {
-    async fn start(&mut self, desk: &Desk) -> Outcome {
+impl Supervisor {
+    async fn start(&mut self, connection: &Connection) -> Outcome {
         while self.program.is_none() {
-            if self.starts >= MOST_STARTS {
-                let sentence = format!("the program failed {MOST_STARTS} times in a row");
+            if self.starts >= MAX_FAILED_STARTS {
+                let sentence = format!("the program failed {MAX_FAILED_STARTS} times in a row");
                 return Err(CliError::new(Code::ExecFailed, sentence));
             }
             if self.starts > 0 {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RESTART_DELAY).await;
             }
             self.starts += 1;
             self.done = 0;
             match Program::start(&self.flags.command).await {
                 Ok(program) => {
                     self.program = Some(program);
-                    desk.loading(false);
+                    connection.loading(false);
                 }
                 Err(why) => note(&format!("the program did not become ready: {why}")),
             }
@@ -169,13 +171,13 @@ impl Keeper {
     /// program, if the executor must exit.
     async fn next_task(
         &mut self,
-        desk: &Desk,
+        connection: &Connection,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Outcome<Option<RunTask>> {
         let mut next = std::pin::pin!(next_order(orders));
         loop {
             let early = {
-                let mut start = std::pin::pin!(self.start(desk));
+                let mut start = std::pin::pin!(self.start(connection));
                 tokio::select! {
                     started = &mut start => started.map(|()| None)?,
                     task = &mut next => match task {
@@ -193,13 +195,17 @@ impl Keeper {
             };
             note(&format!("the program exited while idle: {why}"));
             self.program = None;
-            desk.loading(true);
+            connection.loading(true);
         }
     }
 
-    async fn work(&mut self, desk: &Desk, orders: &mut mpsc::Receiver<Order>) -> Outcome {
+    async fn work(
+        &mut self,
+        connection: &Connection,
+        orders: &mut mpsc::Receiver<Order>,
+    ) -> Outcome {
         loop {
-            let Some(task) = self.next_task(desk, orders).await? else {
+            let Some(task) = self.next_task(connection, orders).await? else {
                 return Ok(());
             };
             let Some(program) = &mut self.program else {
@@ -216,7 +222,7 @@ impl Keeper {
             let is_worn = self.flags.recycle > 0 && self.done >= self.flags.recycle;
             if !end.lives || is_worn {
                 let program = self.program.take();
-                desk.loading(true);
+                connection.loading(true);
                 if !end.lives {
                     let grace = Duration::from_millis(self.flags.grace.0);
                     process::stop_all(grace)
@@ -226,7 +232,7 @@ impl Keeper {
                     program.leave().await;
                 }
             }
-            desk.result(end.result);
+            connection.result(end.result);
             if end.leaves {
                 return Ok(());
             }
@@ -239,7 +245,7 @@ async fn one(
     answer: impl Future<Output = Answer>,
     task: &RunTask,
     orders: &mut mpsc::Receiver<Order>,
-) -> End {
+) -> TaskEnd {
     let mut limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
     let started = Instant::now();
@@ -292,7 +298,7 @@ async fn one(
             out_of_memory: false,
         };
         oom::report(&mut result, oom_kills);
-        return End {
+        return TaskEnd {
             result,
             lives,
             leaves,

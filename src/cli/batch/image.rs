@@ -9,12 +9,12 @@ use serde::Deserialize;
 use crate::args::values;
 
 /// The name of the job's main container.
-const TASK: &str = "main";
+const MAIN_CONTAINER: &str = "main";
 
 /// An init container (`[[run.init]]`) or sidecar (`[[run.beside]]`) in a job file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Step {
+pub struct ExtraContainer {
     name: Option<String>,
     image: String,
     pull: Pull,
@@ -89,7 +89,7 @@ impl TryFrom<String> for MountText {
 
 /// The container settings of a job file's `[run]` table.
 #[derive(Debug, Default)]
-pub struct Images {
+pub struct ContainerSettings {
     /// The main container's image; empty if there is none.
     pub image: String,
     /// When it is pulled.
@@ -101,12 +101,12 @@ pub struct Images {
     /// The network that all containers share.
     pub network: Network,
     /// Init containers, which run in order before the main container.
-    pub init: Vec<Step>,
+    pub init: Vec<ExtraContainer>,
     /// Sidecars.
-    pub beside: Vec<Step>,
+    pub beside: Vec<ExtraContainer>,
 }
 
-impl Images {
+impl ContainerSettings {
     /// The container group, if the job has an image. The batch framework adds the job's command at
     /// launch.
     #[must_use]
@@ -123,7 +123,7 @@ impl Images {
             Network::Own => GroupNetwork::Own,
         };
         let named = |what: &'static str| {
-            move |(at, step): (usize, Step)| step.container(format!("{what}-{}", at + 1))
+            move |(at, step): (usize, ExtraContainer)| step.container(format!("{what}-{}", at + 1))
         };
         let init = self.init.into_iter().enumerate().map(named("init"));
         let beside = self.beside.into_iter().enumerate().map(named("beside"));
@@ -140,7 +140,7 @@ impl Images {
 #[must_use]
 pub fn single(image: String, mounts: Vec<Mount>) -> Container {
     Container {
-        name: TASK.to_owned(),
+        name: MAIN_CONTAINER.to_owned(),
         image,
         mounts,
         ..Container::default()
@@ -155,7 +155,7 @@ fn write_pull(pull: Pull) -> PullImage {
     }
 }
 
-impl Step {
+impl ExtraContainer {
     fn container(self, usual_name: String) -> Container {
         let restart = match self.restart {
             RestartWhen::Never => Restart::Unspecified,

@@ -6,9 +6,9 @@
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec};
 
-use super::ending::{self, Ending};
-use super::following::Following;
+use super::exit_code::{self, JobExit};
 use super::logs::{launch_failure, source};
+use super::watch::JobWatch;
 use crate::args::batch::Reading;
 use crate::cli::sessions::attach::{Talked, converse};
 use crate::cli::support::client::Client;
@@ -18,9 +18,9 @@ use crate::cli::support::print::note;
 use crate::cli::support::progress::Progress;
 
 /// How an interactive run ended.
-pub(super) enum Over {
+pub(super) enum InteractiveEnd {
     /// The job ended.
-    Job(Box<JobRow>, Ending),
+    Job(Box<JobRow>, JobExit),
     /// The user detached, with this exit code; the job continues.
     Left(u8),
 }
@@ -41,8 +41,8 @@ pub(super) fn check(spec: &JobSpec) -> Outcome {
 ///
 /// # Errors
 /// The request failed or was rejected.
-pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
-    let mut following = Following::new(client, job, true).submitted(true);
+pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<InteractiveEnd> {
+    let mut following = JobWatch::new(client, job, true).submitted(true);
     let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C detaches");
     let mut last: Option<(JobRow, Option<Element>)> = None;
     let mut seen = 0;
@@ -54,7 +54,7 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
                 note(&format!("-- detached; {job} continues --"));
                 note(&format!("  attach:  mete task attach {job}"));
                 note(&format!("  cancel:  mete batch cancel {job}"));
-                return Ok(Over::Left(exit::SIGNAL_BASE.saturating_add(2)));
+                return Ok(InteractiveEnd::Left(exit::SIGNAL_BASE.saturating_add(2)));
             }
         };
         let Some(change) = change else { break };
@@ -71,7 +71,7 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
             if let Some(said) = launch_failure(&row.job, begun) {
                 note(&said);
             } else if let Some(code) = talk(client, source(&row, begun, false)?).await? {
-                return Ok(Over::Left(code));
+                return Ok(InteractiveEnd::Left(code));
             }
         }
         last = Some((row, element.or(before)));
@@ -80,8 +80,8 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
     let (row, element) = last.ok_or_else(missing)?;
     let ending = element
         .as_ref()
-        .map_or_else(|| ending::of_row(&row), ending::of_element);
-    Ok(Over::Job(Box::new(row), ending))
+        .map_or_else(|| exit_code::of_row(&row), exit_code::of_element);
+    Ok(InteractiveEnd::Job(Box::new(row), ending))
 }
 
 /// Attaches to one attempt. Returns an exit code if the user detached.

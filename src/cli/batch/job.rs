@@ -9,16 +9,16 @@ use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
 
-use super::{file, image, rules};
+use super::{image, job_file, rules};
 use crate::args::batch::JobFlags;
 use crate::args::values::{DeviceCount, once};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::words;
 
-const USUAL_CPUS: MilliCpu = MilliCpu(500);
+const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
 /// Maximum length of the name in a job's id.
-const NAME_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 /// Environment variables that a job inherits from its submitter.
 const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"];
@@ -29,7 +29,7 @@ const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"]
 /// `USAGE` when there is no command, or the file has a mistake; `FILE` when it cannot be read.
 pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> Outcome<JobSpec> {
     let mut spec = match file.or(flags.file.as_ref()) {
-        Some(path) => file::read(path, flags.lenient)?,
+        Some(path) => job_file::read(path, flags.lenient)?,
         None => JobSpec::default(),
     };
     if !command.is_empty() && spec.script.is_empty() {
@@ -45,8 +45,8 @@ pub fn spec(flags: &JobFlags, file: Option<&PathBuf>, command: Vec<String>) -> O
             .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec)?;
-    finish(&mut spec);
-    surround(flags, &mut spec)?;
+    fill_defaults(&mut spec);
+    add_submitter_context(flags, &mut spec)?;
     Ok(spec)
 }
 
@@ -142,10 +142,10 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
 }
 
 /// Fills in the default CPU request and job name.
-fn finish(spec: &mut JobSpec) {
+fn fill_defaults(spec: &mut JobSpec) {
     let shape = spec.shape.get_or_insert_default();
     if shape.cpu_milli == 0 && shape.cores == 0 {
-        shape.cpu_milli = USUAL_CPUS.0;
+        shape.cpu_milli = DEFAULT_CPUS.0;
     }
     if spec.name.is_empty() {
         let mut images = spec.containers.iter().flat_map(|group| &group.containers);
@@ -207,7 +207,7 @@ pub fn want_licence((name, count): &(CountedName, u64)) -> Amount {
 }
 
 /// Adds the submitter's directory, user name and inherited variables. Explicit settings win.
-fn surround(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
+fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     let directory = match &flags.needs.chdir {
         Some(directory) => Some(
             std::path::absolute(directory)
@@ -286,7 +286,7 @@ pub fn name_after(spec: &mut JobSpec, path: &str) {
 /// Lets a job have any name, as Slurm does: the id gets what fits, and the name is kept whole.
 pub fn keep_name_whole(spec: &mut JobSpec) {
     let fitted = name_of(&spec.name);
-    if spec.name.len() > NAME_BYTES || fitted != spec.name.trim_end_matches(['-', '.']) {
+    if spec.name.len() > MAX_NAME_BYTES || fitted != spec.name.trim_end_matches(['-', '.']) {
         spec.full_name = std::mem::replace(&mut spec.name, fitted);
     }
 }
@@ -302,7 +302,7 @@ pub fn name_of(program: &str) -> String {
             '-'
         }
     };
-    let name: String = base.chars().map(fit).take(NAME_BYTES).collect();
+    let name: String = base.chars().map(fit).take(MAX_NAME_BYTES).collect();
     let name = name.trim_matches(['-', '.']);
     if name.is_empty() {
         "job".to_owned()

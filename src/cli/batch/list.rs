@@ -133,7 +133,7 @@ fn reason(object: Object) -> Option<(String, (String, String))> {
 fn state(word: &str) -> Outcome<i32> {
     let names: Vec<String> = STATES
         .iter()
-        .map(|state| shown(*state).to_lowercase())
+        .map(|state| state_name(*state).to_lowercase())
         .collect();
     let wanted = word.to_lowercase().replace('-', "_");
     if let Some(at) = names.iter().position(|name| *name == wanted)
@@ -152,7 +152,7 @@ fn state(word: &str) -> Outcome<i32> {
 
 /// The name of a state in tables and JSON.
 #[must_use]
-pub fn shown(state: JobState) -> String {
+pub fn state_name(state: JobState) -> String {
     words::bare(state.as_str_name(), "JOB_STATE_")
 }
 
@@ -227,7 +227,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
         job.job.clone(),
         vec![
             job.job.clone(),
-            shown(job.state()),
+            state_name(job.state()),
             job.user.clone(),
             job.role.clone(),
             format!("{done}/{}", job.elements),
@@ -255,8 +255,8 @@ pub fn amiss(state: JobState, reason: &str) -> String {
         return String::new();
     }
     match reason {
-        "" => format!("is {}", shown(state)),
-        reason => format!("is {} ({reason})", shown(state)),
+        "" => format!("is {}", state_name(state)),
+        reason => format!("is {} ({reason})", state_name(state)),
     }
 }
 
@@ -266,7 +266,7 @@ pub fn facts(job: &JobRow) -> serde_json::Value {
     json!({
         "job": job.job,
         "name": job.job,
-        "state": shown(job.state()),
+        "state": state_name(job.state()),
         "user": job.user,
         "role": job.role,
         "submitted": words::time(job.submitted_ms),

@@ -6,7 +6,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow};
 use tokio::task::JoinSet;
 
-use super::{ending, session, show, unreachable};
+use super::{exit_code, session, show, unreachable};
 use crate::args::batch::Logs;
 use crate::cli::support::client::{Client, Cluster};
 use crate::cli::support::error::{CliError, Outcome};
@@ -14,7 +14,7 @@ use crate::cli::support::logs::{Copying, Source, Target, copy, say_end};
 use crate::cli::support::print::note;
 
 /// Maximum number of logs read concurrently; the rest are queued.
-pub const MOST_READ: usize = 128;
+pub const MAX_CONCURRENT_LOGS: usize = 128;
 
 /// Elements that reuse grants write into the logs of their executors.
 async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {
@@ -34,7 +34,7 @@ async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> 
         return Ok(0);
     }
     let (row, _, _) = show::get(client, &flags.job).await?;
-    Ok(super::ending::of_row(&row).code)
+    Ok(super::exit_code::of_row(&row).code)
 }
 
 /// Prints a job's logs.
@@ -99,7 +99,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
         target,
         progress: client.globals.progress,
     };
-    let mut copies = Copies::new(client.cluster.clone(), how, follow);
+    let mut copies = LogCopier::new(client.cluster.clone(), how, follow);
     for source in sources {
         copies.add(source);
     }
@@ -112,7 +112,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     missing.map_or(Ok(()), Err)?;
     if flags.exit_code {
         let (row, _, _) = show::get(client, &flags.job).await?;
-        return Ok(ending::of_row(&row).code);
+        return Ok(exit_code::of_row(&row).code);
     }
     Ok(0)
 }
@@ -158,7 +158,7 @@ pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
 }
 
 async fn nothing(client: &Client, row: &JobRow) -> CliError {
-    let state = super::list::shown(row.state());
+    let state = super::list::state_name(row.state());
     let mut error = CliError::new(
         Code::NotFound,
         format!("{} is {state}; it has no log", row.job),
@@ -176,9 +176,9 @@ async fn nothing(client: &Client, row: &JobRow) -> CliError {
         .next(format!("mete why job {}", row.job), "see why it waits")
 }
 
-/// Copies logs concurrently, at most [`MOST_READ`] at a time.
+/// Copies logs concurrently, at most [`MAX_CONCURRENT_LOGS`] at a time.
 #[derive(Debug)]
-pub struct Copies {
+pub struct LogCopier {
     cluster: Cluster,
     how: Copying,
     say_end: bool,
@@ -186,7 +186,7 @@ pub struct Copies {
     running: JoinSet<(Source, Outcome)>,
 }
 
-impl Copies {
+impl LogCopier {
     /// With `say_end`, prints to stderr why each log ended.
     #[must_use]
     pub fn new(cluster: Cluster, how: Copying, say_end: bool) -> Self {
@@ -206,7 +206,7 @@ impl Copies {
     }
 
     fn fill(&mut self) {
-        while self.running.len() < MOST_READ {
+        while self.running.len() < MAX_CONCURRENT_LOGS {
             let Some(source) = self.waiting.pop_front() else {
                 return;
             };

@@ -1,23 +1,22 @@
 //! The `mete batch` commands: a gRPC client of the batch framework, which it finds through a
 //! master.
 //!
-//! [`job`] and [`mod@file`] build a job spec from flags and files, and [`ending`] derives exit
+//! [`job`] and [`job_file`] build a job spec from flags and files, and [`exit_code`] derives exit
 //! codes. Most other modules implement one command. All scheduling decisions are the framework's.
 
 pub mod alter;
 pub mod cancel;
 pub mod dry_run;
-pub mod ending;
 pub mod exec;
 pub mod executor;
-pub mod file;
-pub mod following;
+pub mod exit_code;
 pub mod image;
 mod interactive;
 pub mod job;
+pub mod job_file;
 pub mod list;
 pub mod logs;
-mod missing;
+mod missing_output;
 pub mod preflight;
 pub mod remote;
 pub mod rules;
@@ -30,6 +29,7 @@ pub mod stats;
 pub mod submit;
 pub mod unreachable;
 pub mod wait;
+pub mod watch;
 
 use super::support::client::Client;
 use super::support::error::{CliError, Outcome};

@@ -16,7 +16,7 @@ const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
 
 /// Daemons of Open MPI clear their host's session directory when they start. Where elements share
 /// a node's `/tmp` they would do that to each other, so each gets its element's own directory.
-const APART: &str = r#"d=${METE_GRANT_FILE%/*}
+const SEPARATE_TMPDIR: &str = r#"d=${METE_GRANT_FILE%/*}
 [ -w "$d" ] && export OMPI_MCA_orte_tmpdir_base="$d" PRTE_MCA_prte_tmpdir_base="$d"
 "#;
 
@@ -26,7 +26,7 @@ fn rank(host: &str) -> Option<u32> {
 }
 
 /// Skips ssh options and returns the host and the command.
-fn apart(words: &[String]) -> Option<(&String, String)> {
+fn parse_ssh_args(words: &[String]) -> Option<(&String, String)> {
     let mut words = words.iter();
     let host = loop {
         let word = words.next()?;
@@ -47,7 +47,8 @@ fn apart(words: &[String]) -> Option<(&String, String)> {
 /// Exit code 125 if mete could not start the command.
 pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let usage = |text: String| CliError::new(Code::Usage, text).of_ours();
-    let (host, command) = apart(words).ok_or_else(|| usage("missing HOST or CMD".to_owned()))?;
+    let (host, command) =
+        parse_ssh_args(words).ok_or_else(|| usage("missing HOST or CMD".to_owned()))?;
     let job = std::env::var("METE_JOB").map_err(|_| {
         let text = "this command only runs inside a job; from outside, use mete batch exec";
         usage(text.to_owned())
@@ -68,7 +69,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
         return Err(CliError::new(Code::NotReady, text).of_ours());
     };
     let place = source(&row, place, false).map_err(CliError::of_ours)?;
-    let command = format!("{APART}{command}");
+    let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
     sessions::exec::exec(client, &place, Beside::default(), shell).await
 }
@@ -84,9 +85,9 @@ mod tests {
             ("-x -l ada mete-0 a ; b", "mete-0", "a ; b"),
         ] {
             let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            let (found, told) = apart(&words).expect(text);
+            let (found, told) = parse_ssh_args(&words).expect(text);
             assert_eq!((found.as_str(), told.as_str()), (host, command));
         }
-        assert!(apart(&["mete-1".to_owned()]).is_none());
+        assert!(parse_ssh_args(&["mete-1".to_owned()]).is_none());
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::ending::{self, By, Ending};
-use super::following::Following;
-use super::logs::{Copies, label, launch_failure, source};
-use super::missing::MissingOutput;
+use super::exit_code::{self, ExitSource, JobExit};
+use super::logs::{LogCopier, label, launch_failure, source};
+use super::missing_output::MissingOutput;
+use super::watch::JobWatch;
 use super::{cancel, dry_run, interactive, job, show, submit, unreachable};
 use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
@@ -23,13 +23,13 @@ use crate::cli::support::print::{note, print_one};
 use crate::cli::support::progress::Progress;
 
 /// How often the waiting reason of a pending job is fetched.
-const SAY_WHY: Duration = Duration::from_secs(3);
+const REASON_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
 
 /// How long after the first Ctrl-C a second one still cancels.
-const SECOND_CHANCE: Duration = Duration::from_secs(2);
+const CANCEL_WINDOW: Duration = Duration::from_secs(2);
 
 /// Submits and follows.
 ///
@@ -51,7 +51,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let tried = client.globals.dry_run;
     let answer = submit::send(client, spec, tried).await.map_err(ours)?;
     if tried {
-        return dry_run::say(client, &answer).await;
+        return dry_run::print(client, &answer).await;
     }
     if client.globals.verbose > 0 {
         note(&format!("-- job {} --", answer.job));
@@ -69,17 +69,17 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let limit = client.globals.timeout.map(Duration::from);
     let client = client.clone().patient();
     if has_terminal {
-        return match Box::pin(interactive::converse_with(&client, &answer.job)).await? {
-            interactive::Over::Job(row, ending) => {
+        return match Box::pin(interactive::attach_terminal(&client, &answer.job)).await? {
+            interactive::InteractiveEnd::Job(row, ending) => {
                 say_ending(&row, ending);
                 Ok(ending.code)
             }
-            interactive::Over::Left(code) => Ok(code),
+            interactive::InteractiveEnd::Left(code) => Ok(code),
         };
     }
-    let mut spectator = Spectator::new(&client, &answer.job, how, false);
-    spectator.feeds = has_input;
-    let watching = spectator.watch(flags.kill_on_interrupt);
+    let mut follower = JobFollower::new(&client, &answer.job, how, false);
+    follower.feeds = has_input;
+    let watching = follower.watch(flags.kill_on_interrupt);
     let watched = match limit {
         Some(limit) => tokio::time::timeout(limit, watching).await,
         None => Ok(watching.await),
@@ -101,7 +101,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
             &client.style,
             "JobEnd",
             None,
-            ending::facts(&row, ending),
+            exit_code::facts(&row, ending),
             "",
         )?;
     }
@@ -109,8 +109,8 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
 }
 
 /// Reports an end that mete caused or observed, as opposed to the command's own exit.
-fn say_ending(row: &JobRow, ending: Ending) {
-    if ending.by == By::Mete {
+fn say_ending(row: &JobRow, ending: JobExit) {
+    if ending.by == ExitSource::Mete {
         let reason = if row.reason.is_empty() {
             String::new()
         } else {
@@ -119,7 +119,7 @@ fn say_ending(row: &JobRow, ending: Ending) {
         note(&format!(
             "-- {} {}{reason} --",
             row.job,
-            super::list::shown(row.state())
+            super::list::state_name(row.state())
         ));
         if row.state() == mete_proto::batch::v1::JobState::Evicted {
             note(&format!(
@@ -146,10 +146,10 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
         progress: client.globals.progress,
     };
     let client = client.clone().patient();
-    let mut spectator = Spectator::new(&client, job, how, true);
-    spectator.only_leaves = true;
-    spectator.only = only;
-    match spectator.watch(false).await? {
+    let mut follower = JobFollower::new(&client, job, how, true);
+    follower.only_leaves = true;
+    follower.only = only;
+    match follower.watch(false).await? {
         Watched::Over(_, ending) if flags.exit_code => Ok(ending.code),
         Watched::Over(..) => Ok(0),
         Watched::Left => Ok(exit::SIGNAL_BASE.saturating_add(2)),
@@ -159,15 +159,15 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
 /// How watching ended.
 enum Watched {
     /// The job is over.
-    Over(Box<JobRow>, Ending),
+    Over(Box<JobRow>, JobExit),
     /// The user detached; the job continues.
     Left,
 }
 
-struct Spectator<'a> {
+struct JobFollower<'a> {
     client: &'a Client,
     job: String,
-    copies: Copies,
+    copies: LogCopier,
     how: Copying,
     /// The (index, attempt) pairs whose logs have been requested.
     seen: BTreeSet<(u32, u32)>,
@@ -184,12 +184,12 @@ struct Spectator<'a> {
     feeds: bool,
 }
 
-impl<'a> Spectator<'a> {
+impl<'a> JobFollower<'a> {
     fn new(client: &'a Client, job: &str, how: Copying, say_end: bool) -> Self {
         Self {
             client,
             job: job.to_owned(),
-            copies: Copies::new(client.cluster.clone(), how.clone(), say_end),
+            copies: LogCopier::new(client.cluster.clone(), how.clone(), say_end),
             how,
             seen: BTreeSet::new(),
             row: None,
@@ -204,10 +204,10 @@ impl<'a> Spectator<'a> {
 
     async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Watched> {
         let mut following =
-            Following::new(self.client, &self.job, true).submitted(!self.only_leaves);
+            JobWatch::new(self.client, &self.job, true).submitted(!self.only_leaves);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut why = interval(SAY_WHY);
+        let mut why = interval(REASON_INTERVAL);
         why.set_missed_tick_behavior(MissedTickBehavior::Delay);
         why.reset();
         loop {
@@ -246,10 +246,10 @@ impl<'a> Spectator<'a> {
             CliError::new(mete_model::Code::NotFound, format!("no job '{}'", self.job))
         })?;
         let ending = match &self.element {
-            Some(element) if !row.array => ending::of_element(element),
-            Some(_) | None => ending::of_row(&row),
+            Some(element) if !row.array => exit_code::of_element(element),
+            Some(_) | None => exit_code::of_row(&row),
         };
-        let state = super::list::shown(row.state());
+        let state = super::list::state_name(row.state());
         let fact = format!("job {} is {state}", self.job);
         match self.missing.into_error() {
             Some(error) if self.only_leaves => Err(error.fact(fact)),
@@ -322,7 +322,7 @@ impl<'a> Spectator<'a> {
             return None;
         }
         let place = source(self.row.as_ref()?, element, false).ok()?;
-        let asked = tokio::time::timeout(SAY_WHY, logs::preparing(&place));
+        let asked = tokio::time::timeout(REASON_INTERVAL, logs::preparing(&place));
         asked.await.ok().flatten()
     }
 
@@ -336,7 +336,7 @@ impl<'a> Spectator<'a> {
             return;
         };
         let asked = show::waiting_reason(self.client, &row);
-        if let Ok(Some(reason)) = tokio::time::timeout(SAY_WHY, asked).await {
+        if let Ok(Some(reason)) = tokio::time::timeout(REASON_INTERVAL, asked).await {
             self.progress.say(&format!("waits: {reason}"));
         }
     }
@@ -353,7 +353,7 @@ impl<'a> Spectator<'a> {
             return true;
         }
         note("  (press Ctrl-C again within 2s to cancel the job)");
-        match tokio::time::timeout(SECOND_CHANCE, tokio::signal::ctrl_c()).await {
+        match tokio::time::timeout(CANCEL_WINDOW, tokio::signal::ctrl_c()).await {
             Err(_nothing_came) => true,
             Ok(_) => {
                 self.cancel().await;
@@ -370,7 +370,7 @@ impl<'a> Spectator<'a> {
     }
 }
 
-impl std::fmt::Debug for Spectator<'_> {
+impl std::fmt::Debug for JobFollower<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Spectator")
             .field("job", &self.job)

@@ -17,12 +17,12 @@ use crate::cli::support::print::{Style, note, print_one};
 use crate::cli::support::text_file;
 
 /// How many more unsupported lines an error lists after the first.
-const MOST_SAID: usize = 3;
+const MAX_LISTED_LINES: usize = 3;
 
 /// The flags of a directive.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
-struct Lines {
+struct DirectiveFlags {
     #[command(flatten)]
     job: JobFlags,
 }
@@ -168,7 +168,7 @@ fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
 }
 
 fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
-    let lines = Lines::try_parse_from(words).map_err(|error| {
+    let lines = DirectiveFlags::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();
         first.trim_start_matches("error: ").to_owned()
@@ -206,11 +206,11 @@ fn report(path: &Path, theirs: &slurm::Translated, lenient: bool) -> Outcome {
     }
     let sentence = format!("{}, {first}", path.display());
     let mut error = CliError::new(Code::Unsupported, sentence).exit(exit::USAGE);
-    for said in others.iter().take(MOST_SAID) {
+    for said in others.iter().take(MAX_LISTED_LINES) {
         error = error.fact(said.clone());
     }
-    if others.len() > MOST_SAID {
-        let more = others.len().saturating_sub(MOST_SAID);
+    if others.len() > MAX_LISTED_LINES {
+        let more = others.len().saturating_sub(MAX_LISTED_LINES);
         error = error.fact(format!("and {more} more: mete batch convert shows them"));
     }
     let command = format!("mete submit --lenient {}", path.display());

@@ -9,17 +9,17 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;
 
-use super::{alter, cancel, ending, job, list, rules, show, submit};
+use super::{alter, cancel, exit_code, job, list, rules, show, submit};
 use crate::args::batch::{JobFlags, Logs, Needs, Session, StartSession};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, note, out, print_one};
 
 /// How often `-f` polls for new answers.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum size of a task file. One more byte is read, so that the framework detects an excess.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_TASK_FILE_BYTES: u64 = 16 << 20;
 
 /// Dispatches a `session` subcommand.
 ///
@@ -105,11 +105,11 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
     let mut text = String::new();
     let read = if path == Path::new("-") {
         std::io::stdin()
-            .take(MOST_BYTES + 1)
+            .take(MAX_TASK_FILE_BYTES + 1)
             .read_to_string(&mut text)
     } else {
         let file = std::fs::File::open(path);
-        file.and_then(|file| file.take(MOST_BYTES + 1).read_to_string(&mut text))
+        file.and_then(|file| file.take(MAX_TASK_FILE_BYTES + 1).read_to_string(&mut text))
     };
     read.map_err(|error| CliError::file("read", path, &error))?;
     let lines = text.lines().enumerate();
@@ -167,7 +167,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
             break;
         }
         if page.next_page_token == page_token {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         page_token = page.next_page_token;
     }
@@ -180,7 +180,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
         ));
     }
     Ok(if flags.exit_code {
-        ending::of_row(&row).code
+        exit_code::of_row(&row).code
     } else {
         0
     })

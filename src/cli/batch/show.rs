@@ -15,23 +15,23 @@ use crate::cli::support::words;
 use crate::cli::why;
 
 /// Maximum number of elements in text output; JSON has all.
-const MOST_SHOWN: usize = 20;
+const MAX_SHOWN: usize = 20;
 
 /// Prints a job.
 ///
 /// # Errors
 /// The request failed or was rejected.
 pub async fn show(client: &Client, name: &str) -> Outcome {
-    let whole = whole(client, name).await?;
-    let (row, spec, elements) = (whole.row, whole.spec, whole.elements);
+    let details = details(client, name).await?;
+    let (row, spec, elements) = (details.row, details.spec, details.elements);
     let reason = waiting_reason(client, &row).await;
     let mut item = list::facts(&row);
     item["elements_list"] = elements.iter().map(element_facts).collect();
     item["spec"] = spec_facts(&spec);
     item["waits"] = json!(reason);
-    item["past"] = whole.past.iter().map(past_facts).collect();
+    item["past"] = details.past.iter().map(past_facts).collect();
     let mut text = text(client, &row, &spec, &elements, reason.as_deref())?;
-    text += &past_text(&whole.past);
+    text += &past_text(&details.past);
     print_checked(
         &client.style,
         "Job",
@@ -44,7 +44,7 @@ pub async fn show(client: &Client, name: &str) -> Outcome {
 
 /// A job with its elements and earlier attempts.
 #[derive(Clone, Debug)]
-pub struct Whole {
+pub struct JobDetails {
     /// The summary.
     pub row: JobRow,
     /// As submitted.
@@ -60,15 +60,15 @@ pub struct Whole {
 /// # Errors
 /// The request failed or was rejected.
 pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
-    let whole = whole(client, name).await?;
-    Ok((whole.row, whole.spec, whole.elements))
+    let details = details(client, name).await?;
+    Ok((details.row, details.spec, details.elements))
 }
 
 /// Like [`get`], but includes earlier attempts.
 ///
 /// # Errors
 /// The request failed or was rejected.
-pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
+pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
     let mut page_token = String::new();
     loop {
@@ -92,7 +92,7 @@ pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
         page_token = next_page_token;
         if page_token.is_empty() {
             let missing = || CliError::new(Code::NotFound, format!("no job '{name}'"));
-            return Ok(Whole {
+            return Ok(JobDetails {
                 row: row.ok_or_else(missing)?,
                 spec: spec.unwrap_or_default(),
                 elements,
@@ -171,7 +171,7 @@ fn text(
     };
     let sheet = words::sheet(&[
         ("job", row.job.clone()),
-        ("state", list::shown(row.state())),
+        ("state", list::state_name(row.state())),
         ("reason", row.reason.clone()),
         (
             "warning",
@@ -249,7 +249,7 @@ fn interesting(elements: &[Element]) -> Vec<Element> {
     };
     let mut sorted = elements.to_vec();
     sorted.sort_by_key(|element| (rank(element), element.index));
-    sorted.truncate(MOST_SHOWN);
+    sorted.truncate(MAX_SHOWN);
     sorted
 }
 
@@ -288,7 +288,7 @@ fn element_row(element: &Element) -> Row {
         element.index.to_string(),
         vec![
             element.index.to_string(),
-            list::shown(element.state()),
+            list::state_name(element.state()),
             element.attempt.to_string(),
             element.node.clone(),
             time,
@@ -313,7 +313,7 @@ fn element_facts(element: &Element) -> Value {
     let (exit_code, exit_signal) = words::exit_facts(&element.exit);
     json!({
         "index": element.index,
-        "state": list::shown(element.state()),
+        "state": list::state_name(element.state()),
         "attempt": element.attempt,
         "node": words::known(&element.node),
         "agent_id": words::known(&element.agent_id),
@@ -335,7 +335,7 @@ pub(super) fn past_facts(past: &PastAttempt) -> Value {
     json!({
         "index": past.index,
         "attempt": past.attempt,
-        "state": list::shown(past.state()),
+        "state": list::state_name(past.state()),
         "node": words::known(&past.node),
         "reason": words::known(&past.reason),
         "message": words::known(&past.message),
@@ -349,7 +349,7 @@ pub(super) fn past_facts(past: &PastAttempt) -> Value {
 
 /// One line for each of the most recent earlier attempts.
 pub(super) fn past_text(past: &[PastAttempt]) -> String {
-    let last = past.iter().rev().take(MOST_SHOWN).rev();
+    let last = past.iter().rev().take(MAX_SHOWN).rev();
     let lines = last.map(|past| {
         let used = past.usage.map_or_else(String::new, |usage| {
             let (cpu, memory) = (
@@ -366,7 +366,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
             "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}{message}",
             past.index,
             past.attempt,
-            list::shown(past.state()),
+            list::state_name(past.state()),
             words::span(past.ended_ms.saturating_sub(past.started_ms)),
             past.node,
             words::ago(past.ended_ms),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::script::Directive;
-use layout::{Asked, Flags};
+use layout::{Flags, SbatchRequest};
 use table::{Rule, TABLE, Takes};
 
 mod layout;
@@ -42,7 +42,7 @@ impl Translated {
 #[must_use]
 pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Translated {
     let mut done = Translated::default();
-    let mut asked = Asked::default();
+    let mut asked = SbatchRequest::default();
     for directive in directives {
         let line = directive.line;
         if directive.late {
@@ -74,7 +74,7 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
 fn option<'a>(
     word: &'a str,
     next: impl FnOnce() -> Option<&'a str>,
-    asked: &mut Asked,
+    asked: &mut SbatchRequest,
     notes: &mut Vec<String>,
     line: usize,
 ) -> Result<(), String> {
@@ -100,17 +100,17 @@ fn option<'a>(
     let known = known.ok_or_else(|| format!("sbatch has no option {shown}"))?;
     let value = match known.takes {
         Takes::Nothing => String::new(),
-        Takes::Perhaps => attached.unwrap_or_default().to_owned(),
+        Takes::OptionalValue => attached.unwrap_or_default().to_owned(),
         Takes::Value => attached
             .or_else(next)
             .ok_or_else(|| format!("{shown} needs a value"))?
             .to_owned(),
     };
     match known.rule {
-        Rule::Becomes(read) => {
+        Rule::Translate(read) => {
             read(asked, &value).map_err(|fault| format!("{shown} {value}: {fault}"))
         }
-        Rule::Same => Ok(()),
+        Rule::Implied => Ok(()),
         Rule::Noted(what) => {
             notes.push(format!("line {line}: {shown} is ignored: {what}"));
             Ok(())
@@ -120,7 +120,7 @@ fn option<'a>(
 }
 
 /// Finds an option by its name or a unique prefix.
-fn by_name(name: &str) -> Option<&'static table::Known> {
+fn by_name(name: &str) -> Option<&'static table::SbatchOption> {
     let exact = TABLE.iter().find(|known| known.long == name);
     exact.or_else(|| {
         let mut near = TABLE.iter().filter(|known| known.long.starts_with(name));

@@ -13,10 +13,10 @@ use crate::cli::support::print::print_one;
 use crate::cli::support::words;
 
 /// Suggest a smaller request when peak usage is below this percentage of it.
-const WORTH_A_WORD: u64 = 50;
+const UNDERUSE_PERCENT: u64 = 50;
 
 /// Suggested memory sizes are multiples of this.
-const STEP: u64 = 64 << 20;
+const MEMORY_STEP: u64 = 64 << 20;
 
 /// The per-element request, peak and mean of one resource.
 struct Stat {
@@ -33,12 +33,12 @@ struct Stat {
 /// # Errors
 /// The request failed or was rejected.
 pub async fn stats(client: &Client, name: &str) -> Outcome {
-    let show::Whole {
+    let show::JobDetails {
         row,
         spec,
         elements,
         past,
-    } = show::whole(client, name).await?;
+    } = show::details(client, name).await?;
     let measured = elements.iter().filter(|element| element.usage.is_some());
     let measured = measured.count();
     let stats = measure(&spec, &elements);
@@ -97,7 +97,7 @@ fn peak_and_mean(usages: &[Usage], read: fn(&Usage) -> u64) -> (u64, u64) {
 }
 
 fn is_wasted(asked: u64, peak: u64) -> bool {
-    peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(WORTH_A_WORD)
+    peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(UNDERUSE_PERCENT)
 }
 
 fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
@@ -127,10 +127,10 @@ fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
 fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
     let asked = shape.memory_bytes;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.memory_peak_bytes);
-    let advice = if is_wasted(asked, peak) && asked > STEP {
+    let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
-        let enough = peak.saturating_add(peak / 3).div_ceil(STEP);
-        let enough = words::typed(enough.saturating_mul(STEP));
+        let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
+        let enough = words::typed(enough.saturating_mul(MEMORY_STEP));
         format!("try --memory {enough}")
     } else {
         String::new()

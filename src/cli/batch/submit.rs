@@ -5,7 +5,7 @@ use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::following::PAUSE;
+use super::watch::RETRY_INTERVAL;
 use super::{dry_run, job, preflight, session, wait};
 use crate::args::batch::Submit;
 use crate::cli::support::client::Client;
@@ -54,7 +54,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
         return Ok(0);
     }
     if tried {
-        return dry_run::say(client, &answer).await;
+        return dry_run::print(client, &answer).await;
     }
     let elements = answer.elements;
     let item = facts(&answer);
@@ -139,7 +139,7 @@ async fn call(
                 .fact("the job may have been accepted anyway")
                 .next("mete ps", "check whether it was"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
         batch = client.cluster.batch().await;
     }
 }

@@ -6,8 +6,8 @@ use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::ending::{self, Ending};
-use super::following::Following;
+use super::exit_code::{self, JobExit};
+use super::watch::JobWatch;
 use crate::args::batch::{Wait, WaitFor};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome, exit};
@@ -27,15 +27,15 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     for job in &flags.jobs {
         rows.push(one(client, (job, false), flags.until, deadline).await?);
     }
-    let endings: Vec<(JobRow, Ending)> = rows
+    let endings: Vec<(JobRow, JobExit)> = rows
         .into_iter()
         .map(|row| {
-            let ending = ending::of_row(&row);
+            let ending = exit_code::of_row(&row);
             (row, ending)
         })
         .collect();
     listing(&endings).print(&client.style)?;
-    let code = |(row, ending): &(JobRow, Ending)| if row.ended_ms == 0 { 0 } else { ending.code };
+    let code = |(row, ending): &(JobRow, JobExit)| if row.ended_ms == 0 { 0 } else { ending.code };
     Ok(endings.iter().map(code).max().unwrap_or(0))
 }
 
@@ -45,8 +45,11 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
 /// The request failed, or `TIMED_OUT`.
 pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Outcome<u8> {
     let row = one(client, (job, true), WaitFor::Ended, deadline).await?;
-    let ending = ending::of_row(&row);
-    note(&format!("-- {job} {} --", super::list::shown(row.state())));
+    let ending = exit_code::of_row(&row);
+    note(&format!(
+        "-- {job} {} --",
+        super::list::state_name(row.state())
+    ));
     Ok(ending.code)
 }
 
@@ -54,7 +57,7 @@ pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Out
 const TICK: Duration = Duration::from_millis(500);
 
 /// How often the waiting reason of a pending job is fetched.
-const ASK_WHY: Duration = Duration::from_secs(2);
+const REASON_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The error for Ctrl-C, which stops only the wait.
 fn left(job: &str) -> CliError {
@@ -86,7 +89,7 @@ async fn one(
     deadline: Option<Instant>,
 ) -> Outcome<JobRow> {
     let waiting = async {
-        let mut following = Following::new(client, job, false).submitted(is_own);
+        let mut following = JobWatch::new(client, job, false).submitted(is_own);
         let mut progress = Progress::new(
             client.globals.progress,
             job,
@@ -121,10 +124,11 @@ async fn one(
                     progress.tick();
                     // Fetch the waiting reason periodically, with a timeout.
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)
-                        && said.elapsed() >= ASK_WHY
+                        && said.elapsed() >= REASON_INTERVAL
                     {
                         let asked = super::show::waiting_reason(client, row);
-                        if let Ok(Some(reason)) = tokio::time::timeout(ASK_WHY, asked).await {
+                        let asked = tokio::time::timeout(REASON_INTERVAL, asked);
+                        if let Ok(Some(reason)) = asked.await {
                             progress.say(&format!("waits: {reason}"));
                         }
                         said = Instant::now();
@@ -149,7 +153,7 @@ async fn one(
         })
 }
 
-fn listing(endings: &[(JobRow, Ending)]) -> Listing {
+fn listing(endings: &[(JobRow, JobExit)]) -> Listing {
     let rows = endings.iter().map(|(row, ending)| {
         let exit = if row.ended_ms == 0 {
             String::new()
@@ -158,11 +162,11 @@ fn listing(endings: &[(JobRow, Ending)]) -> Listing {
         };
         let cells = vec![
             row.job.clone(),
-            super::list::shown(row.state()),
+            super::list::state_name(row.state()),
             exit,
             row.reason.clone(),
         ];
-        Row::new(row.job.clone(), cells, ending::facts(row, *ending))
+        Row::new(row.job.clone(), cells, exit_code::facts(row, *ending))
     });
     Listing {
         kind: "JobEndList",

@@ -21,7 +21,7 @@ use super::program::Answer;
 const NOT_STARTED: i32 = 127;
 
 /// Interval and maximum number of polls for killed processes.
-const LOOKS: (Duration, u32) = (Duration::from_millis(5), 2_000);
+const POLLING: (Duration, u32) = (Duration::from_millis(5), 2_000);
 
 /// Makes this process a subreaper, so that it adopts the orphans of its tasks.
 pub(super) fn adopt_orphans() -> io::Result<()> {
@@ -79,14 +79,14 @@ pub(super) async fn terminate(grace: Duration) -> io::Result<()> {
     }
     let since = Instant::now();
     while !reap()? && since.elapsed() < grace {
-        tokio::time::sleep(LOOKS.0).await;
+        tokio::time::sleep(POLLING.0).await;
     }
     Ok(())
 }
 
 /// Kills and reaps all remaining processes of a task.
 pub(super) async fn sweep() -> io::Result<()> {
-    for _ in 0..LOOKS.1 {
+    for _ in 0..POLLING.1 {
         if reap()? {
             return Ok(());
         }
@@ -96,7 +96,7 @@ pub(super) async fn sweep() -> io::Result<()> {
                 kill_process(pid, Signal::KILL),
             );
         }
-        tokio::time::sleep(LOOKS.0).await;
+        tokio::time::sleep(POLLING.0).await;
     }
     Err(io::ErrorKind::TimedOut.into())
 }

@@ -12,13 +12,13 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-const LONGEST: usize = 64 << 10;
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// How long the program may take to exit after its stdin is closed.
-const FAREWELL: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the program may take to report that it is ready.
-const READY: Duration = Duration::from_secs(3600);
+const READY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The outcome of a task.
 pub(super) enum Answer {
@@ -35,7 +35,7 @@ pub(super) enum Answer {
 /// One line of the program's stdout.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Said {
+struct Reply {
     ready: bool,
     /// The task being answered; optional.
     task: Option<String>,
@@ -84,9 +84,9 @@ impl Program {
             input: Some(input),
             output: BufReader::new(output),
         };
-        let said = tokio::time::timeout(READY, program.listen()).await;
+        let said = tokio::time::timeout(READY_TIMEOUT, program.listen()).await;
         let said =
-            said.map_err(|_late| format!("the program printed nothing within {READY:?}"))??;
+            said.map_err(|_late| format!("the program printed nothing within {READY_TIMEOUT:?}"))??;
         if said.ready {
             return Ok(program);
         }
@@ -144,17 +144,17 @@ impl Program {
         input.flush().await
     }
 
-    async fn listen(&mut self) -> Result<Said, String> {
+    async fn listen(&mut self) -> Result<Reply, String> {
         let mut line = Vec::new();
-        let most = u64::try_from(LONGEST + 1).unwrap_or(u64::MAX);
+        let most = u64::try_from(MAX_ANSWER_BYTES + 1).unwrap_or(u64::MAX);
         let mut output = (&mut self.output).take(most);
         let read = output.read_until(b'\n', &mut line).await;
         match read {
             Err(error) => Err(format!("cannot read the program's output: {error}")),
             Ok(0) => Err(format!("the program ended: {}", self.ended().await)),
-            Ok(bytes) if bytes > LONGEST => Err(format!(
-                "the program's answer is longer than {LONGEST} bytes; write it to a file and \
-                 return the file name"
+            Ok(bytes) if bytes > MAX_ANSWER_BYTES => Err(format!(
+                "the program's answer is longer than {MAX_ANSWER_BYTES} bytes; write it to a file \
+                 and return the file name"
             )),
             Ok(_) => serde_json::from_slice(&line).map_err(|error| {
                 let shown: String = String::from_utf8_lossy(&line).chars().take(60).collect();
@@ -166,7 +166,7 @@ impl Program {
     /// Closes the program's stdin and waits, with a timeout, for it to exit.
     pub(super) async fn leave(mut self) {
         self.input = None;
-        let _late = tokio::time::timeout(FAREWELL, self.child.wait()).await;
+        let _late = tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await;
     }
 }
 

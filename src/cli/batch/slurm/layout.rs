@@ -12,7 +12,7 @@ use crate::cli::support::words;
 
 /// The options collected from a script.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct SbatchRequest {
     pub(super) account: Option<String>,
     pub(super) partition: Option<String>,
     pub(super) quality: Option<String>,
@@ -46,7 +46,7 @@ impl Flags {
     }
 }
 
-impl Asked {
+impl SbatchRequest {
     /// Adds a flag. As in Slurm, the last value wins, except for repeatable flags.
     pub(super) fn flag(&mut self, flag: &str, value: &str) {
         const REPEATED: [&str; 2] = ["--constraint", "--licence"];
@@ -301,7 +301,9 @@ mod tests {
             let pairs = variables.split(' ').filter_map(|it| it.split_once('='));
             let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let all: BTreeMap<String, String> = pairs.collect();
-            let kept = all.iter().filter(|it| Asked::inherits(it.0, it.1, &all));
+            let kept = all
+                .iter()
+                .filter(|it| SbatchRequest::inherits(it.0, it.1, &all));
             kept.map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
         };
         let login = "A=1 CUDA_VISIBLE_DEVICES=1";

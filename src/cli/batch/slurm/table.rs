@@ -1,6 +1,6 @@
 //! The translation rule for every `sbatch` option.
 
-use super::layout::Asked;
+use super::layout::SbatchRequest;
 use super::values;
 use crate::cli::support::words;
 
@@ -9,7 +9,7 @@ use crate::cli::support::words;
 pub(super) enum Takes {
     Nothing,
     /// Only with `=`.
-    Perhaps,
+    OptionalValue,
     Value,
 }
 
@@ -17,9 +17,9 @@ pub(super) enum Takes {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rule {
     /// Parsed into the request by this function.
-    Becomes(fn(&mut Asked, &str) -> Result<(), String>),
+    Translate(fn(&mut SbatchRequest, &str) -> Result<(), String>),
     /// Accepted silently, because mete already behaves this way.
-    Same,
+    Implied,
     /// Ignored with this note, because it does not affect execution.
     Noted(&'static str),
     /// Rejected with this advice.
@@ -28,7 +28,7 @@ pub(super) enum Rule {
 
 /// One option.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct SbatchOption {
     pub(super) long: &'static str,
     /// A space if there is no short form.
     pub(super) short: char,
@@ -36,8 +36,8 @@ pub(super) struct Known {
     pub(super) rule: Rule,
 }
 
-const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Known {
-    Known {
+const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> SbatchOption {
+    SbatchOption {
         long,
         short,
         takes,
@@ -45,13 +45,13 @@ const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Kno
     }
 }
 
-use Rule::{Becomes, Noted, Refused, Same};
-use Takes::{Nothing, Perhaps, Value};
+use Rule::{Implied, Noted, Refused, Translate};
+use Takes::{Nothing, OptionalValue, Value};
 
 /// Stores the option's value as a positive number.
 macro_rules! number {
     ($field:ident) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.$field = Some(values::count(text)?);
             Ok(())
         })
@@ -61,7 +61,7 @@ macro_rules! number {
 /// Stores the option's value verbatim.
 macro_rules! text {
     ($field:ident) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.$field = Some(text.to_owned());
             Ok(())
         })
@@ -71,7 +71,7 @@ macro_rules! text {
 /// Passes the option's value to a mete flag.
 macro_rules! flag {
     ($flag:literal) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.flag($flag, text);
             Ok(())
         })
@@ -85,7 +85,7 @@ const OWN: &str = "select the cluster with mete --context NAME";
 const USER: &str = "a job's user cannot be chosen";
 
 /// All options, in alphabetical order.
-pub(super) const TABLE: &[Known] = &[
+pub(super) const TABLE: &[SbatchOption] = &[
     known("account", 'A', Value, text!(account)),
     known("acctg-freq", ' ', Value, Noted("usage is always measured")),
     known("array", 'a', Value, flag!("--array")),
@@ -107,7 +107,7 @@ pub(super) const TABLE: &[Known] = &[
     known("cluster-constraint", ' ', Value, Refused(OWN)),
     known("clusters", 'M', Value, Refused(OWN)),
     known("comment", ' ', Value, Noted("comments are not kept")),
-    known("constraint", 'C', Value, Becomes(values::features)),
+    known("constraint", 'C', Value, Translate(values::features)),
     known(
         "container",
         ' ',
@@ -164,15 +164,15 @@ pub(super) const TABLE: &[Known] = &[
         "error",
         'e',
         Value,
-        Becomes(|asked, text| asked.file("--err", text)),
+        Translate(|asked, text| asked.file("--err", text)),
     ),
     known(
         "exclude",
         'x',
         Value,
-        Becomes(|asked, text| asked.nodes("!=", text)),
+        Translate(|asked, text| asked.nodes("!=", text)),
     ),
-    known("exclusive", ' ', Perhaps, Refused(WHOLE)),
+    known("exclusive", ' ', OptionalValue, Refused(WHOLE)),
     known("export", ' ', Value, text!(export)),
     known(
         "export-file",
@@ -185,7 +185,7 @@ pub(super) const TABLE: &[Known] = &[
     known(
         "get-user-env",
         ' ',
-        Perhaps,
+        OptionalValue,
         Noted("write #!/bin/bash -l for a login shell"),
     ),
     known("gid", ' ', Value, Refused(USER)),
@@ -205,13 +205,13 @@ pub(super) const TABLE: &[Known] = &[
         "gpus",
         'G',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 0)),
+        Translate(|asked, text| asked.gpus(text, 0)),
     ),
     known(
         "gpus-per-node",
         ' ',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 1)),
+        Translate(|asked, text| asked.gpus(text, 1)),
     ),
     known(
         "gpus-per-socket",
@@ -223,32 +223,32 @@ pub(super) const TABLE: &[Known] = &[
         "gpus-per-task",
         ' ',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 2)),
+        Translate(|asked, text| asked.gpus(text, 2)),
     ),
-    known("gres", ' ', Value, Becomes(values::gres)),
+    known("gres", ' ', Value, Translate(values::gres)),
     known(
         "gres-flags",
         ' ',
         Value,
         Refused("write mete submit --align numa"),
     ),
-    known("hint", ' ', Value, Becomes(values::hint)),
+    known("hint", ' ', Value, Translate(values::hint)),
     known(
         "hold",
         'H',
         Nothing,
-        Becomes(|asked, _| asked.switch("--hold")),
+        Translate(|asked, _| asked.switch("--hold")),
     ),
-    known("ignore-pbs", ' ', Nothing, Same),
+    known("ignore-pbs", ' ', Nothing, Implied),
     known(
         "input",
         'i',
         Value,
         Refused("write exec <FILE as the first command"),
     ),
-    known("job-name", 'J', Value, Becomes(values::name)),
-    known("kill-on-invalid-dep", ' ', Value, Becomes(values::unmet)),
-    known("licenses", 'L', Value, Becomes(values::licences)),
+    known("job-name", 'J', Value, Translate(values::name)),
+    known("kill-on-invalid-dep", ' ', Value, Translate(values::unmet)),
+    known("licenses", 'L', Value, Translate(values::licences)),
     known("mail-type", ' ', Value, Noted(MAIL)),
     known("mail-user", ' ', Value, Noted(MAIL)),
     known("mcs-label", ' ', Value, Refused("mete has no MCS labels")),
@@ -256,7 +256,7 @@ pub(super) const TABLE: &[Known] = &[
         "mem",
         ' ',
         Value,
-        Becomes(|asked, text| asked.memory(text, false)),
+        Translate(|asked, text| asked.memory(text, false)),
     ),
     known(
         "mem-bind",
@@ -268,7 +268,7 @@ pub(super) const TABLE: &[Known] = &[
         "mem-per-cpu",
         ' ',
         Value,
-        Becomes(|asked, text| asked.memory(text, true)),
+        Translate(|asked, text| asked.memory(text, true)),
     ),
     known(
         "mem-per-gpu",
@@ -283,27 +283,27 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("write --constraint with a node label"),
     ),
-    known("nice", ' ', Perhaps, Becomes(values::nice)),
+    known("nice", ' ', OptionalValue, Translate(values::nice)),
     known(
         "no-kill",
         'k',
-        Perhaps,
+        OptionalValue,
         Refused("write mete submit --gang N --gang-min M"),
     ),
     known(
         "no-requeue",
         ' ',
         Nothing,
-        Becomes(|asked, _| asked.switch("--no-requeue")),
+        Translate(|asked, _| asked.switch("--no-requeue")),
     ),
     known("nodefile", 'F', Value, Refused("write --nodelist")),
     known(
         "nodelist",
         'w',
         Value,
-        Becomes(|asked, text| asked.nodes("=", text)),
+        Translate(|asked, text| asked.nodes("=", text)),
     ),
-    known("nodes", 'N', Value, Becomes(values::nodes)),
+    known("nodes", 'N', Value, Translate(values::nodes)),
     known("ntasks", 'n', Value, number!(tasks)),
     known("ntasks-per-core", ' ', Value, Refused("write -c")),
     known(
@@ -319,12 +319,12 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("write --ntasks-per-node"),
     ),
-    known("open-mode", ' ', Value, Becomes(values::open_mode)),
+    known("open-mode", ' ', Value, Translate(values::open_mode)),
     known(
         "output",
         'o',
         Value,
-        Becomes(|asked, text| asked.file("--out", text)),
+        Translate(|asked, text| asked.file("--out", text)),
     ),
     known(
         "overcommit",
@@ -338,7 +338,7 @@ pub(super) const TABLE: &[Known] = &[
         Nothing,
         Noted("requested CPUs are not shared with other jobs"),
     ),
-    known("parsable", ' ', Nothing, Same),
+    known("parsable", ' ', Nothing, Implied),
     known("partition", 'p', Value, text!(partition)),
     known("power", ' ', Value, Refused("mete does not manage power")),
     known(
@@ -357,18 +357,18 @@ pub(super) const TABLE: &[Known] = &[
     known(
         "propagate",
         ' ',
-        Perhaps,
+        OptionalValue,
         Noted("tasks inherit the agent's resource limits"),
     ),
     known("qos", 'q', Value, text!(quality)),
-    known("quiet", 'Q', Nothing, Same),
+    known("quiet", 'Q', Nothing, Implied),
     known(
         "reboot",
         ' ',
         Nothing,
         Refused("mete does not boot nodes for a job"),
     ),
-    known("requeue", ' ', Nothing, Same),
+    known("requeue", ' ', Nothing, Implied),
     known(
         "reservation",
         ' ',
@@ -378,7 +378,7 @@ pub(super) const TABLE: &[Known] = &[
     known(
         "resv-ports",
         ' ',
-        Perhaps,
+        OptionalValue,
         Noted("METE_PORTS has a port for each rank"),
     ),
     known(
@@ -387,13 +387,13 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("write mete submit --together LABEL"),
     ),
-    known("signal", ' ', Value, Becomes(values::signal)),
+    known("signal", ' ', Value, Translate(values::signal)),
     known("sockets-per-node", ' ', Value, Refused(PLACES)),
     known(
         "spread-job",
         ' ',
         Nothing,
-        Becomes(|asked, _| {
+        Translate(|asked, _| {
             asked.flag("--spread", "node");
             Ok(())
         }),
@@ -416,14 +416,14 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("reserve system cores in the agent's settings"),
     ),
-    known("threads-per-core", ' ', Value, Becomes(values::threads)),
-    known("time", 't', Value, Becomes(values::time)),
-    known("time-min", ' ', Value, Becomes(values::time_min)),
+    known("threads-per-core", ' ', Value, Translate(values::threads)),
+    known("time", 't', Value, Translate(values::time)),
+    known("time-min", ' ', Value, Translate(values::time_min)),
     known(
         "tmp",
         ' ',
         Value,
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             let bytes = values::bytes(text)?;
             asked.flag("--disk", &words::typed(bytes.0));
             Ok(())
@@ -436,8 +436,8 @@ pub(super) const TABLE: &[Known] = &[
         Refused("write -c and --gpus-per-task"),
     ),
     known("uid", ' ', Value, Refused(USER)),
-    known("use-min-nodes", ' ', Nothing, Same),
-    known("verbose", 'v', Nothing, Same),
+    known("use-min-nodes", ' ', Nothing, Implied),
+    known("verbose", 'v', Nothing, Implied),
     known("wait", 'W', Nothing, Refused("write mete submit --wait")),
     known(
         "wait-all-nodes",

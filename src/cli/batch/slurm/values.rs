@@ -2,11 +2,11 @@
 
 use mete_model::Bytes;
 
-use super::layout::Asked;
+use super::layout::SbatchRequest;
 use crate::args::rules::signal_number;
 
 /// Maximum number of names in a node list.
-const MOST_NODES: usize = 10_000;
+const MAX_NODES: usize = 10_000;
 
 pub(super) fn count(text: &str) -> Result<u32, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
@@ -14,7 +14,7 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
 }
 
 /// Reads `--nodes`. For a range such as `4-8`, uses the minimum.
-pub(super) fn nodes(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn nodes(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let least = text.split('-').next().unwrap_or_default();
     asked.nodes = Some(count(least)?);
     Ok(())
@@ -38,16 +38,16 @@ pub(super) fn bytes(text: &str) -> Result<Bytes, String> {
         .ok_or_else(|| "expected a whole number followed by K, M, G or T".to_owned())
 }
 
-pub(super) fn time(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn time(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     span(asked, "--time", text)
 }
 
-pub(super) fn time_min(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn time_min(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     span(asked, "--time-min", text)
 }
 
 /// `90` minutes, `10:00`, `2:00:00`, `1-12`, `1-12:30`, `1-12:30:00`; `0` and `UNLIMITED` are none.
-fn span(asked: &mut Asked, flag: &str, text: &str) -> Result<(), String> {
+fn span(asked: &mut SbatchRequest, flag: &str, text: &str) -> Result<(), String> {
     let bad = || "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned();
     if text == "0" || text.eq_ignore_ascii_case("unlimited") || text == "-1" {
         return Ok(());
@@ -92,13 +92,13 @@ fn exactly(mut seconds: u64) -> String {
     text
 }
 
-pub(super) fn name(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn name(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     asked.flag("--name", text);
     Ok(())
 }
 
 /// `B:USR1@60`, in seconds.
-pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn signal(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let mut rest = text;
     let mut to_script = false;
     while let Some((mark, behind)) = rest.split_once(':') {
@@ -119,7 +119,7 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
 }
 
 /// Maps Slurm features to node labels: `a&b` requires both, and `cpu=a|b` either value.
-pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
             "only features joined by & are supported; for alternatives, write mete submit \
@@ -134,7 +134,7 @@ pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
 }
 
 /// `gpu:a100:2`, `gpu:2`, `gpu`; several with commas.
-pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn gres(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     for one in text.split(',') {
         let one = one.strip_prefix("gres/").unwrap_or(one);
         match one.split_once(':') {
@@ -152,7 +152,7 @@ pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
 }
 
 /// `matlab:2,ansys`.
-pub(super) fn licences(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn licences(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     if text.contains(['@', '|']) {
         return Err("licence servers and alternatives are not supported; write NAME:N".to_owned());
     }
@@ -163,7 +163,7 @@ pub(super) fn licences(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn hint(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn hint(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "nomultithread" | "compute_bound" => asked.switch("--whole-cores"),
         "multithread" | "memory_bound" => Ok(()),
@@ -171,14 +171,14 @@ pub(super) fn hint(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-pub(super) fn threads(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn threads(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "1" => asked.switch("--whole-cores"),
         _ => Err("only 1 is supported, which allocates whole cores".to_owned()),
     }
 }
 
-pub(super) fn unmet(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn unmet(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "yes" => Ok(()),
         "no" => asked.switch("--keep-unmet"),
@@ -186,7 +186,7 @@ pub(super) fn unmet(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-pub(super) fn open_mode(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn open_mode(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "append" => asked.switch("--append"),
         "truncate" => Ok(()),
@@ -196,7 +196,7 @@ pub(super) fn open_mode(asked: &mut Asked, text: &str) -> Result<(), String> {
 
 /// Converts `--nice` to a priority. A mete priority point is worth ten minutes of waiting, so 100
 /// nice points make one.
-pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn nice(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let nice: i64 = match text {
         "" => 100,
         text => text
@@ -225,7 +225,7 @@ pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
                 let (Ok(from), Ok(to)) = numbers else {
                     return Err(bad());
                 };
-                let most = u32::try_from(MOST_NODES).unwrap_or(u32::MAX);
+                let most = u32::try_from(MAX_NODES).unwrap_or(u32::MAX);
                 if to < from || to - from > most {
                     return Err(bad());
                 }
@@ -238,7 +238,7 @@ pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
             rest = behind;
         }
         rest = rest.strip_prefix(',').unwrap_or(rest);
-        if names.len() > MOST_NODES {
+        if names.len() > MAX_NODES {
             return Err(bad());
         }
     }

@@ -13,7 +13,7 @@ use crate::cli::support::words;
 
 /// Who produced an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum ExitSource {
     /// The command itself.
     Command,
     /// mete, on the command's behalf.
@@ -22,16 +22,16 @@ pub enum By {
 
 /// An exit code, and where it comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ending {
+pub struct JobExit {
     /// The process exit code.
     pub code: u8,
     /// Who produced it.
-    pub by: By,
+    pub by: ExitSource,
 }
 
 /// How a job or element ended.
 #[derive(Clone, Debug, Default)]
-pub struct End<'a> {
+pub struct Termination<'a> {
     /// The job's or element's state.
     pub state: JobState,
     /// Code of the command, if it gave one.
@@ -46,20 +46,23 @@ pub struct End<'a> {
 
 /// The exit code of an end.
 #[must_use]
-pub fn of(end: &End<'_>) -> Ending {
-    let mete = |code| Ending { code, by: By::Mete };
+pub fn of(end: &Termination<'_>) -> JobExit {
+    let mete = |code| JobExit {
+        code,
+        by: ExitSource::Mete,
+    };
     let small = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     match end.state {
-        JobState::Completed => Ending {
+        JobState::Completed => JobExit {
             code: 0,
-            by: By::Command,
+            by: ExitSource::Command,
         },
         JobState::Failed | JobState::OutOfMemory | JobState::Cancelled | JobState::Evicted => {
             match (end.code, end.signal) {
                 (_, Some(signal)) => mete(exit::SIGNAL_BASE.saturating_add(small(signal.min(127)))),
-                (Some(code), None) if code != 0 && end.state == JobState::Failed => Ending {
+                (Some(code), None) if code != 0 && end.state == JobState::Failed => JobExit {
                     code: small(code),
-                    by: By::Command,
+                    by: ExitSource::Command,
                 },
                 _ if end.reason == "EXEC_FAILED" => mete(not_executed(end.message)),
                 _ if NEVER_RAN.contains(&end.reason) => mete(exit::OURS),
@@ -96,9 +99,9 @@ pub fn not_executed(message: &str) -> u8 {
 
 /// The exit code of one element.
 #[must_use]
-pub fn of_element(element: &Element) -> Ending {
+pub fn of_element(element: &Element) -> JobExit {
     let how = element.exit.as_ref().and_then(|exit| exit.how.as_ref());
-    of(&End {
+    of(&Termination {
         state: element.state(),
         code: match how {
             Some(How::Code(code)) => Some(*code),
@@ -116,8 +119,8 @@ pub fn of_element(element: &Element) -> Ending {
 /// The exit code of a whole job: the highest of its elements. A signal takes precedence over a
 /// code.
 #[must_use]
-pub fn of_row(row: &JobRow) -> Ending {
-    of(&End {
+pub fn of_row(row: &JobRow) -> JobExit {
+    of(&Termination {
         state: row.state(),
         code: (row.exit_code != 0).then_some(row.exit_code),
         signal: (row.exit_signal != 0).then_some(row.exit_signal),
@@ -128,10 +131,10 @@ pub fn of_row(row: &JobRow) -> Ending {
 
 /// The JSON form of a job's end.
 #[must_use]
-pub fn facts(row: &JobRow, ending: Ending) -> Value {
+pub fn facts(row: &JobRow, ending: JobExit) -> Value {
     let by = match ending.by {
-        By::Command => "COMMAND",
-        By::Mete => "METE",
+        ExitSource::Command => "COMMAND",
+        ExitSource::Mete => "METE",
     };
     json!({
         "job": row.job,
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn exit_codes_pass_through_and_ours_are_reserved() {
-        let end = |state, code, signal, reason, message| End {
+        let end = |state, code, signal, reason, message| Termination {
             state,
             code,
             signal,
@@ -165,27 +168,27 @@ mod tests {
             (
                 end(JobState::Completed, Some(0), None, "", ""),
                 0,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(7), None, "EXIT_CODE", ""),
                 7,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(125), None, "EXIT_CODE", ""),
                 125,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(255), None, "EXIT_CODE", ""),
                 255,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, None, Some(11), "SIGNAL", ""),
                 139,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -196,12 +199,12 @@ mod tests {
                     "",
                 ),
                 143,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::OutOfMemory, None, Some(9), "OUT_OF_MEMORY", ""),
                 137,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -212,7 +215,7 @@ mod tests {
                     "execve: No such file or directory (os error 2)",
                 ),
                 127,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -223,7 +226,7 @@ mod tests {
                     "execve: Permission denied (os error 13)",
                 ),
                 126,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -234,7 +237,7 @@ mod tests {
                     "change directory: No such file or directory (os error 2)",
                 ),
                 125,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -245,23 +248,31 @@ mod tests {
                     "cgroup: busy",
                 ),
                 125,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::Timeout, None, Some(15), "TIME_LIMIT", ""),
                 1,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::NodeFail, None, None, "AGENT_GONE", ""),
                 1,
-                By::Mete,
+                ExitSource::Mete,
             ),
-            (end(JobState::Cancelled, None, None, "", ""), 1, By::Mete),
-            (end(JobState::Cancelled, Some(0), None, "", ""), 1, By::Mete),
+            (
+                end(JobState::Cancelled, None, None, "", ""),
+                1,
+                ExitSource::Mete,
+            ),
+            (
+                end(JobState::Cancelled, Some(0), None, "", ""),
+                1,
+                ExitSource::Mete,
+            ),
         ];
         for (end, code, by) in table {
-            assert_eq!(of(&end), Ending { code, by }, "{end:?}");
+            assert_eq!(of(&end), JobExit { code, by }, "{end:?}");
         }
     }
 }

@@ -17,16 +17,16 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::note;
 
 /// How long to keep reconnecting to a framework that was reachable before.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Delay before a broken stream is reopened or a submission is retried.
-pub(super) const PAUSE: Duration = Duration::from_millis(300);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A stream that is being opened.
 type Opening = Pin<Box<dyn Future<Output = Outcome<Streaming<WatchResponse>>> + Send>>;
 
 /// A reconnecting watch of one job.
-pub struct Following<'a> {
+pub struct JobWatch<'a> {
     client: &'a Client,
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
@@ -38,7 +38,7 @@ pub struct Following<'a> {
     begun: bool,
 }
 
-impl std::fmt::Debug for Following<'_> {
+impl std::fmt::Debug for JobWatch<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Following")
             .field("request", &self.request)
@@ -47,7 +47,7 @@ impl std::fmt::Debug for Following<'_> {
     }
 }
 
-impl<'a> Following<'a> {
+impl<'a> JobWatch<'a> {
     /// Watches a job; with `elements` also those that changed.
     #[must_use]
     pub fn new(client: &'a Client, job: &str, elements: bool) -> Self {
@@ -94,15 +94,15 @@ impl<'a> Following<'a> {
                 Ok(None) => self.stream = None,
                 Err(error) => {
                     self.stream = None;
-                    self.bear(error)?;
+                    self.tolerate(error)?;
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Tolerates transient errors for a limited time, if the job is known to exist.
-    fn bear(&mut self, error: CliError) -> Outcome {
+    fn tolerate(&mut self, error: CliError) -> Outcome {
         let passing = error.is_passing() || error.is(Code::TimedOut);
         if !self.begun || !passing {
             return Err(error);
@@ -111,7 +111,7 @@ impl<'a> Following<'a> {
             note(&format!("-- {}; retrying --", error.sentence));
             Instant::now()
         });
-        if since.elapsed() > PATIENCE {
+        if since.elapsed() > RECONNECT_TIMEOUT {
             return Err(error.fact(format!("job {} was not cancelled", self.request.job)));
         }
         Ok(())

@@ -12,7 +12,7 @@ use mete_proto::types::v1::{Layout, Shape};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::image::{Images, MountText, Network, Pull, Step};
+use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
 use super::{job, rules, script};
 use crate::args::rules::{Ends, Files, Places, When};
 use crate::args::values::{self, DeviceCount};
@@ -50,8 +50,8 @@ struct Run {
     entrypoint: Vec<String>,
     mounts: Vec<MountText>,
     network: Network,
-    init: Vec<Step>,
-    beside: Vec<Step>,
+    init: Vec<ExtraContainer>,
+    beside: Vec<ExtraContainer>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -170,7 +170,7 @@ impl Reader<'_> {
             None => Ok(Span::ZERO),
         };
         let (text, name) = self.script(&file.run)?;
-        let images = Images {
+        let images = ContainerSettings {
             image: file.run.image,
             pull: file.run.pull,
             entrypoint: file.run.entrypoint,

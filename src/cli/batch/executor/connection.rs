@@ -22,15 +22,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-const BEAT: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// An idle executor exits after this long without contact with the framework.
-const ALONE: Duration = Duration::from_secs(600);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long an exiting executor waits for its last results to be acknowledged.
-const SETTLE: Duration = Duration::from_secs(30);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An instruction from the framework.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(super) enum Order {
 }
 
 #[derive(Debug, Default)]
-struct Papers {
+struct Outbox {
     work: Option<Assigned>,
     /// The program is not ready.
     loading: bool,
@@ -51,11 +51,11 @@ struct Papers {
     last: u64,
 }
 
-impl Papers {
+impl Outbox {
     /// The messages that a stream has not sent yet, given the last result number and `loading` flag
     /// that it sent. The flag goes first, because the framework answers a result with the next
     /// task.
-    fn news(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
+    fn unsent(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
         let has_changed = std::mem::replace(loading, self.loading) != self.loading;
         let beat = has_changed.then_some(Up::Heartbeat(Heartbeat { loading: *loading }));
         let before = std::mem::replace(sent, self.last);
@@ -68,13 +68,13 @@ impl Papers {
 
 /// Handle to the background task that maintains the stream.
 #[derive(Debug)]
-pub(super) struct Desk {
-    papers: Arc<watch::Sender<()>>,
-    inside: Arc<Mutex<Papers>>,
+pub(super) struct Connection {
+    changed: Arc<watch::Sender<()>>,
+    outbox: Arc<Mutex<Outbox>>,
     _talking: JoinSet<()>,
 }
 
-impl Desk {
+impl Connection {
     /// Starts connecting, and returns the receiver of the framework's orders.
     pub(super) fn open(
         client: &Client,
@@ -82,70 +82,70 @@ impl Desk {
         has_program: bool,
     ) -> (Self, mpsc::Receiver<Order>) {
         let (orders, told) = mpsc::channel(16);
-        let papers = Arc::new(watch::Sender::new(()));
-        let inside = Arc::new(Mutex::new(Papers {
+        let changed = Arc::new(watch::Sender::new(()));
+        let outbox = Arc::new(Mutex::new(Outbox {
             loading: has_program,
-            ..Papers::default()
+            ..Outbox::default()
         }));
-        let talk = Talk {
+        let talk = StreamTask {
             client: client.clone(),
             own,
-            papers: Arc::clone(&papers),
-            inside: Arc::clone(&inside),
+            changed: Arc::clone(&changed),
+            outbox: Arc::clone(&outbox),
             orders,
             heard: Instant::now(),
         };
         let mut talking = JoinSet::new();
-        talking.spawn(talk.go_on());
-        let desk = Self {
-            papers,
-            inside,
+        talking.spawn(talk.run());
+        let connection = Self {
+            changed,
+            outbox,
             _talking: talking,
         };
-        (desk, told)
+        (connection, told)
     }
 
     /// Reports whether the program is still loading.
     pub(super) fn loading(&self, loading: bool) {
-        change(&self.inside, |papers| papers.loading = loading);
-        self.papers.send_replace(());
+        change(&self.outbox, |outbox| outbox.loading = loading);
+        self.changed.send_replace(());
     }
 
     /// Queues a task's result for delivery.
     pub(super) fn result(&self, mut result: TaskResult) {
-        change(&self.inside, |papers| {
-            papers.last += 1;
-            result.number = papers.last;
-            papers.work = None;
-            papers.results.push_back(result);
+        change(&self.outbox, |outbox| {
+            outbox.last += 1;
+            result.number = outbox.last;
+            outbox.work = None;
+            outbox.results.push_back(result);
         });
-        self.papers.send_replace(());
+        self.changed.send_replace(());
     }
 
     /// Waits, with a timeout, until all results are acknowledged.
-    pub(super) async fn settle(&self) {
-        let mut papers = self.papers.subscribe();
-        let taken = papers.wait_for(|()| change(&self.inside, |papers| papers.results.is_empty()));
-        let _late = tokio::time::timeout(SETTLE, taken).await;
+    pub(super) async fn flush(&self) {
+        let mut changed = self.changed.subscribe();
+        let taken = changed.wait_for(|()| change(&self.outbox, |outbox| outbox.results.is_empty()));
+        let _late = tokio::time::timeout(FLUSH_TIMEOUT, taken).await;
     }
 }
 
-fn change<T>(inside: &Mutex<Papers>, change: impl FnOnce(&mut Papers) -> T) -> T {
-    change(&mut inside.lock().unwrap_or_else(PoisonError::into_inner))
+fn change<T>(outbox: &Mutex<Outbox>, change: impl FnOnce(&mut Outbox) -> T) -> T {
+    change(&mut outbox.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-struct Talk {
+struct StreamTask {
     client: Client,
     own: Assigned,
-    papers: Arc<watch::Sender<()>>,
-    inside: Arc<Mutex<Papers>>,
+    changed: Arc<watch::Sender<()>>,
+    outbox: Arc<Mutex<Outbox>>,
     orders: mpsc::Sender<Order>,
     /// The last contact with the framework.
     heard: Instant,
 }
 
-impl Talk {
-    async fn go_on(mut self) {
+impl StreamTask {
+    async fn run(mut self) {
         loop {
             let ended = self.stream().await;
             if ended.is_ok() {
@@ -153,14 +153,14 @@ impl Talk {
             }
             let is_over =
                 |error: &CliError| error.is(Code::NotFound) || error.is(Code::AlreadyTerminal);
-            let is_idle = change(&self.inside, |papers| papers.work.is_none());
-            let is_alone = is_idle && self.heard.elapsed() > ALONE;
+            let is_idle = change(&self.outbox, |outbox| outbox.work.is_none());
+            let is_alone = is_idle && self.heard.elapsed() > ORPHAN_TIMEOUT;
             if is_alone || ended.as_ref().is_err_and(is_over) {
                 // The receiver may be gone already.
                 drop(self.orders.send(Order::Leave).await);
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -169,13 +169,13 @@ impl Talk {
         let channel = self.client.cluster.batch_channel().await?;
         let (up, words) = mpsc::channel(64);
         let say = |what| AttachRequest { what: Some(what) };
-        let mut news = self.papers.subscribe();
-        let ready = change(&self.inside, |papers| Ready {
+        let mut changes = self.changed.subscribe();
+        let ready = change(&self.outbox, |outbox| Ready {
             task: self.own.task.clone(),
             attempt: self.own.attempt,
-            work: papers.work.clone(),
-            results: papers.results.iter().cloned().collect(),
-            loading: papers.loading,
+            work: outbox.work.clone(),
+            results: outbox.results.iter().cloned().collect(),
+            loading: outbox.loading,
             sets_timeout: true,
         });
         let mut sent = ready.results.last().map_or(0, |result| result.number);
@@ -188,11 +188,11 @@ impl Talk {
             .map_err(|status| CliError::from_status(&status))?
             .into_inner();
         self.heard = Instant::now();
-        let mut beat = tokio::time::interval(BEAT);
+        let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
                 word = down.message() => match word {
-                    Ok(Some(word)) => self.hear(word).await,
+                    Ok(Some(word)) => self.receive(word).await,
                     Ok(None) => return Ok(()),
                     Err(status) => {
                         self.heard = Instant::now();
@@ -200,8 +200,8 @@ impl Talk {
                     }
                 },
                 // The sender lives as long as this does.
-                _ = news.changed() => {
-                    let new = change(&self.inside, |papers| papers.news(&mut sent, &mut loading));
+                _ = changes.changed() => {
+                    let new = change(&self.outbox, |outbox| outbox.unsent(&mut sent, &mut loading));
                     for word in new {
                         if up.send(say(word)).await.is_err() {
                             return Ok(());
@@ -217,7 +217,7 @@ impl Talk {
         }
     }
 
-    async fn hear(&mut self, word: AttachResponse) {
+    async fn receive(&mut self, word: AttachResponse) {
         self.heard = Instant::now();
         let order = match word.what {
             Some(Down::Run(task)) => Some(Order::Run(task)),
@@ -226,13 +226,13 @@ impl Talk {
             Some(Down::Leave(_)) => Some(Order::Leave),
             None => None,
         };
-        change(&self.inside, |papers| {
-            papers.results.retain(|result| result.number > word.taken);
+        change(&self.outbox, |outbox| {
+            outbox.results.retain(|result| result.number > word.taken);
             if let Some(Order::Run(task)) = &order {
-                papers.work.clone_from(&task.work);
+                outbox.work.clone_from(&task.work);
             }
         });
-        self.papers.send_replace(());
+        self.changed.send_replace(());
         if let Some(order) = order {
             // The receiver may be gone already.
             drop(self.orders.send(order).await);
