@@ -18,13 +18,13 @@ use crate::settings::flags::Flags;
 #[derive(Clone, Debug, Subcommand)]
 pub enum Batch {
     /// Run the batch framework; stopping it leaves its tasks running
+    #[command(after_help = "Example:\n  mete batch start --role batch")]
     Start(Flags<crate::settings::batch::Batch>),
     /// Submit a job and print its id
     Submit(Submit),
     /// Submit a job, stream its output and exit with its exit code
     Run(Run),
     /// List jobs and their states
-    #[command(after_help = "Example:\n  mete batch list --all --state pending,running")]
     List(List),
     /// List jobs that have ended
     #[command(after_help = "Example:\n  mete batch history --state failed")]
@@ -362,6 +362,7 @@ pub struct Run {
 
 /// `list`.
 #[derive(Clone, Debug, Default, Args)]
+#[command(after_help = "Example:\n  mete batch list --all --state pending,running")]
 pub struct List {
     /// List the jobs of all users
     #[arg(short = 'A', long)]
