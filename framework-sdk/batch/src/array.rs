@@ -1,23 +1,21 @@
-//! Array syntax: `0-99`, `0-99:2`, `1,3,7`, with a throttle `%8` behind it.
+//! Parses Slurm-style array specs: `0-99`, `0-99:2` or `1,3,7`, with an optional `%8` throttle.
 
 use std::fmt;
 
-/// Elements of one array at the most.
 pub const MOST_ELEMENTS: usize = 1_000_000;
 
-/// Largest index.
 pub const LARGEST_INDEX: u32 = 9_999_999;
 
-/// The indices of an array, rising, each once, and how many may run at a time.
+/// A parsed array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Array {
-    /// Rising, each once, at least one.
+    /// Sorted, unique and not empty.
     pub indices: Vec<u32>,
-    /// 0 = no throttle.
+    /// Maximum number of elements that run at a time; 0 for no limit.
     pub throttle: u32,
 }
 
-/// Why a text is no array.
+/// An invalid array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadArray(String);
 
@@ -55,10 +53,10 @@ impl std::str::FromStr for Array {
     }
 }
 
-/// The indices of `0-3,7`, rising, each once.
+/// Expands a list of ranges such as `0-3,7` into sorted, unique indices.
 ///
 /// # Errors
-/// What is wrong, and what is permitted.
+/// The text is malformed or has too many elements.
 pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
     let mut indices = Vec::new();
     for part in text.split(',') {

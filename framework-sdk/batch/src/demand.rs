@@ -1,4 +1,4 @@
-//! What a job wants, as a claim.
+//! Builds the claim with which a job requests resources from the broker.
 
 use mete_proto::batch::v1 as wire;
 use mete_proto::convert::{At, Faults, read_claim, read_shape, whole};
@@ -14,7 +14,7 @@ pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Faults> {
     whole(|faults| read_shape(spec.shape.clone(), At::root("spec").field("shape"), faults))
 }
 
-/// The claim of a job, for `count` tasks in all, in this place among others of its role.
+/// The claim of a job for `count` tasks in total.
 ///
 /// Constraints have a cost (such tasks are never moved), so agents of older releases are excluded
 /// only once one has been seen.
@@ -37,7 +37,7 @@ pub(crate) fn claim(
     Ok(Claim::from(&claim))
 }
 
-/// The same as it travels.
+/// The claim in protobuf form.
 pub(crate) fn written(job: &Job, count: u32) -> types::Claim {
     types::Claim {
         id: job.name.clone(),
@@ -51,8 +51,9 @@ pub(crate) fn written(job: &Job, count: u32) -> types::Claim {
     }
 }
 
-/// Says whether room is kept for a job as soon as it is the first in its role; others wait for
-/// their role's `starve_after`. An array that has begun goes on in the room that it leaves itself.
+/// Whether the job requests a backfill reservation as soon as it is first in its role. Other jobs
+/// wait for the role's `starve_after`. An array that has started needs none, because it reuses the
+/// resources that its own elements free.
 pub(crate) fn reserves(job: &Job) -> bool {
     let is_under_way = if job.spec.gang {
         job.counts().running > 0
@@ -72,10 +73,10 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
         terms.min = u32::try_from(job.least()).unwrap_or(u32::MAX);
         terms.barrier = true;
     }
-    // Between roles their weights decide, whether jobs have time limits or not.
+    // The reservation applies only within the role; between roles, weights decide.
     terms.reserve_in_role = reserves(job);
     terms.reserve_after_ms = terms.reserve_in_role.then_some(0);
-    // Its limit may have been set lower since.
+    // The limit may have been lowered since submission.
     let shortest = Some(job.spec.time_min_ms);
     terms.shortest_ms = shortest.filter(|it| (1..job.spec.time_limit_ms).contains(it));
     terms.constraints.clone_from(&job.spec.constraints);

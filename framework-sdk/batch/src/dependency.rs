@@ -1,27 +1,25 @@
-//! What a job waits for: other jobs, in the words that Slurm has for it.
+//! Parses job dependencies in Slurm's `--dependency` syntax.
 //!
-//! `afterok:train-41,afterany:prep-3/0-4` waits for both, with `?` in place of the comma for
-//! either.
-//! A job is named by its id or number, elements of it by `/7` or `/0-4`.
+//! `afterok:train-41,afterany:prep-3/0-4` waits for both jobs; with `?` instead of the comma, for
+//! either. A job is named by its id or number, and its elements by `/7` or `/0-4`.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Conditions of one job at the most.
 const MOST: usize = 1_000;
 
-/// How another job has to be.
+/// The state that the other job must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum After {
-    /// Begun, or over without having run.
+    /// It has started, or ended without running.
     Begun,
-    /// Over.
+    /// It has ended.
     Any,
-    /// Over, and all of it has succeeded.
+    /// It has ended and all its elements succeeded.
     Ok,
-    /// Over, and some of it has not succeeded.
+    /// It has ended and some element did not succeed.
     NotOk,
-    /// Each element waits for the success of that with the same index.
+    /// Each element waits for the success of the element with the same index.
     Corresponding,
 }
 
@@ -43,18 +41,18 @@ impl After {
 /// One condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Another job.
+    /// A condition on another job.
     Job {
-        /// How it has to be.
+        /// The state that it must reach.
         after: After,
-        /// Its id, or as it was written.
+        /// Its id; until the dependency is resolved, the name as the user wrote it.
         job: String,
-        /// The first and the last index of the elements that count; `None` = all of it.
+        /// The inclusive index range of the elements that count; `None` for the whole job.
         elements: Option<(u32, u32)>,
-        /// Minutes that have to pass since; with [`After::Begun`] only.
+        /// Delay after its start; only with [`After::Begun`].
         minutes: u32,
     },
-    /// No earlier job of the same name and user is left.
+    /// All earlier jobs with the same name and user have ended.
     Alone,
 }
 
@@ -63,11 +61,11 @@ pub enum Condition {
 pub struct Dependency {
     /// In the order in which they were written.
     pub conditions: Vec<Condition>,
-    /// One of them is enough.
+    /// Any one condition suffices; otherwise all must hold.
     pub any: bool,
 }
 
-/// Why a text is no dependency.
+/// An invalid dependency spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadDependency(pub(crate) String);
 
@@ -154,7 +152,7 @@ impl FromStr for Dependency {
     }
 }
 
-/// `afterok:1:2` are two conditions.
+/// Parses one part. `afterok:1:2` yields two conditions.
 fn read_part(part: &str, conditions: &mut Vec<Condition>) -> Result<(), BadDependency> {
     if part == "singleton" {
         conditions.push(Condition::Alone);

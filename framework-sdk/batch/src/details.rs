@@ -1,8 +1,8 @@
-//! What is kept of elements that have ended, beside their four bytes: node, times, reason, message.
+//! Bounded history of ended elements: node, times, reason and message.
 //!
-//! Of each job the last failed elements and the last others, in pages by the order in which they
-//! ended, so that an end rewrites one page and the oldest page goes as a whole. What goes, goes
-//! from memory and from the store: memory is bounded as the store is.
+//! Each job keeps two FIFO lists of pages, one for failed elements and one for the others, so that
+//! successes cannot displace failures. An end rewrites one page, and the oldest page is dropped as
+//! a whole, from both memory and the store.
 
 use std::collections::VecDeque;
 
@@ -11,16 +11,16 @@ use crate::element::{Present, State};
 /// Elements in one page.
 pub const PAGE: usize = 64;
 
-/// Failed elements of one job whose details are kept at the least; a page more may be.
+/// Elements per job and kind whose details are kept. Up to one more page may be.
 pub const MOST_OF_A_KIND: usize = 16_384;
 
-/// Bytes of all details of all jobs, as [`cost`] counts them.
+/// Budget for the details of all jobs, as counted by [`cost`].
 pub const MOST_BYTES: usize = 16 << 20;
 
-/// Bytes of a message; what is beyond is cut.
+/// Longer messages are truncated.
 pub const MOST_MESSAGE_BYTES: usize = 512;
 
-/// Which elements a page is of: those that failed must not be pushed out by those that did not.
+/// The list that a page belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Completed, or cancelled.
@@ -30,7 +30,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind of an element that ended so.
+    /// The list for an element that ended in `state`.
     #[must_use]
     pub fn of(state: State) -> Self {
         match state {
@@ -49,12 +49,12 @@ impl Kind {
     }
 }
 
-/// The name of a page within its job.
+/// Identifies a page within its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageId {
-    /// Of which elements.
+    /// Its list.
     pub kind: Kind,
-    /// Rises with the order of ends; never used twice.
+    /// Increases with each new page and is never reused.
     pub number: u32,
 }
 
@@ -75,16 +75,16 @@ pub struct Details {
     bytes: usize,
 }
 
-/// A page that is kept no longer.
+/// A page that was evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dropped {
-    /// Its name.
+    /// Its id.
     pub page: PageId,
     /// Positions of the elements that were in it.
     pub positions: Vec<u32>,
 }
 
-/// What the details of an element count for.
+/// The bytes that an element's details count against the budget.
 #[must_use]
 pub fn cost(present: &Present) -> usize {
     const FIXED: usize = 64;
@@ -122,13 +122,13 @@ impl Details {
         }
     }
 
-    /// What all of them count for.
+    /// The total [`cost`] of all pages.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Nothing is kept.
+    /// Whether there is no page.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.failed.is_empty() && self.other.is_empty()
@@ -154,7 +154,7 @@ impl Details {
             .map(|page| page.positions.as_slice())
     }
 
-    /// Takes in an element that has just ended; gives its page, which is to be written.
+    /// Appends an element that has just ended, and returns the page that must be written.
     pub fn push(&mut self, kind: Kind, position: u32, cost: usize) -> PageId {
         let next = self.next;
         let pages = self.pages_mut(kind);
@@ -176,14 +176,13 @@ impl Details {
         PageId { kind, number }
     }
 
-    /// The oldest page of a kind, if there are more than are kept of one job.
+    /// Drops the oldest page of a kind if the job exceeds its limit.
     pub fn trim(&mut self, kind: Kind) -> Option<Dropped> {
         let most = MOST_OF_A_KIND.div_ceil(PAGE).saturating_add(1);
         (self.pages(kind).len() > most).then(|| self.drop_first(kind))?
     }
 
-    /// The page that is missed least: the oldest of those that did not fail, then of those that
-    /// did.
+    /// Drops the oldest page of successes, or if there is none, of failures.
     pub fn drop_oldest(&mut self) -> Option<Dropped> {
         self.drop_first(Kind::Other)
             .or_else(|| self.drop_first(Kind::Failed))
@@ -201,7 +200,7 @@ impl Details {
         })
     }
 
-    /// Takes a page in that was stored; pages of a kind come newest first.
+    /// Adds a page read from the store. Pages of one kind must arrive newest first.
     pub fn restore(&mut self, id: PageId, positions: Vec<u32>, bytes: usize) {
         self.next = self.next.max(id.number.saturating_add(1));
         self.bytes = self.bytes.saturating_add(bytes);

@@ -1,34 +1,34 @@
-//! One element of a job: its state in four bytes, and what is only in memory.
+//! One element of a job: its state, which is stored in four bytes, and its latest attempt.
 
 use std::collections::BTreeSet;
 
 use mete_sdk::Exit;
 use mete_sdk::model::{Timestamp, Usage};
 
-/// Where an element is. Only final states end it.
+/// The state of an element. The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// Not launched, or to be launched again.
+    /// Waiting for its first or next launch.
     Pending,
-    /// Launched and not over.
+    /// Launched and not ended.
     Running,
-    /// To be ended, by the user's word; it may still run.
+    /// A kill was requested; it may still be running.
     Cancelling,
     /// Exit code 0.
     Completed,
-    /// Another code, a signal, or it could not be started.
+    /// Non-zero exit code, killed by a signal, or could not be started.
     Failed,
-    /// Passed its time limit.
+    /// Exceeded its time limit.
     Timeout,
-    /// By the user's or an operator's word.
+    /// Cancelled by a user or operator.
     Cancelled,
     /// Its node was lost too often.
     NodeFail,
-    /// Passed its memory limit.
+    /// Exceeded its memory limit.
     OutOfMemory,
-    /// Its job's deadline came first.
+    /// Could not finish before the job's deadline.
     Deadline,
-    /// Its resources were taken back, and it is not to run again.
+    /// Preempted and not requeued.
     Evicted,
 }
 
@@ -47,7 +47,7 @@ impl State {
         Self::Evicted,
     ];
 
-    /// Nothing comes after it.
+    /// Whether the element has ended.
     #[must_use]
     pub fn is_final(self) -> bool {
         self >= Self::Completed
@@ -69,21 +69,22 @@ pub const STORED_BYTES: usize = 4;
 /// One element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Element {
-    /// Where it is.
+    /// Its state.
     pub state: State,
-    /// Attempts that are over; the present one, if any, is the next number.
+    /// The number of attempts that have ended.
     pub attempts: u8,
-    /// Of these, how many ended for reasons that are not the command's own.
+    /// How many of those do not count against the user's retries.
     pub requeues: u8,
     /// How the last attempt ended.
     pub exit: Option<Exit>,
-    /// Of an ended element it is kept within the bounds of [`crate::details`].
+    /// The current or last attempt. After the element ends, it is kept within the bounds of
+    /// [`crate::details`].
     pub present: Option<Box<Present>>,
-    /// Attempts in a row that could not be set up, in this process's life.
+    /// Consecutive setup failures since the framework started.
     pub unprepared: Option<Box<Unprepared>>,
 }
 
-/// Attempts in a row that could not be set up; not stored.
+/// Consecutive attempts that failed with `PREPARE_FAILED`. Not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unprepared {
     /// How many.
@@ -92,7 +93,7 @@ pub struct Unprepared {
     pub nodes: BTreeSet<String>,
 }
 
-/// What is known of an element's present or last attempt; stored once the element has ended.
+/// An element's current or last attempt. It is stored once the element has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Present {
     /// The attempt, from 1.
@@ -101,25 +102,25 @@ pub struct Present {
     pub node: String,
     /// Its agent.
     pub agent: String,
-    /// Its node API.
+    /// The address of the agent's node API.
     pub node_address: String,
     /// When the command began.
     pub started: Timestamp,
     /// When it ended.
     pub ended: Timestamp,
-    /// Stable reason of the end.
+    /// The reason code of its end.
     pub reason: String,
-    /// For people.
+    /// A description of its end.
     pub message: String,
     /// What it used.
     pub usage: Option<Usage>,
-    /// The command runs: `Running` was heard.
+    /// A `Running` status was received.
     pub running: bool,
     /// Its time limit in milliseconds, where that may differ from the job's; else 0.
     pub limit_ms: u64,
 }
 
-/// An element to which nothing has happened.
+/// An element that has never been launched.
 static UNTOUCHED: Element = Element {
     state: State::Pending,
     attempts: 0,
@@ -135,7 +136,7 @@ impl Default for Element {
     }
 }
 
-/// The elements of a job. Those behind the last one that was changed take no memory.
+/// The elements of a job, allocated lazily: those after the last modified one take no memory.
 #[derive(Clone, Debug)]
 pub struct Elements {
     touched: Vec<Element>,
@@ -154,7 +155,7 @@ impl Elements {
         self.len
     }
 
-    /// The first ones; all others wait for their first attempt.
+    /// The allocated prefix; all later elements wait for their first attempt.
     pub(crate) fn touched(&self) -> &[Element] {
         &self.touched
     }
@@ -186,7 +187,7 @@ impl Element {
         u32::from(self.attempts).saturating_add(1)
     }
 
-    /// What is kept of it: state, attempts, requeues and signal flag, exit.
+    /// The stored form: state, attempts, requeues with the kind of exit, and exit code or signal.
     ///
     /// `Running` is not stored: what runs is in the broker's own snapshot.
     #[must_use]
@@ -209,7 +210,7 @@ impl Element {
         ]
     }
 
-    /// What was kept.
+    /// Decodes the stored form.
     #[must_use]
     pub fn from_bytes(bytes: [u8; STORED_BYTES]) -> Option<Self> {
         let [state, attempts, requeues, exit] = bytes;

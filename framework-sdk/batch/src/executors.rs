@@ -1,4 +1,5 @@
-//! `mete.batch.v1.ExecutorService`: the streams of executors, turned into words for the loop.
+//! The gRPC `ExecutorService`: accepts the streams of session executors and forwards their messages
+//! to the event loop.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,16 +18,16 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::queue::Refused;
 use crate::service::{self, Api, Command, Shared};
 
-/// Who is silent for so long is taken for lost.
+/// A stream that is silent for this long is closed.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Words that wait for an executor. It has one task at a time; who reads nothing is cut off.
+/// Outgoing messages buffered per executor. One that stops reading is disconnected.
 const MOST_WORDS: usize = 64;
 
-/// What an executor says, or what is seen of its stream.
+/// A message from an executor, or the end of its stream.
 #[derive(Debug)]
 pub(crate) enum Said {
-    /// It is there, or there again.
+    /// It has connected or reconnected.
     Here {
         ready: wire::Ready,
         line: mpsc::Sender<wire::AttachResponse>,
@@ -34,13 +35,13 @@ pub(crate) enum Said {
     },
     /// A task has ended.
     Result(Box<wire::TaskResult>),
-    /// Its program has begun to load, or is through with that.
+    /// Its program has started or finished loading.
     Loading(bool),
-    /// The stream is over.
+    /// The stream has ended.
     Gone,
 }
 
-/// The run of a task.
+/// Parses a run id received from an executor.
 pub(crate) fn run_of(task: &str, attempt: u32) -> Option<RunId> {
     Some(RunId::new(TaskId::new(task).ok()?, attempt))
 }
@@ -50,7 +51,8 @@ pub(crate) fn run_of(task: &str, attempt: u32) -> Option<RunId> {
 pub(crate) struct Executors {
     api: Api,
     shared: Arc<Shared>,
-    /// Each stream has a number, so that the end of an old one is not taken for that of the next.
+    /// Numbers the streams, so that the end of an old one is not mistaken for that of its
+    /// successor.
     streams: AtomicU64,
 }
 
@@ -106,7 +108,7 @@ impl ExecutorService for Executors {
                     return;
                 }
             }
-            // Nobody is left to hear it when the loop has ended.
+            // This fails only if the loop has ended.
             drop(
                 commands
                     .send(Command::Executor(run, stream, Said::Gone))

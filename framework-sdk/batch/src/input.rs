@@ -1,14 +1,14 @@
-//! The input of a session's tasks: a line for each, kept as it came.
+//! The input of a session job: one line per task, kept verbatim.
 
 use std::ops::Range;
 
-/// Bytes of all lines of a job.
+/// Maximum size of a job's input.
 pub const MOST_BYTES: usize = 16 << 20;
 
-/// Bytes of one line.
+/// Maximum size of one line.
 pub const LONGEST: usize = 4 << 10;
 
-/// Bytes of one record of it.
+/// Size of one store record.
 const PIECE: usize = 200 << 10;
 
 /// A line for each task.
@@ -20,10 +20,10 @@ pub struct Input {
 }
 
 impl Input {
-    /// Takes lines apart; empty ones mean nothing.
+    /// Splits the input into lines and skips empty ones.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The input is not UTF-8, or it or one of its lines is too long.
     pub fn read(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > MOST_BYTES {
             let detail = format!("{} bytes, at most {MOST_BYTES}", bytes.len());
@@ -44,7 +44,7 @@ impl Input {
             input.text.push('\n');
             input.ends.push(input.text.len());
         }
-        // As it is stored, and read again: each line has an end.
+        // The stored form, in which every line has a newline, must pass this check when it is read.
         if input.text.len() > MOST_BYTES {
             return Err(format!(
                 "more than {MOST_BYTES} bytes with the ends of all lines"
@@ -59,13 +59,13 @@ impl Input {
         self.ends.len()
     }
 
-    /// There is none.
+    /// Whether there is no line.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// One of them, from 0.
+    /// The line at a zero-based position.
     #[must_use]
     pub fn line(&self, at: usize) -> Option<&str> {
         let from = match at.checked_sub(1) {
@@ -75,13 +75,13 @@ impl Input {
         self.text.get(from..*self.ends.get(at)?).map(str::trim_end)
     }
 
-    /// How many records it takes.
+    /// How many store records the input takes.
     #[must_use]
     pub fn pieces(&self) -> usize {
         self.text.len().div_ceil(PIECE)
     }
 
-    /// What stands in one of them.
+    /// The content of one store record.
     #[must_use]
     pub fn piece(&self, piece: usize) -> &[u8] {
         let from = piece.saturating_mul(PIECE);

@@ -1,4 +1,4 @@
-//! One job: its spec, its elements, and what they add up to.
+//! A job: its spec, its elements, and the state and counts derived from them.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub struct Job {
     pub started: Option<Timestamp>,
     /// When its last element ended.
     pub ended: Option<Timestamp>,
-    /// The index of each element, rising.
+    /// The array index of each element, ascending. An element's *position* is its offset here.
     pub indices: Vec<u32>,
     /// In the order of the indices.
     pub elements: Elements,
@@ -40,33 +40,33 @@ pub struct Job {
     pub details: Details,
     /// What it waits for.
     pub depends: Dependency,
-    /// Why nothing more of it may be launched.
+    /// Why no element may be launched at present.
     pub blocked: Option<Blocked>,
-    /// The last attempts after which there was another one.
+    /// The most recent attempts that were followed by another.
     pub past: Vec<wire::PastAttempt>,
     /// The last attempts that were warned of their eviction.
     pub warned: Vec<wire::Warned>,
     /// The positions of running elements that run again however their attempt ends.
     pub requeued: BTreeSet<usize>,
-    /// Of tasks of a session: what each is given.
+    /// For a session job, the input of each task.
     pub input: Input,
-    /// The same: bytes of each record of what they answered.
+    /// For a session job, the size of each stored record of answers.
     pub answers: Vec<u32>,
-    /// Bytes of all that they answered, also what is not stored yet.
+    /// The total size of its answers, including those not stored yet.
     pub answered: usize,
     counts: Counts,
 }
 
-/// Why nothing more of a job may be launched.
+/// Why a job may not launch elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocked {
     /// `HELD`, `BEGIN_TIME` or `DEPENDENCY`.
     pub code: Code,
-    /// For people.
+    /// A description for users.
     pub detail: String,
 }
 
-/// Why a spec is none.
+/// An invalid job spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadSpec {
     /// The field at fault.
@@ -75,16 +75,16 @@ pub struct BadSpec {
     pub fault: String,
 }
 
-/// How many elements are where.
+/// The number of elements in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Waiting for a launch.
     pub pending: u32,
-    /// Launched and not over, those being cancelled included.
+    /// Launched and not ended, including those being cancelled.
     pub running: u32,
     /// Completed.
     pub completed: u32,
-    /// Over otherwise, cancelled ones left out.
+    /// Ended in any other way than completion or cancellation.
     pub failed: u32,
     /// Cancelled.
     pub cancelled: u32,
@@ -108,10 +108,10 @@ impl Counts {
 }
 
 impl Job {
-    /// A job as it was just submitted.
+    /// Creates a job whose elements are all pending.
     ///
     /// # Errors
-    /// Its array or its dependency is none.
+    /// The array or dependency spec is invalid.
     pub fn new(
         number: u64,
         spec: wire::JobSpec,
@@ -169,7 +169,7 @@ impl Job {
         Ok(job)
     }
 
-    /// Counts the elements anew, after they were read from the store.
+    /// Recomputes the counts after the elements were read from the store.
     pub fn recount(&mut self) {
         self.counts = Counts::default();
         let untouched = self
@@ -192,13 +192,13 @@ impl Job {
         }
     }
 
-    /// It has indices that mean something.
+    /// Whether the job was submitted with an array spec.
     #[must_use]
     pub fn is_array(&self) -> bool {
         !self.spec.array.is_empty()
     }
 
-    /// Elements that run together at the least; 1 where they do not mind one another.
+    /// The minimum number of elements that must run together; 1 unless the job is a gang.
     #[must_use]
     pub fn least(&self) -> usize {
         let all = self.elements.len();
@@ -209,19 +209,19 @@ impl Job {
         }
     }
 
-    /// A gang that goes on with fewer elements than it has.
+    /// Whether the job is a gang that may run with fewer than all its elements.
     #[must_use]
     pub fn is_elastic(&self) -> bool {
         self.spec.gang && self.least() < self.elements.len()
     }
 
-    /// How many elements are where.
+    /// The number of elements in each state.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Nothing of it will run any more.
+    /// Whether all elements have ended.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.counts.pending == 0 && self.counts.running == 0
@@ -239,7 +239,7 @@ impl Job {
         *slot = slot.saturating_add(1);
     }
 
-    /// The task of an element.
+    /// The task id of an element.
     #[must_use]
     pub fn task(&self, at: usize) -> String {
         match self.indices.get(at) {
@@ -254,7 +254,7 @@ impl Job {
         self.indices.binary_search(&index).ok()
     }
 
-    /// How many elements may be launched now, the throttle heeded.
+    /// How many elements the throttle allows to be launched.
     #[must_use]
     pub fn wanted(&self) -> u32 {
         if self.throttle == 0 {
@@ -265,8 +265,8 @@ impl Job {
             .min(self.throttle.saturating_sub(self.counts.running))
     }
 
-    /// When the job was over, whose last element that is heard of ended at `last`: when its
-    /// elements ended, which may be long before anybody could be told.
+    /// The job's end time: the latest end of any element, or `last` if that is later. It may be
+    /// long before the framework learned of it.
     #[must_use]
     pub fn over_since(&self, last: Timestamp) -> Timestamp {
         let ended = self.elements.iter().filter_map(|it| it.present.as_ref());
@@ -274,7 +274,7 @@ impl Job {
         latest.max(self.started).unwrap_or(last)
     }
 
-    /// What the elements add up to.
+    /// The job's state, derived from its elements.
     #[must_use]
     pub fn state(&self) -> wire::JobState {
         let counts = self.counts;
@@ -288,7 +288,7 @@ impl Job {
         if let Some(launcher) = self.elements.get(0).filter(|_| self.spec.launcher) {
             return wire_state(launcher.state);
         }
-        // Where one of a gang fails, the others are cancelled: it has failed.
+        // A gang whose other members were cancelled because one failed counts as failed.
         let has_failed = self.spec.gang && counts.failed > 0;
         if counts.cancelled > 0 && !has_failed && !self.did_without_some() {
             return wire::JobState::Cancelled;
@@ -311,7 +311,8 @@ impl Job {
         }
     }
 
-    /// Executors, or members of an elastic gang, that were not there at the end were not needed.
+    /// Whether the cancelled elements are only executors or elastic gang members that were not
+    /// needed.
     fn did_without_some(&self) -> bool {
         let cancelled = |element: &&Element| element.state == State::Cancelled;
         let mut cancelled = self.elements.iter().filter(cancelled);
@@ -331,9 +332,9 @@ impl Job {
             .touched()
             .iter()
             .filter(|element| element.state.is_final())
-            // Those of a gang that were ended because of another say nothing.
+            // Gang members that were killed because of another do not count.
             .filter(|element| !self.spec.gang || element.state != State::Cancelled)
-            // A code that the user calls a success is none that anybody has to look at.
+            // Nor do exit codes that the user declared a success.
             .filter(|element| element.state != State::Completed)
         {
             match element.exit {
@@ -345,7 +346,7 @@ impl Job {
         worst
     }
 
-    /// The job as a row.
+    /// The job's summary.
     #[must_use]
     pub fn row(&self) -> wire::JobRow {
         let (exit_code, exit_signal) = self.exits();
@@ -400,7 +401,7 @@ impl Job {
         }
     }
 
-    /// What runs, in words: of containers the image and what it is given.
+    /// The command to display, preceded by the image for a container.
     fn shown_command(&self) -> Vec<String> {
         let group = self.spec.containers.as_ref();
         let task = group.and_then(|group| group.containers.first());
@@ -408,15 +409,14 @@ impl Job {
         image.into_iter().chain(self.spec.command.clone()).collect()
     }
 
-    /// Says whether an element is shown among its job's. A session has one for each executor that
-    /// it may ever start.
+    /// Whether an element is shown to users. A session hides the executors that it never started.
     pub(crate) fn lists(&self, at: usize) -> bool {
         let was_launched =
             |it: &Element| it.attempts > 0 || it.present.as_ref().is_some_and(|it| it.attempt > 0);
         self.spec.session.is_none() || self.elements.get(at).is_some_and(was_launched)
     }
 
-    /// One element as a message.
+    /// One element in protobuf form.
     #[must_use]
     pub fn element(&self, at: usize, framework: &str) -> Option<wire::Element> {
         let element = self.elements.get(at)?;
@@ -437,7 +437,7 @@ impl Job {
             node: present.node,
             agent_id: present.agent,
             node_address: present.node_address,
-            // While it runs, that is of the attempt before.
+            // While the element runs, `exit` belongs to the previous attempt.
             exit: element
                 .exit
                 .filter(|_| state != wire::JobState::Running)
@@ -459,7 +459,7 @@ impl Job {
     }
 }
 
-/// A state as users know it.
+/// The user-visible form of a state.
 pub(crate) fn wire_state(state: State) -> wire::JobState {
     match state {
         State::Pending => wire::JobState::Pending,

@@ -1,14 +1,14 @@
-//! A launcher among elements that wait: how it finds the others, and how programs such as mpirun
-//! start their daemons there.
+//! MPI support for `--launcher` jobs: the host files, remote shell and variables with which mpirun
+//! on rank 0 starts its daemons in the other elements.
 //!
-//! Each element is a host of its own for them, also where several share a node: only so does each
-//! rank run in its element's groups and within its limits.
+//! Each element appears as a separate host even if several share a node, so that every rank runs in
+//! its own element's cgroup.
 
 use mete_proto::exec::{Exec, TaskFile};
 
 use crate::job::Job;
 
-/// The command of every rank but the first: it holds the place for what the launcher starts there.
+/// The placeholder command of every rank but the first.
 pub(crate) const IDLE: [&str; 2] = ["sleep", "2147483647"];
 
 /// Makes Open MPI, PRRTE and MPICH use the remote shell, whatever Slurm's variables suggest.

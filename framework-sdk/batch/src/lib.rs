@@ -1,9 +1,10 @@
-//! The batch framework: jobs and arrays, on the public SDK only.
+//! The batch framework: a Slurm-like scheduler for jobs, arrays, gangs and sessions, built on the
+//! public SDK.
 //!
-//! [`queue`] is pure and holds every rule; this shell talks. Its queue lives in the broker's store
-//! for frameworks, so it keeps no disk and may be killed at any moment: started again anywhere, it
-//! reads the store, compares with the snapshot of its runs, and goes on. It holds no offers beyond
-//! the moment it takes to fill them.
+//! [`queue`] is a pure state machine that holds all the rules, and an event loop does its I/O. The
+//! queue is persisted in the broker's framework store, so the process needs no disk and may be
+//! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
+//! of its runs. It answers offers immediately and never holds them.
 
 pub mod array;
 pub mod dependency;
@@ -48,19 +49,19 @@ use crate::executors::Executors;
 use crate::service::{Api, Shared};
 use crate::shell::Shell;
 
-/// What the framework needs to know.
+/// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How it presents itself; its service address is set from the listener when empty.
+    /// The SDK session's settings. An empty service address is filled in from the listener.
     pub session: SessionConfig,
-    /// The clock of pauses and of what users are told.
+    /// The clock for backoff, deadlines and reported times.
     pub clock: fn() -> Timestamp,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: queue::LostNodes,
 }
 
 impl Config {
-    /// The usual settings: name `batch`, these masters and roles, the machine's clock.
+    /// The defaults: the name `batch` and the system clock.
     #[must_use]
     pub fn new(masters: Vec<String>, roles: Vec<String>) -> Self {
         let first = roles.first().cloned().unwrap_or_else(|| "batch".to_owned());
@@ -86,7 +87,7 @@ fn wall_clock() -> Timestamp {
 /// Runs the framework until `shutdown`; its tasks are left alone.
 ///
 /// # Errors
-/// Why the session is over, or why the store cannot be read.
+/// The session ended, or the store cannot be read.
 pub async fn run(
     config: Config,
     listener: TcpListener,
@@ -125,11 +126,11 @@ async fn run_until(
     }
 }
 
-/// The session of a framework that runs as long as the future beside it is awaited; users come from
-/// `incoming`. Must be called within a tokio runtime.
+/// Opens the session and returns it with the future that runs the framework, serving the
+/// connections from `incoming`. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// [`Error::Invalid`] as [`Session::open`]; the future gives why the session is over, or why the
+/// [`Error::Invalid`], as for [`Session::open`]. The future fails when the session ends or the
 /// store cannot be read.
 pub fn open<I, C, E>(
     config: Config,
@@ -167,7 +168,7 @@ where
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
         };
-        // A framework that has ended by itself leaves no stream behind on which nobody listens.
+        // Close the stream to the master, because nothing reads it any more.
         session.sever();
         ended
     };

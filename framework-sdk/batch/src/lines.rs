@@ -1,7 +1,7 @@
-//! What the tasks of a session get and what they answer, as records of the store.
+//! Store records for the input and the answers of a session's tasks.
 //!
-//! The keys of both sort before those of jobs. Writes that wait go out in the order of their keys:
-//! no job is stored without its input, and no task as done without its answer.
+//! Both kinds of key sort before job keys, and pending writes go out in key order. A job is
+//! therefore never stored without its input, nor a task as completed without its answer.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,18 @@ use prost::Message;
 use crate::input::Input;
 use crate::job::Job;
 
-/// Bytes of one record, beside a last answer.
+/// A record of answers is closed once it reaches this size.
 const PIECE: usize = 100 << 10;
 
-/// What the keys of all input begin with.
+/// Key prefix of input records.
 pub(crate) const INPUT: &str = "input/";
 
-/// What the keys of all answers begin with.
+/// Key prefix of answer records.
 pub(crate) const ANSWERS: &str = "answer/";
 
 type Record = (Vec<u8>, Vec<u8>);
 
-/// What the keys of one job's input, and of its answers, begin with.
+/// The key prefixes of one job's input and answers.
 pub(crate) fn prefixes(number: u64) -> [Vec<u8>; 2] {
     [INPUT, ANSWERS].map(|all| format!("{all}{number:016x}/").into_bytes())
 }
@@ -31,12 +31,12 @@ fn input_key(number: u64, piece: usize) -> Vec<u8> {
     format!("{INPUT}{number:016x}/{piece:04x}").into_bytes()
 }
 
-/// It tells its record's size, so that a queue that is read again need not read it.
+/// The key includes the record's size, so that recovery need not read the value.
 fn answers_key(number: u64, count: usize, bytes: u32) -> Vec<u8> {
     format!("{ANSWERS}{number:016x}/{count:08x}-{bytes:06x}").into_bytes()
 }
 
-/// Number of the job, and what comes behind.
+/// Splits a key into the job number and the rest.
 fn apart<'a>(key: &'a [u8], prefix: &str) -> Option<(u64, &'a str)> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     let (number, rest) = text.split_once('/')?;
@@ -52,7 +52,7 @@ pub(crate) fn input(job: &Job) -> impl Iterator<Item = Record> {
     })
 }
 
-/// Answers that are new, behind those that the job has; it counts them.
+/// Packs new answers into records and appends their sizes to the job.
 pub(crate) fn answers(job: &mut Job, new: Vec<wire::Answer>) -> Vec<Record> {
     let mut records = Vec::new();
     let mut record = wire::AnswersRecord::default();
@@ -71,7 +71,7 @@ pub(crate) fn answers(job: &mut Job, new: Vec<wire::Answer>) -> Vec<Record> {
     records
 }
 
-/// Keys of a job's answers from one record on, as many as fit into so many bytes, at least one.
+/// The keys of a job's answer records from `from` on, up to `most` bytes but at least one.
 pub(crate) fn answers_from(job: &Job, from: usize, most: u32) -> Vec<Vec<u8>> {
     let mut bytes: u32 = 0;
     let sizes = job.answers.iter().enumerate().skip(from);
@@ -91,11 +91,10 @@ pub(crate) fn keys(job: &Job) -> Vec<Vec<u8>> {
     input.chain(answers_from(job, 0, u32::MAX)).collect()
 }
 
-/// Gives jobs their input and the count of their answers. Gives the keys that belong to none: they
-/// are to be deleted.
+/// Restores the jobs' input and answer sizes. Returns orphaned keys, which the caller deletes.
 ///
 /// # Errors
-/// The input of a job is not whole.
+/// A job's input is incomplete.
 pub(crate) fn read(
     jobs: &mut [Job],
     input: Vec<Record>,

@@ -1,5 +1,5 @@
-//! How the elements of a job are launched: one spec for all of them, and what differs from one to
-//! the next.
+//! Builds the launches of a job's elements: one shared task spec, plus each element's labels,
+//! output paths and Slurm variables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const NODE_VARIABLES: [&str; 7] = [
     "SLURM_NODEID",
 ];
 
-/// What is the same for all elements of a job.
+/// The part of a launch that all elements of a job share.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) spec: Arc<TaskSpec>,
@@ -39,13 +39,13 @@ pub(crate) struct Plan {
     files: OutputFiles,
     /// The first and last index, the step between them, and how many there are.
     array: (u32, u32, u32, usize),
-    /// Variables also have the names that Slurm gives them.
+    /// Whether to set Slurm's variables.
     slurm: bool,
-    /// It is to be known later when an element was launched.
+    /// Whether to label runs with their launch time, which warning signals need after a restart.
     dated: bool,
 }
 
-/// The time limit that goes with a slot, in milliseconds.
+/// The time limit of a backfill slot, in milliseconds.
 pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
     u64::try_from(slot.longest?.as_millis()).ok()
 }
@@ -83,7 +83,7 @@ impl Plan {
         }
     }
 
-    /// The launch of one element, at a node.
+    /// The launch of one element on a node.
     pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> Launch {
         let spec = self.idle.as_ref().filter(|_| start.rank > 0);
         let spec = Arc::clone(spec.unwrap_or(&self.spec));
@@ -118,7 +118,7 @@ impl Plan {
         launch
     }
 
-    /// The same in a slot, which may be there for less than the job's time limit.
+    /// The launch of one element in a slot, which may shorten its time limit.
     pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> Launch {
         let mut launch = self.launch(start, &slot.node, now);
         if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
@@ -131,8 +131,8 @@ impl Plan {
         launch
     }
 
-    /// What Slurm tells a job of itself. An element has an id of its own there, `41_7`, which all
-    /// of our commands understand too. These override what the job inherited from its submitter.
+    /// Slurm's variables for one element. They override those inherited from the submitter. An
+    /// array element's id has the form `41_7`, which mete's commands also accept.
     fn slurm_variables(&self, start: &Start, node: &str) -> BTreeMap<String, String> {
         let number = self.number.to_string();
         let mut all = vec![

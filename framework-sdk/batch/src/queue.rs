@@ -1,8 +1,9 @@
-//! All jobs. Pure: changes go in, what is to be stored, wanted, launched and killed comes out.
+//! The job queue: a pure state machine. It consumes commands, statuses and the time, and produces
+//! store writes, demand, launches and kills.
 //!
-//! The shell does the talking. Its order is the promise: what [`Queue::take_writes`] gives is in
-//! the store before a submit is answered or a status is acknowledged. A crash between the two
-//! delivers the status again, and applying it again changes nothing.
+//! The caller must store what [`Queue::take_writes`] returns before it answers a submit or
+//! acknowledges a status. After a crash between the two, the status is delivered again, and
+//! applying it twice changes nothing.
 
 mod alter;
 mod conditions;
@@ -45,17 +46,17 @@ pub use unreachable::LostNodes;
 pub use warnings::Signal;
 pub(crate) use warnings::{LAUNCHED, LIMIT};
 
-/// Jobs in the queue at the most, ended ones included.
+/// Maximum number of jobs, including ended ones.
 pub const MOST_JOBS: usize = 10_000;
 
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
 const MOST_NAME_BYTES: usize = 64;
 const MAX_FULL_NAME_BYTES: usize = 1024;
-/// With the attempts lost to machines it still fits in an element's count of attempts.
+/// Retries and requeues together must fit in an element's one-byte attempt count.
 const MOST_RETRIES: u32 = 100;
 
-/// Why something asked of the queue was refused.
+/// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// Stable code.
@@ -84,7 +85,7 @@ impl Refused {
     }
 }
 
-/// A job that was taken in.
+/// An accepted job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submitted {
     /// Its number.
@@ -93,7 +94,7 @@ pub struct Submitted {
     pub name: String,
     /// How many elements it has.
     pub elements: usize,
-    /// It was not there before.
+    /// False if the idempotency key matched an existing job.
     pub fresh: bool,
 }
 
@@ -108,7 +109,7 @@ impl Submitted {
     }
 }
 
-/// A launch to be made.
+/// An element that was chosen for a launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
     /// The run.
@@ -117,9 +118,9 @@ pub struct Start {
     pub index: u32,
     /// Its job is an array.
     pub array: bool,
-    /// It starts together with others.
+    /// Its job is a gang.
     pub together: bool,
-    /// The element's place among all of its job, from 0.
+    /// The element's position in its job, from 0.
     pub rank: usize,
 }
 
@@ -132,25 +133,25 @@ pub struct Queue {
     next_number: u64,
     /// Pending elements that may be launched, by job.
     ready: BTreeMap<u64, Ready>,
-    /// Pending elements that wait for a moment.
+    /// Pending elements that wait for their backoff to expire.
     delayed: BTreeSet<(Timestamp, u64, usize)>,
     dirty_jobs: BTreeSet<u64>,
-    /// Jobs of which nothing was ever given out to be stored.
+    /// Jobs whose input has not been handed out for storing.
     fresh: BTreeSet<u64>,
     dirty_pieces: BTreeSet<(u64, usize)>,
     /// Pages of details that differ from what is stored.
     dirty_details: BTreeSet<(u64, PageId)>,
-    /// Keys that are to go from the store.
+    /// Keys to delete from the store.
     deleted: Vec<Vec<u8>>,
-    /// Jobs of which details are kept.
+    /// Jobs that have details.
     detailed: BTreeSet<u64>,
-    /// What all details count for.
+    /// The total cost of all details.
     detail_bytes: usize,
-    /// Runs to be ended because of others of their gang.
+    /// Runs to kill.
     kills: Vec<RunId>,
-    /// Gangs with too few elements, and when they are given up.
+    /// Elastic gangs below their minimum, and when they are restarted.
     repairs: BTreeSet<(Timestamp, u64)>,
-    /// Gangs that are being ended so that they start anew.
+    /// Elastic gangs that are being stopped for a restart.
     stopping: BTreeSet<u64>,
     /// Jobs whose demand may differ from what the broker has.
     dirty_demand: BTreeSet<u64>,
@@ -162,10 +163,10 @@ pub struct Queue {
     warnings: warnings::Warnings,
     /// Executors and their tasks.
     sessions: sessions::Sessions,
-    /// Jobs whose claim or task is not what it was.
+    /// Jobs whose claim or task spec has changed.
     restated: BTreeSet<String>,
     lost_nodes: LostNodes,
-    /// Rises with each change, for those who watch.
+    /// Increases with each change that watchers can see.
     revision: u64,
 }
 
@@ -179,7 +180,7 @@ impl Queue {
         }
     }
 
-    /// Rises with each change.
+    /// Increases with each change that watchers can see.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -190,7 +191,7 @@ impl Queue {
         self.jobs.values()
     }
 
-    /// Puts a job in. The same key gives the same job again.
+    /// Adds a job. Repeating an idempotency key returns the same job.
     ///
     /// # Errors
     /// `INVALID` with the field, or `BUSY` when the queue is full.
@@ -203,10 +204,10 @@ impl Queue {
         self.submit_with(spec, Input::default(), key, now)
     }
 
-    /// The same with input for the tasks of a session.
+    /// Like [`Queue::submit`], with input for the tasks of a session.
     ///
     /// # Errors
-    /// As [`Queue::submit`]; `ALREADY_TERMINAL` when the session takes no more.
+    /// As [`Queue::submit`]; `ALREADY_TERMINAL` if the session has ended or is draining.
     pub fn submit_with(
         &mut self,
         mut spec: wire::JobSpec,
@@ -236,7 +237,7 @@ impl Queue {
         }
         let number = job.number;
         self.next_number = self.next_number.saturating_add(1);
-        // Its record alone, in one step: elements that are not stored wait.
+        // Only the job record is written: elements without a record are pending.
         self.dirty_jobs.insert(number);
         self.fresh.insert(number);
         let submitted = Submitted::of(&job, true);
@@ -244,7 +245,7 @@ impl Queue {
         Ok(submitted)
     }
 
-    /// Checks a spec without keeping anything.
+    /// Validates a spec and builds its job without adding it.
     ///
     /// # Errors
     /// `INVALID` with the field.
@@ -259,7 +260,7 @@ impl Queue {
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
         let fits = (1..=MOST_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
         if !fits || name.starts_with(['-', '.']) {
-            // Shortened: an answer that repeats a name of any length may not fit its own message.
+            // Truncated, so that the error fits in a response.
             let shown: String = name.chars().take(MOST_NAME_BYTES).collect();
             let detail = format!(
                 "'{shown}' is no job name: 1 to {MOST_NAME_BYTES} of letters, digits, '-', '_' and \
@@ -297,7 +298,7 @@ impl Queue {
         Ok(job)
     }
 
-    /// Takes a job in that was stored or just made.
+    /// Adds a job that is new or was read from the store.
     pub(crate) fn insert(&mut self, job: Job) {
         let number = job.number;
         self.next_number = self.next_number.max(number.saturating_add(1));
@@ -333,7 +334,7 @@ impl Queue {
         self.forget(old);
     }
 
-    /// Forgets the quarter of the ended jobs that ended first: the store has no room for more.
+    /// Forgets the oldest quarter of the ended jobs, to make space in a full store.
     pub fn forget_oldest(&mut self) {
         let mut ended: Vec<(Timestamp, u64)> = self
             .jobs
@@ -370,7 +371,7 @@ impl Queue {
         }
     }
 
-    /// How many tasks a job wants launched now, delays and throttle heeded.
+    /// How many elements of a job can be launched, given backoff and throttle.
     fn wanted(&self, job: &Job) -> u32 {
         let ready = self.ready.get(&job.number).map_or(0, Ready::len);
         if job.blocked.is_some() || job.is_in_session() {
@@ -386,7 +387,7 @@ impl Queue {
         job.wanted().min(u32::try_from(ready).unwrap_or(u32::MAX))
     }
 
-    /// Jobs whose demand may have changed, each with what it wants now.
+    /// The jobs whose demand may have changed, each with the number of launches that it wants.
     pub fn take_demand(&mut self) -> Vec<(String, u32)> {
         let dirty = std::mem::take(&mut self.dirty_demand);
         dirty
@@ -396,7 +397,7 @@ impl Queue {
             .collect()
     }
 
-    /// Says that a job's demand has to be looked at again.
+    /// Marks a job's demand for recomputation.
     pub fn touch_demand(&mut self, name: &str) {
         if let Some(number) = self.by_name.get(name) {
             self.dirty_demand.insert(*number);
@@ -413,7 +414,7 @@ impl Queue {
         self.start(number, place)
     }
 
-    /// Takes the next element that is ready.
+    /// Marks the job's first ready element as running.
     fn start(&mut self, number: u64, place: Present) -> Option<Start> {
         let at = self.ready.get_mut(&number)?.pop_first()?;
         let job = self.jobs.get_mut(&number)?;
@@ -434,7 +435,7 @@ impl Queue {
         })
     }
 
-    /// A launch was committed: the job has begun.
+    /// Records that a launch was committed.
     pub fn launched(&mut self, run: &RunId, now: Timestamp) {
         if let Some((number, _)) = self.locate(run)
             && let Some(job) = self.jobs.get_mut(&number)
@@ -446,7 +447,7 @@ impl Queue {
         }
     }
 
-    /// A launch was refused: nothing ran, the element waits again.
+    /// Records that a launch was refused; the element becomes pending again.
     pub fn refused(&mut self, run: &RunId, now: Timestamp) {
         let Some((number, at)) = self.locate(run) else {
             return;
@@ -464,7 +465,7 @@ impl Queue {
             State::Running => {
                 element.present = None;
                 job.set(at, State::Pending);
-                // Not at once: whatever made the commit refuse may still be so.
+                // Back off briefly, because the cause of the refusal may persist.
                 self.delayed
                     .insert((Timestamp(now.0.saturating_add(100)), number, at));
             }
@@ -483,7 +484,7 @@ impl Queue {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Which element a run belongs to.
+    /// The job number and position of a run's element.
     fn locate(&self, run: &RunId) -> Option<(u64, usize)> {
         let task = run.task.as_str();
         let (name, index) = match task.split_once('/') {
@@ -495,7 +496,7 @@ impl Queue {
         Some((number, job.position(index)?))
     }
 
-    /// Takes in a status. Statuses of older attempts, or of jobs that are gone, mean nothing.
+    /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         let Some((number, at)) = self.locate(&update.run()) else {
@@ -515,12 +516,12 @@ impl Queue {
         present.attempt = update.attempt;
         if (update.phase == TaskPhase::Running || update.is_terminal()) && !present.running {
             present.running = true;
-            // The first that is heard of it may be its end: it began as long before as it ran.
+            // If the first status is already terminal, derive the start from the run time.
             let ran = update.usage.filter(|_| update.phase.is_terminal());
             let ran = ran.map_or(0, |usage| usage.wall_ms);
             present.started = Timestamp(update.at.0.saturating_sub(ran));
             self.warnings.add(&job.spec, (number, at), present);
-            // An earlier process may have launched it and not lived to note that.
+            // An earlier process may have launched it and crashed before storing that.
             if job.started.is_none() {
                 job.started = Some(present.started);
                 self.dirty_jobs.insert(number);
@@ -583,11 +584,11 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
-        // One that never ran, or of which nobody knows when, ends by what is done now.
+        // An element that never ran, or whose end time is unknown, ends now.
         let mut ended = now;
         if let Some(element) = job.elements.get_mut(at)
             && let Some(present) = &element.present
-            // One that waits for its next attempt still shows the one before.
+            // An element that waits for a retry still holds the previous attempt.
             && present.attempt == element.attempt()
         {
             if present.ended > Timestamp::default() {
@@ -637,8 +638,8 @@ impl Queue {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Lets elements go whose moment has come, and gives up gangs that nothing has made whole
-    /// again; gives the next moment.
+    /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals, fair share
+    /// and sessions. Returns the time of the next timer.
     pub fn release_delayed(&mut self, now: Timestamp) -> Option<Timestamp> {
         let looked = self.look_around(now);
         let repaired = self.give_up_gangs(now);
@@ -662,12 +663,12 @@ impl Queue {
         None
     }
 
-    /// Says that every job's demand has to be looked at again.
+    /// Marks every job's demand for recomputation.
     pub fn touch_all_demand(&mut self) {
         self.dirty_demand.extend(self.jobs.keys().copied());
     }
 
-    /// Takes a job out that could not be stored: it was never promised to anybody.
+    /// Removes a job that could not be stored and was therefore never acknowledged.
     pub fn withdraw(&mut self, number: u64) {
         if let Some(job) = self.jobs.remove(&number) {
             self.by_name.remove(&job.name);
@@ -685,10 +686,10 @@ impl Queue {
         }
     }
 
-    /// Everything that has changed since it was last stored, as records to write and to delete.
+    /// The records to write and delete since the last call.
     ///
-    /// Details of ended elements come first: once an element is stored as ended, its last status is
-    /// not heard again.
+    /// Details come first, because an element's last status is not redelivered once the element is
+    /// stored as ended.
     pub fn take_writes(&mut self) -> records::Writes {
         let mut writes = records::Writes::default();
         for (number, page) in std::mem::take(&mut self.dirty_details) {

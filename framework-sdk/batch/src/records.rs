@@ -1,4 +1,7 @@
-//! Jobs as records of the broker's store for frameworks, and back.
+//! Encodes jobs as records in the broker's framework store, and decodes them.
+//!
+//! `job/NUMBER` holds the spec and times. `job/NUMBER/PIECE` holds the states of 4,096 elements,
+//! and `ended/NUMBER/KIND/PAGE` a page of details. Numbers are hexadecimal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +25,14 @@ const MAX_REQUEUED: usize = 256;
 /// The largest job record; the store takes 256 KiB.
 pub const MOST_JOB_BYTES: usize = 240 << 10;
 
-/// How many of the first changes go into one write.
+/// How many leading deletes and puts one write contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     deletes: usize,
     puts: usize,
 }
 
-/// What is to be written, in one step or in several: each record stands alone.
+/// Pending changes to the store. They may be split across writes, since each record stands alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
     /// Key and value.
@@ -39,7 +42,7 @@ pub struct Writes {
 }
 
 impl Writes {
-    /// Takes in what is newer: of one key only the last word stays.
+    /// Merges in newer changes and sorts by key. The last change to a key wins.
     pub fn merge(&mut self, newer: Self) {
         let mut puts: BTreeMap<Vec<u8>, Vec<u8>> =
             std::mem::take(&mut self.puts).into_iter().collect();
@@ -57,7 +60,7 @@ impl Writes {
         self.deletes = deletes.into_iter().collect();
     }
 
-    /// Leaves out what a job would have stored, of which nothing is.
+    /// Drops the pending puts of a job that was never stored.
     pub fn withdraw(&mut self, number: u64) {
         let [input, answers] = lines::prefixes(number);
         let all = [job_key(number), ended_prefix(number), input, answers];
@@ -65,14 +68,14 @@ impl Writes {
         self.puts.retain(|(key, _)| !is_of_it(key));
     }
 
-    /// Says whether the record of this job is still to be written.
+    /// Whether this job's record is still unwritten.
     #[must_use]
     pub fn has_job(&self, number: u64) -> bool {
         let wanted = job_key(number);
         self.puts.iter().any(|(key, _)| *key == wanted)
     }
 
-    /// As many of these as one write of so many bytes takes, at least one, and the write.
+    /// The next write: as many changes as fit in `most` bytes, but at least one.
     #[must_use]
     pub fn part(&self, most: usize) -> (Part, Write) {
         let mut part = Part::default();
@@ -95,7 +98,7 @@ impl Writes {
         (part, write)
     }
 
-    /// Takes out a part that was written.
+    /// Removes the changes that were written.
     pub fn written(&mut self, part: Part) {
         self.deletes.drain(..part.deletes.min(self.deletes.len()));
         self.puts.drain(..part.puts.min(self.puts.len()));
@@ -128,13 +131,13 @@ fn piece_key(number: u64, piece: usize) -> Vec<u8> {
     format!("job/{number:016x}/{piece:04x}").into_bytes()
 }
 
-/// What the keys of a job's pages of details begin with.
+/// The key prefix of a job's detail pages.
 fn ended_prefix(number: u64) -> Vec<u8> {
     format!("ended/{number:016x}/").into_bytes()
 }
 
-/// The key of a page of details. It sorts before every key of a job: writes that wait go out in the
-/// order of their keys, and details must not come after the states that they belong to.
+/// The key of a detail page. It sorts before all job keys: pending writes go out in key order, and
+/// details must not be stored after the states that they describe.
 #[must_use]
 pub fn ended_key(number: u64, page: PageId) -> Vec<u8> {
     let kind = match page.kind {
@@ -146,7 +149,7 @@ pub fn ended_key(number: u64, page: PageId) -> Vec<u8> {
     key
 }
 
-/// Every key of a job, those of its details left out.
+/// All keys of a job, except those of its details.
 #[must_use]
 pub fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
     let pieces = (0..pieces).map(|piece| piece_key(number, piece));
@@ -201,8 +204,8 @@ pub fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
 /// Rebuilds the jobs from all records under `job/`, in key order.
 ///
 /// # Errors
-/// Which record cannot be read. A queue that is not whole must not start: it would run things
-/// twice.
+/// A record is corrupt. The framework must not start with an incomplete queue, because it could run
+/// elements twice.
 pub fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
     let mut jobs: Vec<Job> = Vec::new();
     for (key, value) in records {
@@ -265,7 +268,7 @@ fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static 
     Ok(())
 }
 
-/// A record of details of a job's ended elements; `None` if the page is kept no longer.
+/// Encodes a page of details; `None` if the page has been evicted.
 #[must_use]
 pub fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut record = wire::EndedRecord::default();
@@ -301,9 +304,9 @@ pub fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((ended_key(job.number, page), record.encode_to_vec()))
 }
 
-/// Gives the jobs the details of their ended elements, from all records under `ended/`, in any
-/// order. Gives the keys of records that serve nothing, each with why: they are to be deleted. They
-/// stop nobody, for no element is run by what they say.
+/// Restores details from the records under `ended/`, in any order. Returns the keys of unusable
+/// records with a reason, for the caller to delete. They are not fatal, because details affect no
+/// scheduling decision.
 pub fn read_ended(
     jobs: &mut [Job],
     records: &[(Vec<u8>, Vec<u8>)],
@@ -320,7 +323,7 @@ pub fn read_ended(
             (Some(_), Err(_)) => useless.push((key.clone(), "it cannot be read")),
         }
     }
-    // The newest page first: what it says of an element is the last word.
+    // Newest page first, because it has the latest details of an element.
     pages.sort_unstable_by_key(|(number, page, _, _)| std::cmp::Reverse((*number, *page)));
     for (number, page, record, key) in pages {
         let at = jobs.binary_search_by_key(&number, |job| job.number);
@@ -351,11 +354,11 @@ fn read_ended_key(key: &[u8]) -> Option<(u64, PageId)> {
         number: u32::from_str_radix(words.next()?, 16).ok()?,
     };
     let number = u64::from_str_radix(number, 16).ok()?;
-    // Spelled otherwise it would be deleted under a key that is not there.
+    // Accept only the canonical spelling, or a later delete would use a different key.
     (ended_key(number, page) == key).then_some((number, page))
 }
 
-/// Says whether any element of the record ended as it says.
+/// Restores the details that match their elements' states. Returns whether any did.
 fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
     let mut positions = Vec::new();
     let mut bytes: usize = 0;

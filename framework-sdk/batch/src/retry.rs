@@ -1,4 +1,5 @@
-//! What an ended attempt means: final, again at the user's cost, or again at nobody's.
+//! The default retry policy: whether an ended attempt is final, uses up one of the user's retries,
+//! or is requeued for free because the infrastructure failed. Also computes the backoff.
 
 use std::time::Duration;
 
@@ -6,24 +7,24 @@ use mete_sdk::{Code, Exit, TaskPhase};
 
 use crate::element::State;
 
-/// Attempts lost to the machine, not to the command, before an element is given up.
+/// Maximum number of requeues after infrastructure failures.
 pub const MOST_REQUEUES: u8 = 10;
 
-/// Of these, attempts in a row in which a node could not even set the process up. Beyond it what
-/// was asked for, such as a memory limit in which no process fits, is the likelier cause.
+/// Maximum number of consecutive setup failures. Beyond it, the likelier cause is the request, such
+/// as a memory limit too small for any process.
 pub const MOST_UNPREPARED: u8 = 6;
 
-/// Different nodes in a row that could not set it up: then it is not the node.
+/// Consecutive setup failures on this many different nodes rule out the node as the cause.
 pub const MOST_UNPREPARED_NODES: u8 = 3;
 
 /// What becomes of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// It is over.
+    /// It ends in this state.
     Final(State),
-    /// Another attempt, not before the delay; `free` ones do not count against the user's retries.
+    /// It gets another attempt after the backoff.
     Again {
-        /// The machine's fault.
+        /// The attempt does not count against the user's retries.
         free: bool,
     },
 }
@@ -39,34 +40,34 @@ pub struct End {
     pub exit: Option<Exit>,
 }
 
-/// The attempts of an element before the one that is judged.
+/// An element's earlier attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tries {
-    /// Failed by themselves.
+    /// Attempts in which the command failed.
     pub failures: u8,
-    /// Lost to the machine.
+    /// Attempts lost to the infrastructure.
     pub requeues: u8,
-    /// In a row, with this one, that could not be set up.
+    /// Consecutive setup failures, including this attempt.
     pub unprepared: u8,
-    /// On so many different nodes.
+    /// The number of distinct nodes among those.
     pub unprepared_nodes: u8,
-    /// What the user granted.
+    /// The retries that the user allows.
     pub retries: u32,
 }
 
-/// The node could not set the process up: no code of the command ran.
+/// Whether the node failed to set up the process, so that the command never ran.
 #[must_use]
 pub fn is_unprepared(end: End) -> bool {
     end.phase == TaskPhase::Failed && end.reason == Some(Code::PrepareFailed)
 }
 
-/// Its resources were taken back.
+/// Whether the attempt was preempted.
 #[must_use]
 fn is_evicted(end: End) -> bool {
     end.phase == TaskPhase::Killed && end.reason == Some(Code::Evicted)
 }
 
-/// Judges the end of an attempt.
+/// Decides whether an element ends or is retried.
 #[must_use]
 pub fn judge(end: End, cancelling: bool, tries: Tries) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
@@ -82,7 +83,7 @@ pub fn judge(end: End, cancelling: bool, tries: Tries) -> Next {
     match end.phase {
         TaskPhase::Finished => Next::Final(State::Completed),
         TaskPhase::Lost | TaskPhase::Refused => infrastructure(State::NodeFail),
-        // It waits again, at nobody's cost and however often.
+        // Preemption is always free and has no limit.
         TaskPhase::Killed if is_evicted(end) => Next::Again { free: true },
         TaskPhase::Killed => Next::Final(State::Cancelled),
         TaskPhase::Failed => match end.reason {
@@ -112,8 +113,7 @@ pub fn judge(end: End, cancelling: bool, tries: Tries) -> Next {
     }
 }
 
-/// How long the next attempt waits: one second, doubled with each attempt, a minute at the most.
-/// Nothing is wrong with one that made room for others: it waits for room, and not for a time.
+/// Exponential backoff from one second to one minute. A preempted element has none.
 #[must_use]
 pub fn wait(end: End, attempts: u8) -> Duration {
     if is_evicted(end) {
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(judged(MOST_UNPREPARED - 1, 1), Next::Again { free: true });
         assert_eq!(judged(MOST_UNPREPARED, 1), given_up);
         assert_eq!(judged(3, MOST_UNPREPARED_NODES), given_up);
-        // Another process does not know how many were in a row, but how many there were.
+        // A restart loses the consecutive count, but not the total.
         let forgotten = tries(0, MOST_REQUEUES, 5);
         assert_eq!(judge(failed, false, forgotten), given_up);
     }

@@ -1,4 +1,5 @@
-//! `mete.batch.v1`: what users call. Reads come from the queue, changes go through the loop.
+//! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
+//! the event loop and answered once they are stored.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -26,25 +27,25 @@ use crate::signals;
 use crate::time_limit;
 use crate::watching;
 
-/// Largest message.
+/// Maximum size of a gRPC message.
 pub(crate) const MOST_BYTES: usize = 4 << 20;
 
-/// How long a call waits for the loop. A turn of it takes less, unless many calls wait.
+/// How long a call waits for the event loop.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// Calls that wait for the loop at the most.
+/// Capacity of the event loop's command channel.
 const MOST_CALLS: usize = 1024;
 
-/// Bytes of answers in one page, beside a last record.
+/// Size limit of a page of answers, which always has at least one record.
 const ANSWERS: u32 = 2 << 20;
 
 /// Records of answers in one page.
 const MOST_RECORDS: usize = 1_024;
 
-/// Rows of a page when the caller does not say, and at the most.
+/// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
 
-/// A change asked for.
+/// A request to the event loop.
 pub(crate) enum Command {
     Submit {
         spec: Box<wire::JobSpec>,
@@ -58,13 +59,13 @@ pub(crate) enum Command {
         dry_run: bool,
         reply: oneshot::Sender<Vec<Result<(), Refused>>>,
     },
-    /// An executor says something on one of its streams.
+    /// An event on the numbered stream of an executor.
     Executor(RunId, u64, Said),
     /// The agents of these runs enforce this time limit now, in milliseconds.
     TimeLimit(Vec<RunId>, u64),
 }
 
-/// What loop and calls share.
+/// The state that the event loop shares with the gRPC services.
 #[derive(Debug)]
 pub(crate) struct Shared {
     queue: RwLock<Queue>,
@@ -125,14 +126,14 @@ impl Shared {
         self.ready.send_replace(true);
     }
 
-    /// Tells those who watch that something has changed.
+    /// Wakes the watchers if the queue has changed.
     pub(crate) fn tell(&self) {
         let revision = self.read(Queue::revision);
         self.changed
             .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
     }
 
-    /// The way to the loop.
+    /// A sender of commands to the event loop.
     pub(crate) fn commands(&self) -> mpsc::Sender<Command> {
         self.commands.clone()
     }
@@ -142,7 +143,7 @@ impl Shared {
     }
 }
 
-/// The answer when the broker's store did not take a change.
+/// The error for a change that the broker's store did not accept.
 pub(crate) fn not_stored(error: &Error) -> Refused {
     let (code, detail) = match error {
         Error::Unavailable(reason) | Error::Refused(reason) => {
@@ -187,7 +188,7 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
     }
 }
 
-/// Waits for the loop, not for ever.
+/// Waits for the event loop, with a timeout.
 async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
     tokio::time::timeout(ANSWER_WITHIN, what)
         .await
@@ -206,7 +207,7 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
         })
 }
 
-/// Bytes of a refusal's text.
+/// Maximum length of an error message, in bytes.
 const LONGEST_TEXT: usize = 1_000;
 
 /// The service.
@@ -245,8 +246,8 @@ pub(crate) fn status(refused: &Refused) -> Status {
     Status::with_error_details(grpc, detail, details)
 }
 
-/// A refusal travels in headers, and clients take none that are large: a name that is quoted in it
-/// may be of any length.
+/// Truncates an error message. It travels in headers, which clients limit, and may quote a name of
+/// any length.
 fn cut(text: &str) -> &str {
     text.get(..text.floor_char_boundary(LONGEST_TEXT))
         .unwrap_or(text)
@@ -268,7 +269,7 @@ impl Api {
         Self { shared }
     }
 
-    /// Waits, not for ever, until the queue has been read from the store.
+    /// Waits, with a timeout, until the queue has been read from the store.
     pub(crate) async fn loaded(&self) -> Result<(), Status> {
         let mut ready = self.shared.ready.subscribe();
         let loaded = tokio::time::timeout(Duration::from_secs(5), ready.wait_for(|is| *is)).await;
@@ -289,7 +290,7 @@ impl Api {
         }
     }
 
-    /// Has the loop change jobs; one verdict for each.
+    /// Sends a change to the event loop and returns one verdict per job.
     async fn alter(
         &self,
         jobs: Vec<String>,
@@ -311,12 +312,13 @@ impl Api {
         Ok(answers.into_iter().map(verdict).collect())
     }
 
-    /// Fills what is not said and checks what only this framework knows.
+    /// Fills in defaults and validates the spec against this framework's roles and the launch
+    /// rules.
     fn complete(&self, mut spec: wire::JobSpec, input: &Input) -> Result<wire::JobSpec, Refused> {
         self.shared
             .read(|queue| queue.join_session(&mut spec, input))?;
         if !spec.in_session.is_empty() {
-            // Nothing of it is ever asked of the broker.
+            // A session's tasks make no claim.
             return Ok(spec);
         }
         if spec.role.is_empty() {
@@ -340,7 +342,7 @@ impl Api {
                 field: "spec.shape",
             }
         })?;
-        // What the broker would refuse at the launch must not be taken in: it would never run.
+        // Reject now what the broker would reject at launch.
         let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
         crate::spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
         demand::claim(&job, 1, 0, false)
@@ -608,7 +610,7 @@ impl BatchService for Api {
         let asked = keys.len();
         let records = self.shared.session.store().get_all(keys).await;
         let records = records.map_err(|error| status(&not_read(&error)))?;
-        // The last ones may be on their way to the store.
+        // The last records may not have been written yet.
         let records: Vec<_> = records.into_iter().map_while(|record| record).collect();
         let (next, last) = (
             from.saturating_add(records.len()),
@@ -656,7 +658,7 @@ fn verdict(answer: Result<(), Refused>) -> Verdict {
     }
 }
 
-/// Earlier attempts: of all elements with the first page, or of the only one that was asked for.
+/// Earlier attempts: of all elements on the first page, or of the one requested element.
 fn past(job: &Job, from: usize, only: Option<&usize>) -> Vec<wire::PastAttempt> {
     let only = only.and_then(|at| job.indices.get(*at));
     let past = job.past.iter().filter(|_| from == 0);
@@ -695,7 +697,7 @@ mod tests {
         };
         let status = status(&refused);
         assert!(status.message().len() <= LONGEST_TEXT);
-        // Once as the sentence, once at the field, and what is around them.
+        // The text appears in the message and in the field violation, plus framing.
         assert!(status.details().len() <= 3 * LONGEST_TEXT);
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
     }

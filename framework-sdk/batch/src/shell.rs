@@ -1,7 +1,7 @@
-//! The loop: events of the broker and calls of users in, writes, acknowledgements, launches out.
+//! The event loop: feeds broker events and user commands to the queue and performs its I/O.
 //!
-//! One turn: take what is waiting, change the queue, store what changed, and only then answer,
-//! acknowledge, kill and ask for more. Accepts travel while the loop goes on.
+//! Each iteration applies the waiting input and stores the changes. Only then does it answer users,
+//! acknowledge statuses, kill runs and update claims. Accepts complete in the background.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -32,29 +32,29 @@ mod reclaim;
 mod sessions;
 mod unreachable;
 
-/// Statuses dealt with in one turn at the most.
+/// Maximum number of statuses per iteration.
 const MOST_UPDATES: usize = 4096;
 
-/// Bytes of one write to the store; it takes 512 KiB.
+/// Maximum size of one write; the store's limit is 512 KiB.
 const MOST_WRITE: usize = 400 << 10;
 
 /// How long one write to the store may take. A user waits for it.
 const STORE_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a turn waits for any other answer of the broker; what takes longer goes on meanwhile.
+/// How long an iteration waits for any other broker call.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long to wait before the broker is asked again for what it refused or did not answer.
+/// Delay before a rejected or unanswered broker call is repeated.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Results of executors may wait for others until so long after the last turn: a write to the store
-/// costs more than a short task does.
+/// Group commit: executor results wait up to this long after the last iteration, because a store
+/// write costs more than a short task.
 const TOGETHER: Duration = Duration::from_millis(10);
 
-/// Launches whose verdicts came.
+/// The verdicts of one accept.
 type Verdicts = Vec<LaunchVerdict>;
 
-/// Runs that make room, as the broker has answered, and until when.
+/// The victims of a ticket as the broker confirmed them, and their deadline.
 type Leaving = (TicketId, Vec<RunId>, Timestamp);
 
 pub(crate) struct Shell {
@@ -67,20 +67,20 @@ pub(crate) struct Shell {
     leaving: (mpsc::Sender<Leaving>, mpsc::Receiver<Leaving>),
     plans: HashMap<String, Arc<Plan>>,
     loaded: bool,
-    /// What the store has refused so far.
+    /// Changes that the store has not accepted yet.
     unwritten: Writes,
     /// Statuses whose changes are not stored yet.
     unacknowledged: Vec<(RunId, u64)>,
-    /// Jobs whose record was never stored as far as is known. None of them is launched.
+    /// Jobs that are not known to be stored. They are not launched.
     unstored: BTreeSet<u64>,
-    /// Of these, jobs of which nobody can tell: they are kept.
+    /// Those of them whose write had an unknown outcome. They stay in the queue.
     doubtful: BTreeSet<u64>,
-    /// Runs to be killed of which the broker does not know yet.
+    /// Kills that the broker has not confirmed.
     kills: BTreeSet<RunId>,
     killing: Option<Killing>,
-    /// When demand that was not taken is to be asked for again.
+    /// When to retry rejected demand.
     demand_again: Option<Timestamp>,
-    /// Executors that are there.
+    /// The streams of connected executors.
     lines: sessions::Lines,
     /// An offer has come from an agent that cannot run every job.
     has_old_agents: bool,
@@ -88,9 +88,9 @@ pub(crate) struct Shell {
     lost_nodes: LostNodes,
 }
 
-/// How long what no element takes is not to be offered again. A launch without a verdict may be
-/// refused (a leader that is gone takes its offers with it): its element waits again then, and the
-/// demand is what it was, so that nothing would end a refusal until demand changes.
+/// How long to refuse unused offers. A launch in flight may still be rejected, for example after a
+/// failover. Its element then waits again with unchanged demand, so a refusal until demand changes
+/// would never end.
 fn refusal(in_flight: &HashMap<String, u32>) -> Refuse {
     if in_flight.values().any(|count| *count > 0) {
         Refuse::For(AGAIN)
@@ -99,23 +99,23 @@ fn refusal(in_flight: &HashMap<String, u32>) -> Refuse {
     }
 }
 
-/// Kills on their way.
+/// A kill request in flight.
 struct Killing {
     runs: Vec<RunId>,
     verdicts: JoinHandle<Result<Vec<std::result::Result<(), Reason>>>>,
 }
 
-/// Tells a user what came of a change; an error is why it was not stored.
+/// Answers a user, given the error if the change was not stored.
 type Tell = Box<dyn FnOnce(Option<&Error>) + Send>;
 
-/// An answer to a user, given once it is known whether the store took the change.
+/// A response that waits for the outcome of the store write.
 struct Reply {
-    /// The job whose record decides; without one, all that was to be stored.
+    /// The job whose record must be stored; if `None`, all pending writes must be.
     job: Option<u64>,
     tell: Tell,
 }
 
-/// What one turn owes once its changes are stored.
+/// What an iteration must do after its changes are stored.
 #[derive(Default)]
 struct Turn {
     updates: Vec<(RunId, u64)>,
@@ -230,7 +230,7 @@ impl Shell {
         Ok(())
     }
 
-    /// The first time: the queue is rebuilt from the store and compared with what runs.
+    /// On the first connection, loads the queue from the store and reconciles it with the runs.
     async fn connected(&mut self, connected: Connected, turn: &mut Turn) -> Result<()> {
         if self.loaded {
             return Ok(());
@@ -338,7 +338,7 @@ impl Shell {
         *in_flight = in_flight.saturating_add(launched);
     }
 
-    /// One spec for all elements of a job; what differs travels with each launch.
+    /// The job's cached launch template.
     fn plan(&mut self, name: &str) -> Option<Arc<Plan>> {
         if let Some(plan) = self.plans.get(name) {
             return Some(Arc::clone(plan));
@@ -361,7 +361,7 @@ impl Shell {
             }
             self.shared.change(|queue| match &verdict.outcome {
                 Ok(_) => queue.launched(&verdict.run, now),
-                // Our own run of an earlier try: its statuses come.
+                // An earlier accept already launched this run; its statuses will follow.
                 Err(reason) if reason.is(Code::AlreadyExists) => {
                     queue.launched(&verdict.run, now);
                 }
@@ -439,13 +439,13 @@ impl Shell {
         }
     }
 
-    /// Stores, then answers, acknowledges, kills and asks for more. Whatever the broker does, it
-    /// takes a bounded time: what is not answered by then is kept, and goes on in a later turn.
+    /// Stores the changes, then answers, acknowledges, kills and updates claims. Every broker call
+    /// has a timeout; unfinished work carries over to a later iteration.
     async fn finish(&mut self, turn: Turn) -> Result<()> {
         if !self.loaded {
             return Ok(());
         }
-        // Here, not only before waiting: what became due while this turn waited asks now.
+        // Also here, so that timers that expired during the wait take effect in this iteration.
         let now = (self.now)();
         self.shared.change(|queue| queue.release_delayed(now));
         let of_runs = self.shared.change(|queue| {
@@ -477,7 +477,7 @@ impl Shell {
                 self.feed();
                 self.shared.tell();
             }
-            // The master takes nothing at the moment, whatever it is.
+            // The master is unavailable, so other calls would fail too.
             Some(Error::Unavailable(_)) => return Ok(()),
             Some(error) if error.code() == Some(Code::StoreFull) => {
                 self.shared.change(Queue::forget_oldest);
@@ -494,9 +494,8 @@ impl Shell {
         })
     }
 
-    /// Answers users. A job whose record is not stored and surely never will be is taken out: it
-    /// was promised to nobody. One of which nobody can tell is kept, and the same key finds it
-    /// again.
+    /// Answers users. A job that was definitely not stored is withdrawn. If the outcome is unknown,
+    /// the job stays, and a retry with the same key finds it.
     fn answer(&mut self, replies: Vec<Reply>, failed: Option<&Error>) {
         let is_unknown = failed.is_some_and(|error| error.code() == Some(Code::Unknown));
         let unknown = Error::Unavailable(Reason::new(Code::Unknown, "no answer yet"));
@@ -528,7 +527,7 @@ impl Shell {
         }
     }
 
-    /// Writes what is unwritten, and takes out what is written.
+    /// Writes all pending changes, in parts.
     async fn store(&mut self) -> Result<()> {
         let store = self.session.store();
         while !self.unwritten.is_empty() {
@@ -539,7 +538,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Sends the signals that are due. Nothing waits for them here.
+    /// Sends the due warning signals in the background.
     fn warn(&self) {
         let signals = self.shared.change(Queue::take_signals);
         if signals.is_empty() {
@@ -553,7 +552,7 @@ impl Shell {
         });
     }
 
-    /// Has the runs killed that are to be, and hears what became of those before.
+    /// Sends pending kills and collects the verdicts of the request in flight.
     async fn kill(&mut self) -> Result<()> {
         if self.killing.is_none() && !self.kills.is_empty() {
             let runs: Vec<RunId> = self.kills.iter().cloned().collect();

@@ -1,4 +1,4 @@
-//! Signals on their way to running elements, through the agents of their nodes.
+//! Delivers signals to running elements through their agents' node API.
 
 use std::time::Duration;
 
@@ -7,19 +7,19 @@ use tokio::task::JoinSet;
 
 use crate::queue::{Refused, Signal};
 
-/// Sent at the same time at the most.
+/// Maximum number of concurrent deliveries.
 const AT_ONCE: usize = 32;
 
 /// How long a node may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// The way to a task stays open for so long: one that closes at once may take the signal with it.
+/// How long the stream stays open after sending, because closing it at once may drop the signal.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Sends them all; they are on their way when this returns.
+/// Sends all signals.
 ///
 /// # Errors
-/// The first one that could not be sent, with how many there were.
+/// The first failure, with the number of failures.
 pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), Refused> {
     let all = signals.len();
     let mut refused: Vec<Refused> = Vec::new();

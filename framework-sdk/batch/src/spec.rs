@@ -1,4 +1,4 @@
-//! How the elements of a job run, as the broker gets it.
+//! Builds and validates the task spec that the broker receives for a job's elements.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
 /// The variable that tells an attempt its time limit, in seconds.
 pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
 
-/// Says what is wrong with the task of a job, by the rules that hold for a launch.
+/// Validates a job's task with the rules that the broker applies at launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
     const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
     for (name, ms) in [
@@ -38,7 +38,7 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         return Err("time_min_ms: --signal would come at the start; raise --time-min".to_owned());
     }
     let mut wire = write_spec(&task_spec(job));
-    // As they were given, so that each of their faults is named.
+    // Use the containers as submitted, so that all their faults are reported.
     wire.containers = containers(job);
     if wire.containers.is_some() {
         wire.command.clear();
@@ -48,7 +48,7 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         .map_err(|faults| faults.to_string())
 }
 
-/// Those of the job, the first with the job's command as its arguments.
+/// The job's containers, with the job's command as the first one's arguments.
 fn containers(job: &Job) -> Option<ContainerGroup> {
     let mut group = job.spec.containers.clone()?;
     if let Some(task) = group.containers.first_mut()
@@ -93,7 +93,7 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     }
     let mut run = spec.run;
     if let Some(group) = containers(job) {
-        // What is at fault was refused when the job came.
+        // Invalid containers were rejected at submission.
         let read = whole(|faults| read_group(group, At::root("containers"), faults));
         run.containers = read.ok().map(Box::new);
         run.command.clear();

@@ -1,4 +1,4 @@
-//! The queue alone: what is stored, launched, retried, cancelled and recovered.
+//! Tests of the pure queue: storage, launches, retries, cancellation and recovery.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Who watches a job hears what has changed, in messages of a bounded size, whatever the size of
-//! the array.
+//! Serves the `Watch` stream: sends a job's summary and changed elements, in messages whose size is
+//! bounded however large the array is.
 
 use std::sync::Arc;
 
@@ -11,32 +11,32 @@ use crate::element::Element;
 use crate::job::Job;
 use crate::service::Shared;
 
-/// Elements of one message: far below the largest message, each with all its texts.
+/// Elements per message; well below the message size limit.
 const ELEMENTS: usize = 500;
 
-/// Elements looked at in one go, while the queue waits.
+/// Elements scanned per hold of the queue's lock.
 const LOOKED_AT: usize = 20_000;
 
-/// What a watcher has been told of each element of a job.
+/// The fingerprint of each element as last sent to one watcher.
 #[derive(Debug, Default)]
 struct Told {
     marks: Vec<u64>,
     next: usize,
 }
 
-/// One look at a job.
+/// The result of one scan.
 struct Look {
     row: wire::JobRow,
     changed: Vec<wire::Element>,
-    /// Where the next look goes on; everything has been looked at when there is none.
+    /// The scan stopped before the last element.
     goes_on: bool,
     over: bool,
 }
 
-/// What can be seen of an element, in one number; 0 = nothing yet.
+/// A fingerprint of an element's visible state; 0 if it was never launched.
 fn mark(element: &Element) -> u64 {
     let Some(present) = element.present.as_deref() else {
-        // Launched and not known any more, or never launched.
+        // Its details were evicted, or it was never launched.
         return if element.attempts > 0 {
             u64::from(element.attempts) << 16 | (element.state as u64 + 1)
         } else {
@@ -59,7 +59,7 @@ fn mark(element: &Element) -> u64 {
 }
 
 impl Told {
-    /// Goes on from where the last look ended, over so many elements.
+    /// Scans a bounded number of elements, continuing where the last scan stopped.
     fn look(&mut self, job: &Job, framework: &str) -> Look {
         self.marks.resize(job.elements.len(), 0);
         let mut changed = Vec::new();
@@ -154,7 +154,7 @@ mod tests {
         }));
     }
 
-    /// All looks of one round.
+    /// The scans of one full pass.
     fn round(told: &mut Told, job: &Job) -> Vec<Vec<u32>> {
         let mut all = Vec::new();
         loop {

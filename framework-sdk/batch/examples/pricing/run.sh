@@ -1,5 +1,5 @@
 #!/bin/sh
-# Submits the simulations and what comes behind them; the last command's output is the price.
+# Submits the simulations and the job that depends on them; the last command's output is the price.
 set -e
 cd "$(dirname "$0")"
 results=$(mktemp -d)

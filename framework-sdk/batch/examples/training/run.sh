@@ -1,5 +1,5 @@
 #!/bin/sh
-# If one rank is lost all begin anew: nothing waits for a rank that never comes.
+# If one rank is lost, all restart, so none waits forever for a missing peer.
 set -e
 cd "$(dirname "$0")"
 job=$(mete submit --name train --gang 3 --cpus 0.1 --memory 64MiB -- python3 train.py)

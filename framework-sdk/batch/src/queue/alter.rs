@@ -1,4 +1,4 @@
-//! What users change in jobs that are there: run them once more, hold them, give them other limits.
+//! User commands that change existing jobs: requeue, hold, release and set.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -10,21 +10,21 @@ use crate::element::State;
 use crate::job::Job;
 use crate::records;
 
-/// Attempts of one element at the most: their number has to fit in its record.
+/// An element's attempt count must fit in one byte.
 const MOST_ATTEMPTS: u8 = 250;
 
-/// What is done to a job.
+/// A change to a job.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Alteration {
-    /// It ends.
+    /// Cancel it.
     Cancel,
-    /// It runs once more from its start.
+    /// Run it again from the beginning.
     Requeue,
-    /// It goes on otherwise.
+    /// Change its settings.
     Change(wire::Changes),
 }
 
-/// The spec with what is changed in it.
+/// A copy of the spec with the changes applied.
 fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     let mut spec = spec.clone();
     spec.priority = changes.priority.unwrap_or(spec.priority);
@@ -32,7 +32,7 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     spec.time_limit_ms = changes.time_limit_ms.unwrap_or(spec.time_limit_ms);
     if let Some(throttle) = changes.throttle {
         spec.throttle = throttle;
-        // The one of the array's own text is no more.
+        // Drop the `%N` throttle of the array spec.
         let indices = spec.array.split('%').next().unwrap_or_default();
         spec.array = indices.to_owned();
     }
@@ -51,8 +51,8 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
 }
 
 impl Queue {
-    /// Does it to a job, elements of one, or to nothing if it is only tried; gives the runs to be
-    /// ended.
+    /// Applies a change to a job or some of its elements, and returns the runs to kill. A dry run
+    /// only validates.
     ///
     /// # Errors
     /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL`.
@@ -70,7 +70,7 @@ impl Queue {
                 self.change(selector, changes, dry_run)?;
                 let spec = &self.named(selector)?.spec;
                 if spec.reuse > 0 && changes.priority.is_some() {
-                    // The claim is that of its executors.
+                    // The claim belongs to the job's executors.
                     let theirs = wire::Changes {
                         priority: changes.priority,
                         ..wire::Changes::default()
@@ -82,7 +82,7 @@ impl Queue {
         }
     }
 
-    /// What runs is ended and waits again; what is over waits again.
+    /// Requeues elements. Running ones are killed first.
     fn run_again(
         &mut self,
         selector: &str,
@@ -145,7 +145,7 @@ impl Queue {
         Ok(ending)
     }
 
-    /// Gives a job another spec, if that one would have been taken in.
+    /// Changes a job's spec, if the result passes the checks of a submission.
     fn change(
         &mut self,
         selector: &str,
@@ -226,7 +226,7 @@ impl Queue {
         self.touch_all_demand();
     }
 
-    /// Jobs whose claim or task differs from what was said of it before.
+    /// The jobs whose claim or task spec has changed since the last call.
     pub fn take_restated(&mut self) -> std::collections::BTreeSet<String> {
         std::mem::take(&mut self.restated)
     }

@@ -1,7 +1,7 @@
-//! When jobs may run: holds, begin times, deadlines, and other jobs that go before them.
+//! Start conditions: holds, begin times, deadlines and dependencies on other jobs.
 //!
-//! A job is looked at when it comes, when something has changed in a job that it waits for, and at
-//! moments that it names itself; never all jobs at once.
+//! Evaluation is incremental. A job is evaluated when it is added, when a job that it depends on
+//! changes, and when one of its timers expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +15,18 @@ use crate::dependency::{After, Condition, Dependency};
 use crate::element::{Element, Present, State};
 use crate::job::{Blocked, Job};
 
-/// What jobs wait for.
+/// The dependency index and the jobs that need evaluation.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// By a job's number: jobs that wait for it.
+    /// For each job, the jobs that depend on it.
     after: BTreeMap<u64, BTreeSet<u64>>,
-    /// Jobs that wait for their turn among those of their name.
+    /// Jobs with a `singleton` dependency.
     alone: BTreeSet<u64>,
-    /// Jobs to be looked at in this turn.
+    /// Jobs to evaluate.
     look: BTreeSet<u64>,
-    /// Elements that have ended, of jobs for which others wait element by element.
+    /// Newly ended elements of jobs that have dependents, for `aftercorr`.
     ended: Vec<(u64, usize)>,
-    /// When jobs are to be looked at again.
+    /// Timers for begin times, deadlines and delays.
     alarms: BTreeSet<(Timestamp, u64)>,
 }
 
@@ -50,15 +50,15 @@ fn parents(depends: &Dependency) -> impl Iterator<Item = (u64, After)> {
         })
 }
 
-/// The jobs on whose elements its own wait one by one.
+/// The jobs that it depends on with `aftercorr`.
 fn corresponding(depends: &Dependency) -> impl Iterator<Item = u64> {
     parents(depends)
         .filter(|(_, after)| *after == After::Corresponding)
         .map(|(number, _)| number)
 }
 
-/// Elements that wait for nothing but their job. Those that wait for elements of another one are
-/// let go one by one.
+/// The job's initially ready elements. With `aftercorr` there are none: they are released one by
+/// one.
 pub(super) fn ready(job: &Job) -> Ready {
     if corresponding(&job.depends).next().is_some() {
         return Ready::default();
@@ -73,7 +73,7 @@ pub(super) fn ready(job: &Job) -> Ready {
 }
 
 impl Watch {
-    /// Takes a job in.
+    /// Indexes a job's dependencies and schedules its evaluation.
     pub(super) fn add(&mut self, job: &Job) {
         self.look.insert(job.number);
         if job.is_over() {
@@ -87,7 +87,7 @@ impl Watch {
         }
     }
 
-    /// Nothing has to be known of a job any more.
+    /// Removes a job's dependencies from the index.
     pub(super) fn remove(&mut self, number: u64, depends: &Dependency) {
         for (parent, _) in parents(depends) {
             if let Some(children) = self.after.get_mut(&parent) {
@@ -101,19 +101,19 @@ impl Watch {
         self.look.remove(&number);
     }
 
-    /// Others wait for it.
+    /// Whether other jobs depend on this one.
     pub(super) fn is_awaited(&self, number: u64) -> bool {
         self.after.contains_key(&number)
     }
 
-    /// Something is different in a job.
+    /// Schedules the evaluation of a job's dependents.
     pub(super) fn changed(&mut self, number: u64) {
         if let Some(children) = self.after.get(&number) {
             self.look.extend(children);
         }
     }
 
-    /// An element is over.
+    /// Records the end of an element for `aftercorr`.
     pub(super) fn element_ended(&mut self, number: u64, at: usize) {
         if self.is_awaited(number) {
             self.ended.push((number, at));
@@ -121,7 +121,7 @@ impl Watch {
     }
 }
 
-/// What has become of a condition.
+/// The state of one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Met,
@@ -130,14 +130,14 @@ enum Fate {
     Never,
 }
 
-/// The states of the elements between two indices, both included.
+/// The elements in an inclusive index range.
 fn between(job: &Job, (first, last): (u32, u32)) -> impl Iterator<Item = &Element> {
     let from = job.indices.partition_point(|index| *index < first);
     let to = job.indices.partition_point(|index| *index <= last);
     job.elements.iter().skip(from).take(to.saturating_sub(from))
 }
 
-/// What a job, or a part of it, means for one that waits for it; and when that may differ.
+/// Evaluates a condition on `parent`. Also returns when time alone will change the result.
 fn fate(
     parent: &Job,
     after: After,
@@ -179,10 +179,10 @@ fn fate(
 }
 
 impl Queue {
-    /// Names what a new job waits for by whole ids.
+    /// Replaces the job names in a job's dependencies with full ids.
     ///
     /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` where it can never be met.
+    /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` for a cycle or a missing element.
     pub fn resolve(&self, job: &mut Job) -> Result<(), Refused> {
         const FIELD: &str = "spec.conditions.dependency";
         if job.depends.conditions.is_empty() {
@@ -225,7 +225,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Says whether a job waits for another one, by whatever way.
+    /// Whether `from` depends on `to`, directly or transitively.
     fn leads_to(&self, from: &Job, to: u64) -> bool {
         let mut seen = BTreeSet::new();
         let mut open = vec![from];
@@ -242,7 +242,7 @@ impl Queue {
         false
     }
 
-    /// Looks at jobs for which something may have changed; gives when to do so again.
+    /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
     pub(super) fn look_around(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number)) = self.conditions.alarms.first().copied()
             && when <= now
@@ -250,7 +250,7 @@ impl Queue {
             self.conditions.alarms.pop_first();
             self.conditions.look.insert(number);
         }
-        // What ends here may let others go, or end them too.
+        // Ending a job here may release or cancel others.
         loop {
             while let Some((parent, at)) = self.conditions.ended.pop() {
                 self.follow_element(parent, at, now);
@@ -320,8 +320,7 @@ impl Queue {
         Some(Blocked { code, detail })
     }
 
-    /// Why nothing of a job may be launched, whether that is for good, and when that may differ by
-    /// itself.
+    /// Why the job is blocked, whether that is permanent, and when time alone may change it.
     fn blocked(&self, job: &Job, now: Timestamp) -> (Option<Blocked>, bool, Option<Timestamp>) {
         let conditions = job.spec.conditions.clone().unwrap_or_default();
         let because = |code, detail: String| Some(Blocked { code, detail });
@@ -384,13 +383,13 @@ impl Queue {
                 minutes,
             } => match self.jobs.get(&number_of(job)) {
                 Some(parent) => fate(parent, *after, *elements, *minutes, now),
-                // It was never stored: nobody was promised that it would run.
+                // The parent was withdrawn because it could not be stored.
                 None => (Fate::Never, None),
             },
         }
     }
 
-    /// The next of a job's name may begin.
+    /// Schedules the evaluation of an ended job and of the next singleton of its name.
     pub(super) fn job_is_over(&mut self, number: u64) {
         self.conditions.look.insert(number);
         if self.conditions.alone.is_empty() {
@@ -404,7 +403,7 @@ impl Queue {
         self.conditions.look.extend(next.map(|next| next.number));
     }
 
-    /// Lets elements go, or ends them, that waited for this one of another job.
+    /// Releases or cancels the elements that wait for this one through `aftercorr`.
     fn follow_element(&mut self, parent: u64, at: usize, now: Timestamp) {
         let Some(job) = self.jobs.get(&parent) else {
             return;
@@ -452,7 +451,7 @@ impl Queue {
         }
     }
 
-    /// For a job whose elements wait for those of others: as though these had ended now.
+    /// Replays the ended elements of a job's `aftercorr` parents.
     pub(super) fn follow_parents(&mut self, number: u64) {
         let Some(job) = self.jobs.get(&number) else {
             return;
@@ -467,8 +466,8 @@ impl Queue {
         }
     }
 
-    /// Does not begin what could not end in time, and ends what is not over in time; gives when to
-    /// look again.
+    /// Ends pending elements that can no longer finish in time, and kills running ones at the
+    /// deadline. Returns the next timer.
     fn mind_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
         let job = self.jobs.get(&number).filter(|job| !job.is_over())?;
         let deadline = job.spec.conditions.as_ref()?.deadline_ms;
@@ -498,7 +497,7 @@ impl Queue {
         None
     }
 
-    /// Ends all of a job that waits.
+    /// Ends all pending elements of a job.
     pub(super) fn end_waiting(
         &mut self,
         number: u64,
@@ -515,7 +514,7 @@ impl Queue {
         }
     }
 
-    /// Ends an element that does not run, and says why.
+    /// Ends a pending element with a reason.
     fn end_one(
         &mut self,
         (number, at): (u64, usize),
@@ -533,7 +532,7 @@ impl Queue {
     }
 }
 
-/// Of the same user, under the same name.
+/// Whether two jobs have the same name and user.
 fn is_like(one: &Job, other: &Job) -> bool {
     one.full_name() == other.full_name() && one.spec.user == other.spec.user
 }

@@ -1,4 +1,4 @@
-//! What the end of an attempt leaves with its element.
+//! Bookkeeping at the end of an attempt: its reason, usage and setup failures.
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, TaskUpdate};
@@ -8,7 +8,7 @@ use crate::element::{Present, Unprepared};
 use crate::retry::{End, Next, is_unprepared};
 
 impl Queue {
-    /// An attempt has ended: what that means for others of its job, and for what it worked on.
+    /// Propagates the end of an attempt to its gang or session.
     pub(super) fn follow_end(
         &mut self,
         (number, at): (u64, usize),
@@ -20,7 +20,7 @@ impl Queue {
     }
 }
 
-/// Notes how a run has ended. That it was killed needs no reason where that was asked for.
+/// Records how a run ended. A requested kill gets no reason.
 pub(super) fn note_end(present: &mut Present, update: &TaskUpdate, cancelling: bool) {
     let asked_for = |code: &Code| cancelling && *code == Code::KilledByFramework;
     let reason = update.reason.filter(|code| !asked_for(code));
@@ -30,7 +30,7 @@ pub(super) fn note_end(present: &mut Present, update: &TaskUpdate, cancelling: b
     present.usage = update.usage;
 }
 
-/// Counts attempts in a row that could not be set up, with this one, and their nodes.
+/// Counts consecutive setup failures, including this attempt, and their distinct nodes.
 pub(super) fn note_unprepared(
     known: &mut Option<Box<Unprepared>>,
     end: End,
@@ -47,7 +47,7 @@ pub(super) fn note_unprepared(
     (unprepared.attempts, nodes)
 }
 
-/// What the user is told of an element that could never be set up.
+/// The message for an element that failed setup too often.
 pub(super) fn given_up(unprepared: &Unprepared, message: &str) -> String {
     let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
     format!(

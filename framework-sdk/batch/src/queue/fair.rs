@@ -1,8 +1,8 @@
-//! Fair shares inside a role: who has used much of it lately waits longer than who has not.
+//! Fair-share priority among the users of a role, based on decayed CPU usage as in Slurm.
 //!
-//! Each user's CPU time is remembered and halves with every day. The one who has used least in a
-//! role is where his priorities say; the others are put back, by [`FARTHEST`] points at the most. A
-//! point is worth ten minutes of waiting, so nobody waits for ever.
+//! Usage has a half-life of one day. The recorded user with the least usage in a role keeps its
+//! priority; the others lose up to [`FARTHEST`] points. A point is worth ten minutes of waiting, so
+//! no job starves.
 
 use std::collections::BTreeMap;
 
@@ -13,28 +13,28 @@ use prost::Message;
 use super::Queue;
 use crate::job::Job;
 
-/// Points that a user is put back at the most: six hours of waiting.
+/// The largest penalty, equal to six hours of waiting.
 const FARTHEST: u64 = 36;
 
-/// Between two looks at the shares, in milliseconds.
+/// How often penalties are recomputed, in milliseconds.
 const EVERY: u64 = 60_000;
 
-/// In this time a use is forgotten by half, in milliseconds.
+/// The half-life of usage, in milliseconds.
 const HALF: u64 = 86_400_000;
 
-/// Users that are remembered; of more, those who used least are forgotten.
+/// Beyond this many users, those with the least usage are forgotten.
 const MOST_USERS: usize = 1_000;
 
-/// Its record in the store.
+/// The store key of the usage record.
 pub const KEY: &str = "fair";
 
-/// What users have used, by role and name, in thousandths of a CPU and seconds.
+/// Usage by role and user, in milli-CPU seconds.
 #[derive(Debug, Default)]
 pub(super) struct Fair {
     used: BTreeMap<(String, String), u64>,
-    /// Points that each is put back.
+    /// The priority penalty of each user.
     back: BTreeMap<(String, String), i32>,
-    /// When shares were looked at last; `None` = there is nothing to look at.
+    /// When penalties were last computed; `None` if there is no usage.
     looked: Option<Timestamp>,
     changed: bool,
 }
@@ -44,7 +44,7 @@ fn who(spec: &JobSpec) -> (String, String) {
 }
 
 impl Fair {
-    /// An attempt of a job has run for so long, in milliseconds.
+    /// Charges an attempt that ran for `ran` milliseconds.
     pub(super) fn charge(&mut self, spec: &JobSpec, ran: u64, now: Timestamp) {
         let shape = spec.shape.as_ref();
         let milli = shape.map_or(0, |shape| {
@@ -58,11 +58,11 @@ impl Fair {
         }
         let used = self.used.entry(who(spec)).or_default();
         *used = used.saturating_add(more);
-        // Stored with the next look: a minute of it may be lost with this process.
+        // Stored at the next update, so a crash may lose up to a minute of usage.
         self.looked.get_or_insert(now);
     }
 
-    /// How far a job is put back.
+    /// The penalty of a job's user.
     pub(super) fn back(&self, job: &Job) -> i32 {
         if self.back.is_empty() {
             return 0;
@@ -70,9 +70,9 @@ impl Fair {
         self.back.get(&who(&job.spec)).copied().unwrap_or(0)
     }
 
-    /// Forgets a part of it, as so much time has passed.
+    /// Decays all usage by `passed` milliseconds.
     fn fade(&mut self, passed: u64) {
-        // A straight line between two halves is near enough.
+        // Linear interpolation between half-lives is close enough.
         let halves = u32::try_from(passed / HALF).unwrap_or(u32::MAX);
         let rest = passed % HALF;
         for used in self.used.values_mut() {
@@ -90,7 +90,7 @@ impl Fair {
         }
     }
 
-    /// Points for everybody who is known.
+    /// Computes each user's penalty.
     fn shares(&self) -> BTreeMap<(String, String), i32> {
         let mut roles: BTreeMap<&str, (u64, u64, usize)> = BTreeMap::new();
         for ((role, _), used) in &self.used {
@@ -116,7 +116,7 @@ impl Fair {
 }
 
 impl Queue {
-    /// Looks at the shares once a minute; gives when to do so again.
+    /// Recomputes the penalties once a minute. Returns the next timer.
     pub(super) fn share_fairly(&mut self, now: Timestamp) -> Option<Timestamp> {
         let looked = self.fair.looked?;
         let next = Timestamp(looked.0.saturating_add(EVERY));
@@ -144,13 +144,13 @@ impl Queue {
             .map(|at| Timestamp(at.0.saturating_add(EVERY)))
     }
 
-    /// The priority of a job, its user's share heeded.
+    /// A job's priority after the fair-share penalty.
     #[must_use]
     pub fn priority(&self, job: &Job) -> i32 {
         job.spec.priority.saturating_sub(self.fair.back(job))
     }
 
-    /// What is to be stored of the shares, if it has changed.
+    /// The usage record, if it has changed.
     pub(super) fn take_fair(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
         if !std::mem::take(&mut self.fair.changed) {
             return None;
@@ -167,7 +167,7 @@ impl Queue {
         Some((KEY.as_bytes().to_vec(), record.encode_to_vec()))
     }
 
-    /// Takes up what was stored. One that cannot be read costs nobody more than his place.
+    /// Restores the usage record. An unreadable one counts as empty.
     pub fn read_fair(&mut self, record: &[u8]) {
         let record = FairRecord::decode(record).unwrap_or_default();
         let users = record.users.into_iter();

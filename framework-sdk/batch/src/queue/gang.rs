@@ -1,11 +1,10 @@
-//! Gangs: jobs whose elements run together or not at all.
+//! Gang scheduling: jobs whose elements run together or not at all.
 //!
-//! They start in one accept. When one is lost or is tried again, the others are ended and all of
-//! them start anew; when one has failed for good, the others are cancelled.
+//! A gang starts in one accept. If a member is lost or retried, the others are killed and all
+//! restart. If a member fails permanently, the others are cancelled.
 //!
-//! An elastic gang has a minimum. Elements beyond it join when there is room, and what is lost
-//! comes back while the others go on; only when fewer than the minimum run for too long, all start
-//! anew.
+//! An elastic gang has a minimum size. Further members join when resources allow, and lost ones
+//! rejoin while the others keep running. It restarts only after staying below the minimum too long.
 
 use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
@@ -17,13 +16,13 @@ use crate::element::{Present, State};
 use crate::job::Job;
 use crate::retry::Next;
 
-/// One accept has to carry them.
+/// A gang must fit in one accept.
 const MOST_TOGETHER: usize = 10_000;
 
-/// How long an elastic gang goes on with fewer elements than its minimum, milliseconds.
+/// How long an elastic gang may stay below its minimum, in milliseconds.
 const REPAIR_WITHIN: u64 = 60_000;
 
-/// Says what is wrong with a job as a gang, if it is meant to be one.
+/// Validates a job's gang settings.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let (spec, all) = (&job.spec, job.elements.len());
     let least = usize::try_from(spec.gang_min).unwrap_or(usize::MAX);
@@ -57,13 +56,13 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Elements that run.
+/// The number of running elements.
 fn running(job: &Job) -> usize {
     usize::try_from(job.counts().running).unwrap_or(usize::MAX)
 }
 
 impl Queue {
-    /// With so many ready, enough of a gang are there to start, or to join.
+    /// Whether `ready` elements suffice to start or join a gang.
     pub(super) fn may_start(&self, job: &Job, ready: usize) -> bool {
         if !job.is_elastic() {
             return ready == job.elements.len();
@@ -71,8 +70,8 @@ impl Queue {
         !self.stopping.contains(&job.number) && ready.saturating_add(running(job)) >= job.least()
     }
 
-    /// Takes elements of a gang for a launch, rank after rank: all that there are places for, or
-    /// none if fewer than its minimum would run then.
+    /// Starts as many ranks as there are places, in rank order, or none if the gang would stay
+    /// below its minimum.
     pub fn start_gang(&mut self, name: &str, places: Vec<Present>) -> Vec<Start> {
         let Ok(job) = self.find(name) else {
             return Vec::new();
@@ -89,14 +88,14 @@ impl Queue {
             .collect()
     }
 
-    /// What the end of one element means for the others of its gang.
+    /// Applies the end of one member to the rest of its gang.
     pub(super) fn follow_gang(&mut self, number: u64, next: Next, now: Timestamp) {
         if !self.jobs.get(&number).is_some_and(|job| job.spec.gang) {
             return;
         }
         let launches = |job: &Job| job.spec.launcher;
         let anew = match next {
-            // What it has launched is over, and so are the places for it.
+            // The launcher has finished, so the placeholders are cancelled.
             Next::Final(State::Completed) if self.jobs.get(&number).is_some_and(launches) => false,
             Next::Final(State::Completed) => return self.end_unneeded(number, now),
             Next::Final(_) => false,
@@ -125,7 +124,7 @@ impl Queue {
                     }
                     self.changed(number, at);
                 }
-                // It has ended well, and is needed again.
+                // It completed, but the whole gang restarts.
                 State::Completed if anew => self.wait_again(number, at, now),
                 State::Pending if !anew => self.end(number, at, State::Cancelled, now),
                 State::Pending
@@ -142,8 +141,8 @@ impl Queue {
         }
     }
 
-    /// Says whether the others go on though one was lost. Where too few are left, it is for a
-    /// while.
+    /// Whether the gang continues without a lost member. Starts the timer if it is below its
+    /// minimum.
     fn goes_on(&mut self, number: u64, now: Timestamp) -> bool {
         let Some(job) = self.jobs.get(&number).filter(|job| job.is_elastic()) else {
             return false;
@@ -166,7 +165,7 @@ impl Queue {
         }
     }
 
-    /// Ends what is left of gangs that had too few elements for too long; gives the next moment.
+    /// Kills the gangs that stayed below their minimum for too long. Returns the next timer.
     pub(super) fn give_up_gangs(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number)) = self.repairs.first().copied() {
             if when > now {
@@ -187,7 +186,7 @@ impl Queue {
         None
     }
 
-    /// Once the last of an elastic gang has ended well, those that never came are not needed.
+    /// Cancels the pending members of an elastic gang once its last running member has completed.
     fn end_unneeded(&mut self, number: u64, now: Timestamp) {
         let job = self.jobs.get(&number);
         let Some(job) = job.filter(|job| job.is_elastic() && running(job) == 0) else {
@@ -201,7 +200,7 @@ impl Queue {
         }
     }
 
-    /// The ranks of a gang that run, each with its node and the address of that.
+    /// The rank, node and node address of each running member.
     #[must_use]
     pub fn ranks(&self, name: &str) -> Vec<(usize, String, String)> {
         let elements = self.find(name).map(|job| job.elements.iter().enumerate());
@@ -225,8 +224,8 @@ impl Queue {
         self.changed(number, at);
     }
 
-    /// After a start of this process: gangs of which only a part runs start anew. Elastic ones have
-    /// a while to become whole.
+    /// After a restart, returns the runs of partly running gangs, which must be killed. Elastic
+    /// gangs get time to recover.
     pub(super) fn end_parts_of_gangs(&mut self, now: Timestamp) -> Vec<RunId> {
         let gangs = self.jobs.values().filter(|job| job.is_elastic());
         let short = gangs.filter(|job| (1..job.least()).contains(&running(job)));
@@ -245,7 +244,7 @@ impl Queue {
         runs.collect()
     }
 
-    /// Runs to be ended since the last call.
+    /// The runs to kill since the last call.
     pub fn take_kills(&mut self) -> Vec<RunId> {
         std::mem::take(&mut self.kills)
     }

@@ -1,11 +1,11 @@
-//! Details of elements that have ended: kept within their bounds, dropped beyond.
+//! Enforces the per-job and global limits on the details of ended elements.
 
 use super::Queue;
 use crate::details::{self, Details, Dropped, Kind};
 use crate::records;
 
 impl Queue {
-    /// Keeps the details of an element that has ended, and drops those that are kept no longer.
+    /// Keeps the details of an ended element, and evicts pages that exceed a limit.
     pub(super) fn keep_details(&mut self, number: u64, at: usize) {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
@@ -25,7 +25,7 @@ impl Queue {
         self.detailed.insert(number);
         self.drop_details(number, |details| details.trim(kind));
         while self.detail_bytes > details::MOST_BYTES {
-            // The jobs that were submitted first are missed least.
+            // Evict from the oldest job first.
             let Some(oldest) = self.detailed.first().copied() else {
                 return;
             };
@@ -33,7 +33,7 @@ impl Queue {
         }
     }
 
-    /// Lets a page of a job's details go, if `which` gives one.
+    /// Evicts the page that `which` selects, if any.
     fn drop_details(&mut self, number: u64, which: impl FnOnce(&mut Details) -> Option<Dropped>) {
         let Some(job) = self.jobs.get_mut(&number) else {
             self.detailed.remove(&number);

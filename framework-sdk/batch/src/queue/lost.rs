@@ -1,7 +1,7 @@
-//! Gangs that lose a node: the whole gang is requeued.
+//! Requeues a whole gang after the loss of a node.
 //!
-//! Members that talk to each other notice it long before the broker does, and fail. The others are
-//! ended then; only when one of those turns out to be lost is it known whose fault it was.
+//! MPI ranks notice a lost peer and fail long before the broker notices, so the gang first looks
+//! failed. The failure is undone if one of the members being killed turns out to be lost.
 
 use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
@@ -11,7 +11,7 @@ use crate::element::State;
 use crate::retry::{End, MOST_REQUEUES};
 
 impl Queue {
-    /// Takes runs for lost whose node is away; they are ended when it comes back.
+    /// Treats runs on an unreachable node as lost. They are killed when the node returns.
     pub fn give_up(&mut self, runs: &[RunId], now: Timestamp) {
         for run in runs {
             let lost = TaskUpdate {
@@ -34,7 +34,7 @@ impl Queue {
         }
     }
 
-    /// Takes the failure of a gang back if this member, which was being ended for it, is lost.
+    /// Undoes a gang's failure if this member, which was being killed because of it, is lost.
     pub(super) fn excuse_gang(
         &mut self,
         (number, at): (u64, usize),
@@ -65,7 +65,7 @@ impl Queue {
         };
         for (at, state) in states.iter().enumerate() {
             if *state == State::Cancelling {
-                // Its end, which is on the way, lets it wait again.
+                // Its terminal status, which is on the way, requeues it.
                 job.set(at, State::Running);
             } else if let Some(element) = job.elements.get_mut(at) {
                 element.requeues = element.requeues.saturating_add(1).min(element.attempts);
@@ -80,8 +80,7 @@ impl Queue {
         }
     }
 
-    /// A gang that its user cancels while it is being ended has no failure that could be taken
-    /// back.
+    /// Turns a gang's failed members into cancelled ones, so that a lost node cannot undo a cancel.
     pub(super) fn cancel_failure(&mut self, number: u64) {
         let Some(job) = self.jobs.get_mut(&number).filter(|job| job.spec.gang) else {
             return;
@@ -95,7 +94,7 @@ impl Queue {
         failed.iter().for_each(|at| job.set(*at, State::Cancelled));
         for at in failed {
             self.changed(number, at);
-            // Details are stored by the kind of their end.
+            // Details are stored in separate lists for failures and other ends.
             self.keep_details(number, at);
         }
     }

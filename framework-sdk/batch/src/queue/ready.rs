@@ -1,4 +1,5 @@
-//! The elements of a job that may be launched: a million of them cost no more than one.
+//! The set of a job's launchable elements, kept as a range plus exceptions so that a large array
+//! takes constant space.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

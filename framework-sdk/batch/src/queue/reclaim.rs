@@ -1,8 +1,7 @@
-//! Who makes room: what the queue says to a ticket that takes resources back.
+//! Victim selection: the queue's answer to a preemption notice.
 //!
-//! The broker suggests runs by what it knows: sizes, bands, ages. The queue knows more: what
-//! belongs together and starts anew when one of it is lost, and which jobs matter less to their
-//! users.
+//! The broker suggests victims by size, band and age. The queue also knows gangs and job
+//! priorities, and proposes cheaper victims if it has any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,34 +15,34 @@ use crate::demand;
 use crate::element::State;
 use crate::job::Job;
 
-/// Agents named in one answer.
+/// Maximum number of agents in a counter-proposal.
 const MOST_AGENTS: usize = 100;
 
-/// What is said to a ticket.
+/// The answer to a preemption notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Nothing: the suggestion costs least.
+    /// Accept the suggested victims.
     Nothing,
     /// These runs in place of the suggested ones.
     Others(Vec<RunId>),
-    /// Rather on these agents, by id.
+    /// Preempt on these agents instead.
     Elsewhere(Vec<String>),
-    /// It would rather not, for this reason.
+    /// Decline, for this reason.
     RatherNot(String),
 }
 
-/// What is lost when runs end early; the smaller the better.
+/// The cost of preempting a set of runs, compared field by field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Loss {
-    /// Elements that start anew because they belong together.
+    /// Gang members that would restart.
     together: usize,
     /// The highest priority of their jobs.
     priority: Option<i32>,
-    /// CPU time, in thousandths of a CPU and milliseconds.
+    /// Lost CPU time, in milli-CPU milliseconds.
     work: u128,
 }
 
-/// An element that runs.
+/// A running element that could be preempted.
 #[derive(Clone, Debug)]
 struct Unit<'a> {
     job: &'a Job,
@@ -54,7 +53,7 @@ struct Unit<'a> {
 }
 
 impl Unit<'_> {
-    /// What its end alone costs.
+    /// The cost of preempting only this element.
     fn loss(&self) -> Loss {
         loss([self])
     }
@@ -83,7 +82,7 @@ fn covers(have: &Charge, want: &Charge) -> bool {
     want.iter().all(|(kind, amount)| have.get(kind) >= amount)
 }
 
-/// As much as is needed, of what costs least.
+/// Greedily picks the cheapest elements that cover `need`.
 fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
     units.sort_by_key(Unit::loss);
     let mut have = Charge::default();
@@ -92,7 +91,7 @@ fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
         covers(&have, need)
     });
     units.truncate(enough.map_or(units.len(), |at| at.saturating_add(1)));
-    // What came later may have made earlier ones needless; the dearest are spared first.
+    // Drop the elements that later ones made unnecessary, most expensive first.
     for at in (0..units.len()).rev() {
         let others = units.iter().enumerate().filter(|(other, _)| *other != at);
         if covers(&sum(others.map(|(_, unit)| unit)), need) {
@@ -103,7 +102,7 @@ fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
 }
 
 impl Queue {
-    /// What to say when these runs are to make room.
+    /// Answers a notice that suggests these victims.
     #[must_use]
     pub fn answer(&self, asked: &[RunId], now: Timestamp) -> Answer {
         let asked: BTreeSet<(u64, usize)> =
@@ -137,7 +136,7 @@ impl Queue {
         if before.together == 0 {
             return Answer::Nothing;
         }
-        // Where nothing that belongs together has to go.
+        // Look for agents on which no gang has to be preempted.
         let single = |here: &&Vec<Unit<'_>>| {
             let single = here.iter().filter(|unit| !unit.job.spec.gang);
             !here.iter().any(is_asked) && covers(&sum(single), &most)
@@ -156,7 +155,7 @@ impl Queue {
         Answer::Elsewhere(agents)
     }
 
-    /// Elements of these roles that run, each with what its end would cost.
+    /// The running elements of these roles.
     fn units<'a>(
         &'a self,
         roles: &'a BTreeSet<&str>,

@@ -1,4 +1,4 @@
-//! A queue that was read from the store, brought together with what runs.
+//! Reconciles a queue read from the store with the broker's snapshot of its runs.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use super::{Queue, warnings};
 use crate::element::State;
 
 impl Queue {
-    /// Brings the queue together with what the broker says runs. Gives the runs to be killed:
-    /// cancelled ones, and those of jobs that are not known any more.
+    /// Reconciles the queue with the broker's runs. Returns the runs to kill: cancelled and stale
+    /// ones, and those of unknown jobs.
     pub fn recover(&mut self, runs: &[RunInfo], now: Timestamp) -> Vec<RunId> {
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
@@ -74,8 +74,8 @@ impl Queue {
         kills
     }
 
-    /// Elements thought to run that the broker does not have never started, or their end was
-    /// stored already: they wait again, or are cancelled as was asked.
+    /// Handles elements that count as running but are unknown to the broker. They become pending
+    /// again, or cancelled if a kill was requested.
     fn settle_absent(&mut self, alive: &BTreeSet<(u64, usize)>, now: Timestamp) {
         let mut absent = Vec::new();
         for job in self.jobs.values() {

@@ -1,5 +1,5 @@
-//! Arrays whose elements reuse grants: each gets a session of its own, which ends with it.
-//! Reuse saves the setup of a task per element. It is opt-in because elements then share limits.
+//! `--reuse`: runs an array's elements in a private session that ends with the array. This saves
+//! setting up a task per element. It is opt-in because the elements then share limits.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -9,14 +9,14 @@ use super::{Queue, Refused};
 use crate::input::Input;
 use crate::job::Job;
 
-/// What an executor needs beside its element, in bytes and in threads.
+/// The executor's own overhead in memory and threads.
 const OWN_MEMORY: u64 = 32 << 20;
 const OWN_THREADS: u32 = 8;
 
-/// An executor has loaded nothing that would be worth keeping; in milliseconds.
+/// Idle timeout in milliseconds. It is short because these executors load nothing.
 const IDLE: u64 = 1_000;
 
-/// Says what an element could not have in a grant that is not its own.
+/// Rejects settings that need a separate grant per element.
 pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     if spec.reuse == 0 {
         return Ok(());
@@ -42,20 +42,20 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     }
 }
 
-/// Says whether an executor would obey this variable: only elements get such a one.
+/// Whether a variable would configure the executor itself, and so goes only to the elements.
 pub(super) fn steers(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
 impl Job {
-    /// Its elements are the executors of one array.
+    /// Whether this is the private session of a `--reuse` array.
     pub(crate) fn spawns(&self) -> bool {
         self.spec.session.is_some_and(|it| it.spawns)
     }
 }
 
 impl Queue {
-    /// Submits the session of a job that has passed all checks and is not taken in yet.
+    /// Submits the private session of a validated job that has not been added yet.
     pub(super) fn submit_executors(
         &mut self,
         job: &mut Job,
@@ -71,7 +71,7 @@ impl Queue {
                 spawns: true,
                 ..wire::Session::default()
             }),
-            // These are the elements'.
+            // These settings apply to the elements, not to the executors.
             array: String::new(),
             throttle: 0,
             retries: 0,
@@ -93,7 +93,7 @@ impl Queue {
             spec.pids_limit = spec.pids_limit.saturating_add(OWN_THREADS);
         }
         let session = self.submit_with(spec, Input::default(), String::new(), now)?;
-        // Behind its session, so that this is stored and read first.
+        // Number the job after its session, so that the session is stored and read first.
         job.number = self.next_number;
         job.name = format!("{}-{}", job.spec.name, job.number);
         job.spec.in_session = session.name;

@@ -13,7 +13,7 @@ use crate::element::{Element, State};
 use crate::job::Job;
 use crate::retry::Next;
 
-/// Jobs of one name that are looked through.
+/// Maximum number of jobs with one name that a lookup examines.
 const MOST_CALLED: usize = 10_000;
 
 impl Queue {
@@ -34,7 +34,7 @@ impl Queue {
         self.jobs.get(&number).ok_or_else(lost)
     }
 
-    /// The only job of exactly this name; of several the only one that is not over.
+    /// The only job with exactly this name, or among several, the only unfinished one.
     fn called(&self, name: &str) -> Option<u64> {
         let ids = format!("{name}-");
         let is_number = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
@@ -80,8 +80,7 @@ impl Queue {
         self.by_name.contains_key(name) || self.numbered(name).is_some()
     }
 
-    /// A job by its whole id, its name or its number, where a part of one is not enough: a letter
-    /// too few must not end somebody's work.
+    /// Like [`Queue::find`], but rejects prefixes, so that a typo cannot change another job.
     ///
     /// # Errors
     /// As [`Queue::find`].
@@ -129,10 +128,10 @@ impl Queue {
         }
     }
 
-    /// Cancels a job, an element or a range of elements; gives the runs to be killed.
+    /// Cancels a job or some of its elements, and returns the runs to kill.
     ///
     /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` when all of it is over.
+    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` if all of them have ended.
     pub fn cancel(
         &mut self,
         selector: &str,
@@ -169,7 +168,7 @@ impl Queue {
             kills.extend(run_of(job, at));
             self.changed(number, at);
         }
-        // Too few of a gang would wait for ever.
+        // A gang with too few members left would wait forever.
         let is_short = |job: &Job| {
             let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
             job.counts().running == 0 && (1..job.least()).contains(&waiting)
@@ -214,7 +213,7 @@ impl Queue {
     }
 }
 
-/// A job number as it is printed: `01` and `+1` are none.
+/// Parses a job number in canonical form, rejecting `01` and `+1`.
 fn read_number(text: &str) -> Option<u64> {
     let number: u64 = text.parse().ok()?;
     (number.to_string() == text).then_some(number)

@@ -1,10 +1,10 @@
-//! Sessions: jobs whose elements are executors, and jobs whose elements are tasks for them.
+//! Sessions: worker pools. A session is a job whose elements are executors; other jobs supply its
+//! tasks.
 //!
-//! An executor is launched, charged and taken back like any other element. A task never meets the
-//! broker: it goes to an executor with nothing to do, and is over when the queue has its result.
-//! No task is ever tried twice at a time. One whose executor is not heard of waits until that has
-//! surely ended; and after a start of the framework no task is given out before all executors that
-//! ran have said what they work on.
+//! An executor is launched, charged and preempted like any element. A task bypasses the broker: it
+//! goes to an idle executor and ends when its result arrives. Two attempts of a task never overlap.
+//! A task whose executor is disconnected waits until that executor has certainly ended, and after a
+//! restart no task is assigned until every executor has reported its work.
 
 mod streams;
 mod timeouts;
@@ -23,81 +23,80 @@ use crate::job::Job;
 /// Executors that a session may start in its life; its job has an element for each.
 const STARTS: u32 = 10_000;
 
-/// Executors at a time.
+/// Maximum number of concurrent executors in a session.
 pub(super) const MOST_EXECUTORS: u32 = 1_000;
 
-/// Sessions that are open: those of users, and those of arrays.
+/// Limits on open sessions: those that users start, and those of `--reuse` arrays.
 const MOST_SESSIONS: usize = 100;
 const MOST_REUSING: usize = 1_000;
 
-/// Bytes of a job's answers.
+/// Maximum total size of a job's answers.
 const MOST_ANSWERS: usize = 16 << 20;
 
-/// Bytes of one. Executors take lines of half of that; written anew in JSON they may grow.
+/// Maximum size of one answer: twice the executor's line limit, since re-encoding may grow it.
 const LONGEST_ANSWER: usize = 128 << 10;
 
-/// How long an executor beyond the least stays with nothing to do, if nothing is said; in
-/// milliseconds.
+/// The default idle timeout of executors above the minimum, in milliseconds.
 const IDLE: u64 = 60_000;
 
-/// How long an executor that is not heard of is waited for before it is ended, in milliseconds.
+/// How long a disconnected executor may stay away before it is killed, in milliseconds.
 const RETURN_WITHIN: u64 = 60_000;
 
-/// Executors in a row that failed without having done a task, before their session is given up.
+/// A session is stopped after this many consecutive executors fail without finishing a task.
 const MOST_FAILURES: u32 = 5;
 
-/// What an executor is told.
+/// An instruction to an executor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// A try of a task, its input, and how long it may take in milliseconds (0 = for ever).
+    /// Run this attempt with this input and timeout in milliseconds (0 for none).
     Run(RunId, String, u64),
-    /// This try is not to go on.
+    /// Stop this attempt.
     Abandon(RunId),
-    /// This try may take so many milliseconds from its start (0 = for ever).
+    /// Change this attempt's timeout, in milliseconds from its start (0 for none).
     SetTimeout(RunId, u64),
-    /// Nothing more comes.
+    /// Exit after the current task.
     Leave,
 }
 
-/// An executor that runs.
+/// A running executor.
 #[derive(Debug)]
 struct Executor {
     /// Its stream is open.
     here: bool,
     /// What it works on.
     work: Option<RunId>,
-    /// Since when it works on that, has nothing to do, or is not heard of.
+    /// When it last became busy, idle or disconnected.
     since: Timestamp,
-    /// Its program is not ready: tasks go to others meanwhile.
+    /// Its program is loading, so it gets no tasks.
     loads: bool,
-    /// It gets nothing more.
+    /// It was told to exit.
     leaves: bool,
-    /// It ran before this queue was read, and has not said yet what it works on.
+    /// It predates this process and has not reported its work yet.
     unheard: bool,
     /// It obeys [`Order::SetTimeout`]; those of older releases do not.
     sets_timeout: bool,
 }
 
-/// One session, by what its executors have said.
+/// The runtime state of one session.
 #[derive(Debug, Default)]
 struct Session {
     /// By the position in the job.
     executors: BTreeMap<usize, Executor>,
-    /// Jobs with tasks for it that are not over.
+    /// The unfinished jobs that supply its tasks.
     jobs: BTreeSet<u64>,
-    /// Executors in a row that failed without having done a task.
+    /// Consecutive executors that failed without finishing a task.
     failures: u32,
-    /// How the last of them did.
+    /// The last of those failures.
     failure: Option<(Code, String)>,
-    /// It is being ended.
+    /// It is being stopped.
     stops: bool,
 }
 
-/// All of them, by the numbers of their jobs.
+/// All open sessions, by job number.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     open: BTreeMap<u64, Session>,
-    /// What is to be said to executors.
+    /// Orders that have not been sent.
     orders: Vec<(RunId, Order)>,
     /// Answers that are not stored yet, by job.
     answers: BTreeMap<u64, Vec<wire::Answer>>,
@@ -111,7 +110,7 @@ fn refused(code: Code, detail: String) -> Refused {
     }
 }
 
-/// Says what is wrong with a session, and how many executors it may start.
+/// Validates a job's session and `--reuse` settings.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     super::reuse::check(&job.spec)?;
     let Some(session) = &job.spec.session else {
@@ -131,7 +130,7 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
 }
 
 impl Job {
-    /// Its elements are tasks for executors.
+    /// Whether its elements are tasks that run in a session's executors.
     #[must_use]
     pub fn is_in_session(&self) -> bool {
         !self.spec.in_session.is_empty()
@@ -139,10 +138,11 @@ impl Job {
 }
 
 impl Queue {
-    /// Gives the tasks of a job their session and their input.
+    /// Validates a spec against the open sessions, and fills in what it inherits from its own.
     ///
     /// # Errors
-    /// `INVALID`, `NOT_FOUND`, or `ALREADY_TERMINAL` when the session takes no more.
+    /// `INVALID`, `NOT_FOUND`, `BUSY`, or `ALREADY_TERMINAL` if the session has ended or is
+    /// draining.
     pub(crate) fn join_session(
         &self,
         spec: &mut wire::JobSpec,
@@ -197,7 +197,7 @@ impl Queue {
         Ok(())
     }
 
-    /// A job was taken in.
+    /// Registers an unfinished job as a session, or with its session.
     pub(super) fn enter_session(&mut self, number: u64) {
         let Some(job) = self.jobs.get(&number).filter(|job| !job.is_over()) else {
             return;
@@ -217,12 +217,12 @@ impl Queue {
         self.by_name.get(&job.spec.in_session).copied()
     }
 
-    /// Something is different in a job: its session may need more executors, or fewer.
+    /// Marks the demand of a job's session for recomputation.
     pub(super) fn session_changed(&mut self, number: u64) {
         self.dirty_demand.extend(self.session_of(number));
     }
 
-    /// Tasks of a session that are not over and may run.
+    /// The number of a session's tasks that are running or may run.
     fn open_tasks(&self, session: u64) -> u32 {
         let jobs = self.sessions.open.get(&session).into_iter();
         let jobs = jobs.flat_map(|session| &session.jobs);
@@ -261,8 +261,8 @@ impl Queue {
         self.executor(run)?.2.work.clone()
     }
 
-    /// Since when an executor works on its task, if it has one: nothing else is lost with it.
-    /// `None` = the element is no executor.
+    /// When an executor started its current task, which is the only work lost if it is preempted.
+    /// The outer `None` means that the element is not an executor.
     pub(super) fn works_since(&self, job: &Job, at: usize) -> Option<Option<Timestamp>> {
         job.spec.session.as_ref()?;
         let session = self.sessions.open.get(&job.number);
@@ -271,14 +271,14 @@ impl Queue {
     }
 
     fn stop_session(&mut self, name: &str, now: Timestamp) {
-        // One that is over already is what was wanted.
+        // An error means that the session has already ended.
         if let Ok(runs) = self.alter(name, &Alteration::Cancel, false, now) {
             self.kills.extend(runs);
         }
     }
 
-    /// Lets idle executors go, ends those that are not heard of, and closes sessions that are done;
-    /// gives when to look again.
+    /// Stops idle executors, kills disconnected ones and closes finished sessions. Returns the next
+    /// timer.
     pub(super) fn mind_sessions(&mut self, now: Timestamp) -> Option<Timestamp> {
         let mut next = None;
         let sessions: Vec<u64> = self.sessions.open.keys().copied().collect();
@@ -290,7 +290,7 @@ impl Queue {
             let name = job.name.clone();
             if job.is_over() {
                 self.end_tasks(number, now);
-                // That is to be stored and told.
+                // Wake the loop at once to store and report this.
                 next = Some(now);
                 continue;
             }
@@ -304,7 +304,7 @@ impl Queue {
                     .retain(|job| self.jobs.get(job).is_some_and(|it| !it.is_over()));
                 let is_done = settings.closing && session.jobs.is_empty();
                 if is_done && running > 0 {
-                    // They leave by themselves, and so end well.
+                    // Let the executors exit by themselves, so that they count as completed.
                     (settings.idle_ms, settings.min) = (1, 0);
                 } else if is_done || session.failures >= MOST_FAILURES {
                     if !std::mem::replace(&mut session.stops, true) {
@@ -354,10 +354,10 @@ impl Queue {
                 spare = spare.saturating_sub(1);
                 executor.leaves = true;
                 self.sessions.orders.push((run, Order::Leave));
-                // Orders go out at the end of a turn, and this may be before a sleep.
+                // Orders go out at the end of an iteration, so the loop must not sleep first.
                 next = Some(now);
             } else {
-                // It is asked for once more if it is still there after as long again.
+                // Repeat the kill if the executor still exists after another timeout.
                 executor.since = now;
                 self.kills.push(run);
             }
@@ -365,7 +365,7 @@ impl Queue {
         next
     }
 
-    /// The session is over: nobody does what still waits for it.
+    /// Closes an ended session and ends its pending tasks.
     fn end_tasks(&mut self, session: u64, now: Timestamp) {
         let Some(open) = self.sessions.open.remove(&session) else {
             return;
@@ -375,7 +375,7 @@ impl Queue {
         let has_failed = open.failures >= MOST_FAILURES;
         let cancelled = |text| (State::Cancelled, Code::Dependency, text);
         let (state, code, text) = match open.failure.filter(|_| job.is_some_and(Job::spawns)) {
-            // In grants of their own they would have failed alike.
+            // With separate grants, the elements would have failed the same way.
             Some((code, text)) if has_failed => (State::Failed, code, text),
             None if has_failed => cancelled(format!(
                 "the executors of {name} fail: see mete logs {name}"
@@ -387,12 +387,12 @@ impl Queue {
         }
     }
 
-    /// Says whether all that a job's tasks have answered was given out to be stored.
+    /// Whether all of a job's answers have been handed out for storing.
     pub(crate) fn has_all_answers(&self, job: &Job) -> bool {
         !self.sessions.answers.contains_key(&job.number)
     }
 
-    /// Answers that are new, as records.
+    /// The records of new answers.
     pub(super) fn take_answers(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let new = std::mem::take(&mut self.sessions.answers).into_iter();
         let records = new.flat_map(|(number, answers)| {

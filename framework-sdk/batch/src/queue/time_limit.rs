@@ -1,4 +1,4 @@
-//! Which runs a changed time limit concerns, and what it means for their warning signals.
+//! Finds the runs that a changed time limit affects, and reschedules their warning signals.
 
 use std::collections::BTreeSet;
 

@@ -33,7 +33,7 @@ impl LostNodes {
         self.fail && matches!(reason, Some(Code::NodeUnreachable | Code::OutOfContact))
     }
 
-    /// Applies the policy to the usual verdict on an attempt.
+    /// Applies the policy to the normal retry decision.
     pub(super) fn judge(self, end: End, usual: Next) -> Next {
         if self.forbids_requeue(end.reason) && matches!(usual, Next::Again { .. }) {
             return Next::Final(State::NodeFail);

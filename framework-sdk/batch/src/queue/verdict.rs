@@ -1,4 +1,5 @@
-//! What the end of an attempt means by the job's own rules; where it has none, by the usual ones.
+//! Applies a job's own end rules (`--retry-on`, `--success-codes`, `--no-requeue`) on top of the
+//! default retry policy, and validates them.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -10,16 +11,15 @@ use crate::element::State;
 use crate::job::{self, Job};
 use crate::retry::{self, End, Next, Tries};
 
-/// Rules of one job at the most.
 const MOST_RULES: usize = 300;
 
-/// Attempts of a job that are remembered.
+/// Earlier attempts kept per job.
 const MOST_PAST: usize = 40;
 
-/// Bytes of what is remembered of an attempt's message.
+/// Their messages are truncated to this many bytes.
 const MOST_PAST_MESSAGE: usize = 100;
 
-/// Judges the end of an attempt.
+/// Decides whether an element ends or is retried.
 pub(super) fn judge(
     spec: &wire::JobSpec,
     end: End,
@@ -36,12 +36,12 @@ pub(super) fn judge(
             State::Cancelled
         });
     }
-    // We ended it though nobody cancelled it: it is to start anew, alone or with its gang.
+    // The framework killed it without a cancel, so it restarts, alone or with its gang.
     if end.phase == TaskPhase::Killed && end.reason == Some(Code::KilledByFramework) {
         return Next::Again { free: true };
     }
     let has_tries = u32::from(tries.failures) < tries.retries;
-    // Each executor is another place: also what took too long is tried there.
+    // A session's task is retried even after a timeout, because another executor may do better.
     let has_program = !spec.in_session.is_empty() && spec.reuse == 0;
     if end.phase == TaskPhase::Failed && has_program && has_tries {
         return Next::Again { free: false };
@@ -82,7 +82,7 @@ fn matches(rule: &str, end: End) -> bool {
     end.reason.is_some_and(|reason| reason.as_str() == rule)
 }
 
-/// Says what is wrong with the rules and files of a job.
+/// Validates a job's end rules, warning signal, output files and launcher.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let spec = &job.spec;
     let bad = |field: &'static str, detail: String| Err(Refused::field(field, detail));
@@ -147,7 +147,7 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     Ok(())
 }
 
-/// How an attempt ended that is not the last, as users know it.
+/// The user-visible state of an attempt that the default policy would retry.
 fn past_state(end: End) -> State {
     match (end.phase, end.reason) {
         (TaskPhase::Killed, Some(Code::Evicted)) => State::Evicted,
@@ -159,8 +159,7 @@ fn past_state(end: End) -> State {
     }
 }
 
-/// Remembers an attempt after which there will be another one. Where no node ever had it there is
-/// nothing to remember.
+/// Records an attempt that will be followed by another, unless it never reached a node.
 pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
     if end.phase == TaskPhase::Refused || end.reason == Some(Code::NeverStarted) {
         return;

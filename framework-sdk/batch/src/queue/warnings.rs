@@ -1,4 +1,5 @@
-//! Signals for elements some time before they are ended: by their time limit, or by an eviction.
+//! Warning signals (`--signal`), sent ahead of an element's time limit or eviction, and signals
+//! that users send.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,31 +13,31 @@ use crate::element::{Present, State};
 use crate::job::Job;
 use crate::retry::End;
 
-/// The label of a run that says when it was launched, in milliseconds since the Unix epoch.
+/// The run label that holds the launch time, in milliseconds since the Unix epoch.
 pub(crate) const LAUNCHED: &str = "launched";
 
-/// The label of a run with its time limit in milliseconds: the job's may be another.
+/// The run label that holds its time limit in milliseconds, which may differ from the job's.
 pub(crate) const LIMIT: &str = "time-limit-ms";
 
-/// Deadlines are told as the time that is left: one and the same differs by less, in milliseconds.
+/// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;
 
-/// Warnings of an eviction in a job's record.
+/// Maximum number of eviction warnings in a job's record.
 const MOST_STORED: usize = 512;
 
-/// Elements that get a signal in one call at the most.
+/// Maximum number of elements signalled in one call.
 const MOST_SIGNALLED: usize = 10_000;
 
-/// When elements are to be warned.
+/// The schedule of warning signals.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
-    /// Moment, job, position, attempt.
+    /// Time, job, position and attempt.
     due: BTreeSet<(Timestamp, u64, usize, u32)>,
-    /// Runs that are to be evicted: when they are warned of it, and the deadline.
+    /// The warning time and deadline of each run that will be evicted.
     evicted: BTreeMap<(u64, usize, u32), (Timestamp, Timestamp)>,
     /// The ticket that each of them is evicted for, as the broker describes it.
     tickets: BTreeMap<(u64, usize, u32), String>,
-    /// To be sent in this turn.
+    /// Signals that are due.
     signals: Vec<Signal>,
 }
 
@@ -51,19 +52,19 @@ pub struct Signal {
     pub number: u8,
 }
 
-/// When a run was launched, by its labels; 0 if they do not say.
+/// A run's launch time from its labels; 0 if unknown.
 pub(super) fn launched(labels: &BTreeMap<String, String>) -> Timestamp {
     let launched = labels.get(LAUNCHED).and_then(|at| at.parse().ok());
     Timestamp(launched.unwrap_or(0))
 }
 
-/// The other places of a launcher only wait, and a signal would end them.
+/// The placeholder ranks of a launcher job get no signals, which would kill them.
 fn takes_signals(job: &Job, at: usize) -> bool {
     !job.spec.launcher || at == 0
 }
 
 impl Warnings {
-    /// Takes over that an earlier process has warned a run of its eviction, if it has.
+    /// Restores the eviction warning that an earlier process sent to a run, if any.
     pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
         let is_it = |it: &&Warned| usize::try_from(it.position) == Ok(at) && it.attempt == attempt;
         if let Some(warned) = job.warned.iter().rfind(is_it) {
@@ -74,8 +75,8 @@ impl Warnings {
         }
     }
 
-    /// How a run has ended. One that leaves when it is warned of its eviction has saved its work,
-    /// and is evicted whatever its exit code says.
+    /// Classifies the end of a run. One that exits after an eviction warning is assumed to have
+    /// checkpointed, and counts as evicted whatever its exit code.
     pub(super) fn end_of(
         &mut self,
         (job, at): (u64, usize),
@@ -106,7 +107,7 @@ impl Warnings {
         }
     }
 
-    /// These elements are no longer warned of their time limit; warnings of an eviction stay.
+    /// Cancels the time-limit warnings of these elements; eviction warnings stay.
     pub(super) fn remove(&mut self, elements: &BTreeSet<(u64, usize)>) {
         self.due.retain(|(when, job, at, attempt)| {
             let eviction = self.evicted.get(&(*job, *at, *attempt));
@@ -114,7 +115,7 @@ impl Warnings {
         });
     }
 
-    /// An element runs: it is warned before its time limit.
+    /// Schedules the time-limit warning of a running element.
     pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Present) {
         let Some(warning) = &spec.warning else {
             return;
@@ -132,14 +133,14 @@ impl Warnings {
 }
 
 impl Queue {
-    /// These runs are evicted at the deadline.
+    /// Schedules warnings for runs that will be evicted at `deadline`.
     pub fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
         for run in runs {
             let Some((number, at)) = self.locate(run) else {
                 continue;
             };
             let warning = self.jobs.get(&number).and_then(|job| job.spec.warning);
-            // It may be heard of twice, and is warned once.
+            // A notice may be repeated, but the run is warned once.
             let known = self.warnings.evicted.get(&(number, at, run.attempt));
             let is_known =
                 known.is_some_and(|(_, known)| known.0.abs_diff(deadline.0) < SAME_DEADLINE);
@@ -155,7 +156,7 @@ impl Queue {
         }
     }
 
-    /// Warns elements whose moment has come; gives the next moment.
+    /// Queues the warnings that are due. Returns the next timer.
     pub(super) fn warn(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number, at, attempt)) = self.warnings.due.first().copied() {
             if when > now {
@@ -180,7 +181,7 @@ impl Queue {
                     node_address: present.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
                 });
-                // Stored before it is sent: an exit code alone would say that the job is done.
+                // Stored before it is sent; after a restart, exit code 0 would look like success.
                 let notice = self.warnings.evicted.get(&(number, at, attempt));
                 if let Some((from, until)) = notice.filter(|(from, _)| *from == when) {
                     job.warned.push(Warned {
@@ -203,10 +204,10 @@ impl Queue {
         std::mem::take(&mut self.warnings.signals)
     }
 
-    /// What has to be sent so that what runs of a job gets a signal.
+    /// The signals to send for `mete batch signal`.
     ///
     /// # Errors
-    /// As [`Queue::cancel`]; `NOT_READY` when nothing of it runs.
+    /// As [`Queue::cancel`]; `NOT_READY` if no selected element is running.
     pub fn signal(&self, selector: &str, number: u8) -> Result<Vec<Signal>, Refused> {
         let (job, positions) = self.select(selector)?;
         let Some(job) = self.jobs.get(&job) else {

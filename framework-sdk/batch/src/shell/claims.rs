@@ -1,4 +1,4 @@
-//! The claims of jobs, brought in line with what they want.
+//! Keeps the broker's claims in sync with the jobs' demand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::demand;
 use crate::job::Job;
 use crate::queue::Queue;
 
-/// The wait after demand that the broker called wrong: only something else that changes can help.
+/// Retry delay after the broker rejects a claim. It is long because only an outside change helps.
 const WRONG_DEMAND_AGAIN: Duration = Duration::from_secs(30);
 
-/// A claim's count is cumulative; beyond this it is made anew.
+/// A claim's count is cumulative. After this many launches the claim is recreated.
 const MOST_COUNT: u32 = 90_000;
 
-/// The largest count of one claim; what is beyond it waits until the claim is made anew.
+/// The largest count of one claim. Further elements wait until the claim is recreated.
 const MOST_CLAIMED: u32 = 100_000;
 
 impl Shell {
@@ -28,7 +28,7 @@ impl Shell {
         self.demand_again = Some(self.demand_again.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Brings the claims in line with what the jobs want now.
+    /// Updates the claims of the jobs whose demand has changed.
     pub(super) async fn ask_for_more(&mut self) -> Result<()> {
         if self.demand_again.is_some_and(|at| at <= (self.now)()) {
             self.demand_again = None;
@@ -74,7 +74,7 @@ impl Shell {
                 .saturating_add(wanted)
                 .min(MOST_CLAIMED);
             if count == 0 {
-                // Nothing to ask for now: what was asked would be offered again and again.
+                // Withdraw the claim, or the broker would keep sending offers for it.
                 if known.is_some() && remove.last() != Some(&name) {
                     remove.push(name);
                 }
@@ -121,8 +121,8 @@ impl Shell {
         if self.passed(all)? {
             return Ok(());
         }
-        // One job that cannot be asked for, such as one of a role that is served no more, must not
-        // keep the others waiting.
+        // Retry one by one, so that one invalid claim, such as one for a role that is not served
+        // any more, does not block the others.
         for (name, claim) in upsert {
             let mut asked = self.session.want(&name, claim.clone()).await;
             // The role's max_band may have been lowered since the job was submitted.
@@ -138,7 +138,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Demand of these jobs has to be asked for again, some time.
+    /// Schedules a retry of these jobs' claims.
     fn not_taken(&mut self, names: &[String]) {
         self.shared.change(|queue| {
             for name in names {
@@ -148,7 +148,7 @@ impl Shell {
         self.ask_again_in(WRONG_DEMAND_AGAIN);
     }
 
-    /// Says whether the broker took a change of demand; only the end of the session is an error.
+    /// Whether the broker accepted a change of demand. Only the end of the session is an error.
     fn passed(&self, result: Result<()>) -> Result<bool> {
         match result {
             Ok(()) => Ok(true),

@@ -1,4 +1,5 @@
-//! The launches of a gang.
+//! Launches a gang and gives each member its rendezvous variables (`METE_RANK`, `METE_HOSTS` and
+//! others).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,10 +11,10 @@ use crate::element::Element;
 use crate::plan::Plan;
 use crate::queue::Queue;
 
-/// Where the elements of a gang run, as each is told at its start.
+/// The placement of a gang's ranks.
 struct Map {
     job: String,
-    /// The highest attempt of any rank: it rises whenever all start anew.
+    /// The highest attempt of any rank; it increases with each restart.
     generation: u32,
     nodes: String,
     /// A port for each rank, the same in every attempt.
@@ -21,12 +22,12 @@ struct Map {
     /// Where the first rank can be reached.
     first: (String, u16),
     size: usize,
-    /// By rank: how many of a lower rank run on the same node.
+    /// The local rank of each rank: how many lower ranks share its node.
     local: BTreeMap<usize, u32>,
 }
 
-/// A port below those that the kernel gives away by itself, which nobody keeps free: ranks of one
-/// job never share one, and two jobs seldom do.
+/// Picks a port below the ephemeral range, without reserving it. Ranks of one job never collide,
+/// and different jobs rarely do.
 fn port(job: u64, rank: usize) -> u16 {
     const FIRST: u16 = 20_000;
     const COUNT: u64 = 12_000;
@@ -40,7 +41,7 @@ impl Map {
         let ranks = queue.ranks(name);
         let number = queue.find(name).map_or(0, |job| job.number);
         let ports: Vec<u16> = ranks.iter().map(|(rank, ..)| port(number, *rank)).collect();
-        // Without a port; names of nodes need not be names of machines.
+        // Prefer the host of the node's address, because a node name need not resolve.
         let host = ranks.first().map(|(_, node, address)| {
             let host = address.rsplit_once(':').map(|(host, _)| host);
             host.unwrap_or(node).trim_matches(['[', ']']).to_owned()
@@ -97,7 +98,7 @@ impl Shell {
         self.shared.change(|queue| queue.give_up(runs, now));
     }
 
-    /// Elements in one accept, each told where all others are; or none, if they would be too few.
+    /// Launches a gang in one accept, or nothing if the offers are too few.
     pub(super) fn fill_gang(&mut self, offers: &mut Offers, name: &str, plan: &Arc<Plan>) {
         let slots = offers.take_gang(name);
         let places = slots.iter().map(place_of).collect();

@@ -1,4 +1,4 @@
-//! Notices that elements are to make room.
+//! Handles preemption notices: proposes other victims, and warns the final ones.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +9,20 @@ use tokio::time::Instant;
 use super::{Leaving, Shell};
 use crate::queue::Answer;
 
-/// A ticket for which other runs were named.
+/// A ticket for which the framework made a counter-proposal.
 pub(super) struct Chosen {
     until: Timestamp,
-    /// The broker's answer is on its way.
+    /// The broker has not answered yet.
     is_open: bool,
-    /// Whom it had suggested.
+    /// The victims that the broker suggested.
     spared: BTreeSet<RunId>,
     /// The broker's description of the ticket.
     because: String,
 }
 
 impl Shell {
-    /// Says which elements rather go than the suggested ones. They work until the deadline all the
-    /// same: many end by themselves.
+    /// Answers a preemption notice. The victims run until the deadline, since many finish before
+    /// it.
     pub(super) fn make_room(&mut self, notice: Reclaim) {
         if !self.loaded || notice.runs.is_empty() {
             return;
@@ -31,14 +31,14 @@ impl Shell {
         let left = notice.deadline.saturating_duration_since(Instant::now());
         let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let deadline = Timestamp(now.0.saturating_add(left));
-        // It chooses once: those that it has told to leave cannot be told to stay.
+        // Choose only once per ticket, because an order to exit cannot be revoked.
         self.chosen.retain(|_, it| it.until >= now);
         if self
             .chosen
             .get(&notice.ticket)
             .is_some_and(|it| it.is_open && notice.runs.iter().all(|run| it.spared.contains(run)))
         {
-            // Repeated before our choice was heard.
+            // The broker repeated the notice before it received the counter-proposal.
             return;
         }
         let answer = if self.chosen.contains_key(&notice.ticket) {
@@ -61,7 +61,7 @@ impl Shell {
             self.leave(&notice.runs, deadline, &notice.because);
         }
         let (session, leaving) = (self.session.clone(), self.leaving.0.clone());
-        // Without an answer in time the suggestion stands: nothing waits for it here.
+        // Answer in the background. If the answer is late, the suggested victims stand.
         tokio::spawn(async move {
             let runs = match say(&session, &notice, answer).await {
                 Ok(runs) => runs,
@@ -77,7 +77,7 @@ impl Shell {
         });
     }
 
-    /// The broker has said who makes room after our choice.
+    /// Handles the broker's answer to a counter-proposal.
     pub(super) fn answered(&mut self, (ticket, runs, deadline): Leaving) {
         self.chosen
             .entry(ticket)
@@ -86,7 +86,7 @@ impl Shell {
         self.leave(&runs, deadline, because);
     }
 
-    /// It is settled that these runs make room: they are warned, and executors get no more tasks.
+    /// Schedules warnings for the final victims and drains the executors among them.
     fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.shared.change(|queue| {
             queue.evicted_at(runs, deadline, because);
@@ -95,7 +95,7 @@ impl Shell {
     }
 }
 
-/// Gives the runs that make room after the answer.
+/// Sends the answer and returns the resulting victims.
 async fn say(session: &Session, notice: &Reclaim, answer: Answer) -> Result<Vec<RunId>, Error> {
     let ticket = notice.ticket;
     match answer {

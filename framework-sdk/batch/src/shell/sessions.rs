@@ -1,4 +1,5 @@
-//! Executors of sessions: what they say goes into the queue, what the queue says goes to them.
+//! Connects executor streams to the queue: applies their events, and sends orders and
+//! acknowledgements.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -12,26 +13,26 @@ use super::Shell;
 use crate::executors::{Said, run_of};
 use crate::queue::Order;
 
-/// A task that has taken longer is not about to end.
+/// Group commit does not wait for a task that has already run longer than this.
 const SHORT: Duration = Duration::from_millis(100);
 
 /// An open stream to an executor.
 struct Line {
     stream: u64,
     words: mpsc::Sender<wire::AttachResponse>,
-    /// Results up to this number are in the queue, and up to that one the executor knows it.
+    /// The number of the last result received; `told` is the last one acknowledged.
     heard: u64,
     told: u64,
-    /// When it was given the task that it has not answered yet.
+    /// When its current task was sent.
     fed: Option<Instant>,
 }
 
-/// All of them.
+/// The open streams, by executor.
 #[derive(Default)]
 pub(super) struct Lines(HashMap<RunId, Line>);
 
 impl Lines {
-    /// Says whether results wait to be stored, and more than these are about to come.
+    /// Whether results wait to be stored and even more are expected soon.
     pub(super) fn expect_more(&self) -> bool {
         let waiting = self.0.values().filter(|it| it.told < it.heard).count();
         let now = Instant::now();
@@ -66,7 +67,7 @@ fn word(order: &Order) -> What {
 }
 
 impl Shell {
-    /// Takes in what an executor says.
+    /// Applies an executor's event to the queue.
     pub(super) fn hear(&mut self, run: RunId, stream: u64, said: Said) {
         let now = (self.now)();
         match said {
@@ -128,8 +129,8 @@ impl Shell {
         self.shared.change(|queue| queue.detach(run, now));
     }
 
-    /// Everything is stored: tells executors which results are, and what they do next. Who does not
-    /// listen is cut off, and says what it does when it comes again.
+    /// Acknowledges stored results and sends orders. An executor whose buffer is full is
+    /// disconnected, and reports its work when it reconnects.
     pub(super) fn feed(&mut self) {
         if self.lines.0.is_empty() {
             return;

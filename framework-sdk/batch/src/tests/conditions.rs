@@ -1,4 +1,4 @@
-//! When jobs run, what an end means, and what users change meanwhile.
+//! Tests of dependencies, holds, deadlines, end rules, warning signals and fair share.
 
 use mete_sdk::model::Timestamp;
 

@@ -1,4 +1,4 @@
-//! Details of ended elements: what is kept, in which order it is stored, and what is gone.
+//! Tests of the details of ended elements: retention, write order and eviction.
 
 use mete_sdk::model::{Bytes, Usage};
 

@@ -1,4 +1,4 @@
-//! Jobs whose elements run together or not at all.
+//! Tests of gangs, whose elements run together or not at all.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;

@@ -1,4 +1,4 @@
-//! What the queue gives up when resources are taken back.
+//! Tests of victim selection after a preemption notice.
 
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;

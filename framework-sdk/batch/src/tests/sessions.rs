@@ -1,4 +1,4 @@
-//! Sessions: tasks go to executors one by one, and no task is ever tried twice at a time.
+//! Tests of sessions: executors get one task at a time, and two attempts of a task never overlap.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The batch framework through every fault script that does not need a runner, and what its users
-//! are told meanwhile.
+//! Runs the batch framework through the conformance fault scripts that need no `Runner`, and checks
+//! the answers that its users get.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

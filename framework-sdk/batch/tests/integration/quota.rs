@@ -1,5 +1,5 @@
-//! What is lent comes back, between two frameworks as people run them: batch, whose elements work
-//! until they are evicted and then run again, and a pool of services, which makes room at once.
+//! Tests the reclaiming of lent quota between two frameworks: batch, whose elements run until they
+//! are evicted and are then requeued, and a service pool, which yields at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

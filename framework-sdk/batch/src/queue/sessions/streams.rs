@@ -1,4 +1,5 @@
-//! What executors say, and what they are told.
+//! The executor protocol on the queue's side: attaching executors, assigning tasks and taking
+//! results.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::plan::Plan;
 use crate::spec::TIME_LIMIT;
 
 impl Queue {
-    /// Executors ran before this queue was read: each is to say what it works on.
+    /// Registers the executors that survived a restart; each must report its work.
     pub(in crate::queue) fn expect_executors(
         &mut self,
         alive: &BTreeSet<(u64, usize)>,
@@ -45,10 +46,10 @@ impl Queue {
         }
     }
 
-    /// An executor is there, new or again, and says what it works on.
+    /// Registers an executor that has connected or reconnected, with its current task.
     ///
     /// # Errors
-    /// `NOT_FOUND` for a run that is none of a session, `ALREADY_TERMINAL` for one that is over.
+    /// `NOT_FOUND` if the run is not an executor; `ALREADY_TERMINAL` if it has ended.
     pub fn attach(
         &mut self,
         run: &RunId,
@@ -91,7 +92,7 @@ impl Queue {
         let orders = orders.chain(leaves.then_some(Order::Leave));
         let orders = orders.map(|order| (run.clone(), order));
         self.sessions.orders.extend(orders);
-        // It was told, and never heard it.
+        // The order was lost with the previous stream.
         if let Some(given) = given.filter(|given| Some(given) != work.as_ref()) {
             let text = "its executor never got it".to_owned();
             self.update(&unended(&given, TaskPhase::Lost, None, text, now), now);
@@ -99,7 +100,7 @@ impl Queue {
         Ok(())
     }
 
-    /// A task is in work though this queue may not know it; says whether it is to go on.
+    /// Adopts a task that an executor reports as running. Returns whether it should continue.
     fn is_wanted_on(&mut self, work: &RunId, place: Present, now: Timestamp) -> bool {
         let found = self.locate(work).filter(|(number, _)| {
             let job = self.jobs.get(number);
@@ -124,21 +125,21 @@ impl Queue {
         true
     }
 
-    /// The program of an executor that is there has begun to load, or is through with that.
+    /// Records whether an executor's program is loading.
     pub fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
         if let Some((_, _, executor)) = self.executor(run) {
             (executor.loads, executor.since) = (loads, now);
         }
     }
 
-    /// An executor's stream is over; it may come again.
+    /// Records that an executor's stream has ended; it may reconnect.
     pub fn detach(&mut self, run: &RunId, now: Timestamp) {
         if let Some((_, _, executor)) = self.executor(run) {
             (executor.here, executor.since) = (false, now);
         }
     }
 
-    /// A try of a task has ended.
+    /// Applies the result of a task.
     pub fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
         let work = result.work.as_ref();
         let Some(run) = work.and_then(|work| crate::executors::run_of(&work.task, work.attempt))
@@ -149,8 +150,8 @@ impl Queue {
             && executor.work.as_ref() == Some(&run)
         {
             (executor.work, executor.since) = (None, now);
-            // Its executors can begin. What a task does to them spends the tries of that task,
-            // and ends no session for the others.
+            // The executors can start. A task that crashes one uses up its own retries and does not
+            // stop the session.
             if let Some(session) = self.sessions.open.get_mut(&number) {
                 session.failures = 0;
             }
@@ -209,7 +210,7 @@ impl Queue {
         Ok(())
     }
 
-    /// A session that bears no failed task ends with the first one.
+    /// Stops a session with `abort_on_failure` if this task has failed.
     fn mind_abort(&mut self, number: u64, at: usize, now: Timestamp) {
         let job = self.jobs.get(&number);
         let element = job.and_then(|job| job.elements.get(at));
@@ -229,7 +230,7 @@ impl Queue {
         }
     }
 
-    /// An element of a session's job has ended: what its executor worked on is tried elsewhere.
+    /// Handles the end of an executor: its current task is retried elsewhere.
     pub(in crate::queue) fn executor_ended(
         &mut self,
         (number, at): (u64, usize),
@@ -239,9 +240,9 @@ impl Queue {
             return;
         };
         let work = session.executors.remove(&at).and_then(|it| it.work);
-        // What uses too much memory takes its executor with it, and is to blame.
+        // A task that runs out of memory kills its executor, and the task is at fault.
         let is_to_blame = work.is_some() && end.reason == Some(Code::OutOfMemory);
-        // One that loads nothing and came as far as a task can start: its tries are bounded.
+        // A `--reuse` executor that received a task did start, and the task's retries are bounded.
         let has_begun = work.is_some() && self.jobs.get(&number).is_some_and(Job::spawns);
         // It exits 0 when told to leave, and still counts as failed if a task ran out of memory.
         let has_left = end.exit == Some(Exit::Code(0));
@@ -260,8 +261,8 @@ impl Queue {
         self.update(&unended(&work, phase, end.reason, text, end.at), end.at);
     }
 
-    /// Runs that are to end: those that are tasks of executors are told to these, the others are
-    /// given back.
+    /// Tells executors to stop those of the runs that are their tasks. Returns the other runs,
+    /// which the broker must kill.
     pub fn abandon(&mut self, runs: Vec<RunId>) -> Vec<RunId> {
         let mut others = Vec::new();
         for run in runs {
@@ -272,7 +273,7 @@ impl Queue {
                 others.push(run);
                 continue;
             }
-            // One that is away hears of it when it comes again.
+            // A disconnected executor is told when it reconnects.
             if let Some(executor) = self.works_on(&run) {
                 self.sessions.orders.push((executor, Order::Abandon(run)));
             }
@@ -291,7 +292,7 @@ impl Queue {
         run_of(self.jobs.get(&number)?, at)
     }
 
-    /// These runs are taken back: executors among them get nothing more.
+    /// Tells the executors among these preempted runs to exit after their current task.
     pub fn feed_no_more(&mut self, runs: &[RunId]) {
         for run in runs {
             if let Some((_, _, executor)) = self.executor(run)
@@ -302,8 +303,8 @@ impl Queue {
         }
     }
 
-    /// Gives tasks to executors that have nothing to do, and everything that executors are to be
-    /// told. Jobs for which `waits` says so are not stored yet.
+    /// Assigns tasks to idle executors and returns all pending orders. Skips jobs for which `waits`
+    /// is true, because they are not stored yet.
     pub fn feed(&mut self, waits: impl Fn(u64) -> bool, now: Timestamp) -> Vec<(RunId, Order)> {
         let sessions: Vec<u64> = self.sessions.open.keys().copied().collect();
         for session in sessions {
@@ -354,7 +355,7 @@ impl Queue {
         Some((serde_json::to_string(&own).ok()?, job.spec.time_limit_ms))
     }
 
-    /// One that is there and has nothing to do, if all have said what they do.
+    /// An idle, connected executor; `None` while any executor has yet to report its work.
     fn idle_executor(&self, session: u64) -> Option<(RunId, Present)> {
         let job = self.jobs.get(&session)?;
         let executors = &self.sessions.open.get(&session)?.executors;
@@ -362,7 +363,7 @@ impl Queue {
             return None;
         }
         let is_idle = |(at, it): &(&usize, &Executor)| {
-            // One that is being ended begins nothing.
+            // An executor that is being killed gets no task.
             let runs = job.elements.get(**at).map(|element| element.state) == Some(State::Running);
             runs && it.here && it.work.is_none() && !it.loads && !it.leaves
         };
@@ -385,7 +386,7 @@ impl Queue {
     }
 }
 
-/// What is known of a task that an executor works on.
+/// The attempt of a task that starts in an executor.
 fn at_work(place: Present, attempt: u32, now: Timestamp) -> Present {
     Present {
         attempt,
@@ -398,7 +399,7 @@ fn at_work(place: Present, attempt: u32, now: Timestamp) -> Present {
     }
 }
 
-/// The end of a try as the broker would tell it of a run.
+/// Converts a task's result to a status.
 fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     use wire::Outcome;
     let number = u8::try_from(result.exit.unsigned_abs())
@@ -438,7 +439,7 @@ fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     }
 }
 
-/// The end of a try of which nobody has a result.
+/// A terminal status for a task, made by the framework itself.
 fn unended(
     run: &RunId,
     phase: TaskPhase,
