@@ -23,7 +23,7 @@ impl fmt::Display for BadArray {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}; use ranges such as 0-99, 0-99:2 or 1,3,7, with %8 behind them to run 8 at a time",
+            "{}; use ranges such as 0-99, 0-99:2 or 1,3,7, and append %8 to run 8 at a time",
             self.0
         )
     }
@@ -42,7 +42,7 @@ impl std::str::FromStr for Array {
         let throttle = match throttle {
             Some(throttle) => match throttle.parse() {
                 Ok(throttle) if throttle > 0 => throttle,
-                _ => return Err(BadArray(format!("'%{throttle}' is no throttle from 1"))),
+                _ => return Err(BadArray(format!("invalid throttle '%{throttle}'"))),
             },
             None => 0,
         };
@@ -72,7 +72,7 @@ pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
             }
         };
         if last < first || step == 0 {
-            return Err(BadArray(format!("'{part}' is no rising range")));
+            return Err(BadArray(format!("'{part}' is not an ascending range")));
         }
         let more = usize::try_from((last - first) / step).unwrap_or(usize::MAX);
         if indices.len().saturating_add(more) >= MOST_ELEMENTS {
@@ -94,7 +94,7 @@ fn number(text: &str, part: &str) -> Result<u32, BadArray> {
         .filter(|number| *number <= LARGEST_INDEX)
         .ok_or_else(|| {
             BadArray(format!(
-                "'{part}' is no index or range up to {LARGEST_INDEX}"
+                "'{part}' is not an index or range between 0 and {LARGEST_INDEX}"
             ))
         })
 }

@@ -73,8 +73,8 @@ impl fmt::Display for BadDependency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}; use afterok:JOB, after, afterany, afternotok, aftercorr or singleton, with ',' \
-             for and, '?' for or",
+            "{}; use afterok:JOB, after, afterany, afternotok, aftercorr or singleton, joined by \
+             ',' (all) or '?' (any)",
             self.0
         )
     }
@@ -146,7 +146,9 @@ impl FromStr for Dependency {
             )
         };
         if read.any && read.conditions.iter().any(by_element) {
-            return Err(BadDependency("aftercorr cannot stand with '?'".to_owned()));
+            return Err(BadDependency(
+                "aftercorr cannot be combined with '?'".to_owned(),
+            ));
         }
         Ok(read)
     }
@@ -161,21 +163,25 @@ fn read_part(part: &str, conditions: &mut Vec<Condition>) -> Result<(), BadDepen
     let bad = |what: &str| BadDependency(format!("'{part}' {what}"));
     let (word, jobs) = part.split_once(':').ok_or_else(|| bad("names no job"))?;
     let known = WORDS.iter().find(|(known, _)| *known == word);
-    let (_, after) = known.ok_or_else(|| BadDependency(format!("'{word}' is no condition")))?;
+    let (_, after) =
+        known.ok_or_else(|| BadDependency(format!("unknown dependency type '{word}'")))?;
     for job in jobs.split(':') {
         let (job, minutes) = match job.split_once('+') {
-            Some((job, minutes)) => (job, minutes.parse().map_err(|_| bad("has no minutes"))?),
+            Some((job, minutes)) => (
+                job,
+                minutes.parse().map_err(|_| bad("has invalid minutes"))?,
+            ),
             None => (job, 0),
         };
         if minutes > 0 && *after != After::Begun {
-            return Err(bad("has minutes: only 'after' does"));
+            return Err(bad("has a delay, which only 'after' accepts"));
         }
-        let (job, elements) = elements(job).ok_or_else(|| bad("names no elements"))?;
+        let (job, elements) = elements(job).ok_or_else(|| bad("has an invalid element range"))?;
         if job.is_empty() {
             return Err(bad("names no job"));
         }
         if elements.is_some() && *after == After::Corresponding {
-            return Err(bad("names elements: each waits for its own"));
+            return Err(bad("has an element range, which aftercorr rejects"));
         }
         conditions.push(Condition::Job {
             after: *after,

@@ -78,12 +78,15 @@ impl ExecutorService for Executors {
         self.api.loaded().await?;
         let mut words = request.into_inner();
         let first = tokio::time::timeout(SILENCE, words.message()).await;
-        let first = first.map_err(|_late| Status::deadline_exceeded("nothing was said"))??;
+        let first =
+            first.map_err(|_late| Status::deadline_exceeded("the executor sent no message"))??;
         let Some(What::Ready(ready)) = first.and_then(|first| first.what) else {
-            return Err(Status::invalid_argument("the first word is `ready`"));
+            return Err(Status::invalid_argument(
+                "the first message must be `ready`",
+            ));
         };
         let run = run_of(&ready.task, ready.attempt);
-        let run = run.ok_or_else(|| Status::invalid_argument("ready.task: no name of a task"))?;
+        let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let (line, told) = mpsc::channel(MOST_WORDS);
         let (reply, answer) = oneshot::channel();

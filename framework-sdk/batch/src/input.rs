@@ -26,10 +26,10 @@ impl Input {
     /// The input is not UTF-8, or it or one of its lines is too long.
     pub fn read(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > MOST_BYTES {
-            let detail = format!("{} bytes, at most {MOST_BYTES}", bytes.len());
-            return Err(detail + "; name files in the lines for what is large");
+            let detail = format!("{} bytes exceed the limit of {MOST_BYTES}", bytes.len());
+            return Err(detail + "; put large data in files and pass their names");
         }
-        let text = std::str::from_utf8(bytes).map_err(|error| format!("no UTF-8: {error}"))?;
+        let text = std::str::from_utf8(bytes).map_err(|error| format!("invalid UTF-8: {error}"))?;
         let mut input = Self::default();
         for (at, line) in text.lines().enumerate() {
             if line.trim().is_empty() {
@@ -37,8 +37,11 @@ impl Input {
             }
             if line.len() > LONGEST {
                 let number = at.saturating_add(1);
-                let detail = format!("line {number} has {} bytes, at most {LONGEST}", line.len());
-                return Err(detail + "; name a file in it for what is large");
+                let detail = format!(
+                    "line {number} has {} bytes, but the limit is {LONGEST}",
+                    line.len()
+                );
+                return Err(detail + "; put large data in a file and pass its name");
             }
             input.text.push_str(line);
             input.text.push('\n');
@@ -47,7 +50,7 @@ impl Input {
         // The stored form, in which every line has a newline, must pass this check when it is read.
         if input.text.len() > MOST_BYTES {
             return Err(format!(
-                "more than {MOST_BYTES} bytes with the ends of all lines"
+                "the input exceeds {MOST_BYTES} bytes, including newlines"
             ));
         }
         Ok(input)

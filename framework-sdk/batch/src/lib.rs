@@ -156,7 +156,7 @@ where
         "mete.batch.v1.ExecutorService",
     ];
     if let Err(error) = mete_proto::standard::add(&mut routes, &served) {
-        tracing::error!(%error, "no reflection: the descriptors cannot be read");
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
     let serving = tonic::transport::Server::builder()
         .add_routes(routes.routes())

@@ -120,7 +120,7 @@ pub(crate) fn read(
         let text = texts.remove(&job.number).unwrap_or_default();
         let whole = Input::read(&text).ok();
         let whole = whole.filter(|input| input.len() == job.elements.len());
-        let missing = || format!("the input of '{}' in the store is not whole", job.name);
+        let missing = || format!("the stored input of job '{}' is incomplete", job.name);
         job.input = whole.ok_or_else(missing)?;
     }
     for key in answers {

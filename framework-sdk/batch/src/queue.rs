@@ -225,7 +225,7 @@ impl Queue {
         if self.jobs.len() >= MOST_JOBS {
             return Err(Refused::new(
                 Code::Busy,
-                format!("the queue holds {MOST_JOBS} jobs; wait until some have ended"),
+                format!("the queue is full ({MOST_JOBS} jobs); wait until some have ended"),
             ));
         }
         self.join_session(&mut spec, &input)?;
@@ -263,8 +263,8 @@ impl Queue {
             // Truncated, so that the error fits in a response.
             let shown: String = name.chars().take(MOST_NAME_BYTES).collect();
             let detail = format!(
-                "'{shown}' is no job name: 1 to {MOST_NAME_BYTES} of letters, digits, '-', '_' and \
-                 '.', not '-' or '.' first"
+                "invalid job name '{shown}': use 1 to {MOST_NAME_BYTES} letters, digits, '-', '_' \
+                 or '.', and do not start with '-' or '.'"
             );
             return Err(Refused::field("spec.name", detail));
         }
@@ -275,14 +275,17 @@ impl Queue {
             return Err(Refused::field("spec.full_name", detail));
         }
         if spec.retries > MOST_RETRIES {
-            let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);
+            let detail = format!(
+                "{} retries exceed the limit of {MOST_RETRIES}",
+                spec.retries
+            );
             return Err(Refused::field("spec.retries", detail));
         }
         if spec.command.is_empty() && spec.containers.is_none() {
-            return Err(Refused::field("spec.command", "a command is needed"));
+            return Err(Refused::field("spec.command", "the job has no command"));
         }
         if key.len() > 128 {
-            return Err(Refused::field("key", "at most 128 bytes"));
+            return Err(Refused::field("key", "must be at most 128 bytes"));
         }
         let job =
             Job::new(number, spec, key, now).map_err(|bad| Refused::field(bad.field, bad.fault))?;
@@ -292,7 +295,7 @@ impl Queue {
         let bytes = records::job_bytes(&job);
         if bytes > records::MOST_JOB_BYTES {
             let most = records::MOST_JOB_BYTES;
-            let detail = format!("the job takes {bytes} bytes, {most} are permitted");
+            let detail = format!("the job takes {bytes} bytes, but the limit is {most}");
             return Err(Refused::field("spec", detail));
         }
         Ok(job)

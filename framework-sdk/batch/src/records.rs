@@ -210,7 +210,7 @@ pub fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
     let mut jobs: Vec<Job> = Vec::new();
     for (key, value) in records {
         let name = String::from_utf8_lossy(key);
-        let bad = |why: &str| format!("the record '{name}' of the store cannot be read: {why}");
+        let bad = |why: &str| format!("cannot read the stored record '{name}': {why}");
         match name.split('/').collect::<Vec<_>>().as_slice() {
             ["job", _] => {
                 let record = wire::JobRecord::decode(value.as_slice())
@@ -223,15 +223,15 @@ pub fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
                     usize::from_str_radix(piece, 16),
                 );
                 let (Ok(number), Ok(piece)) = numbers else {
-                    return Err(bad("its key is none"));
+                    return Err(bad("its key is malformed"));
                 };
                 let record = wire::PieceRecord::decode(value.as_slice())
                     .map_err(|error| bad(&error.to_string()))?;
                 let job = jobs.last_mut().filter(|job| job.number == number);
-                let job = job.ok_or_else(|| bad("its job is not there"))?;
+                let job = job.ok_or_else(|| bad("its job record is missing"))?;
                 read_piece(job, piece, &record.elements).map_err(bad)?;
             }
-            _ => return Err(bad("its key is none of ours")),
+            _ => return Err(bad("its key is unknown")),
         }
     }
     for job in &mut jobs {
@@ -258,12 +258,12 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
 fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static str> {
     let from = piece.saturating_mul(PIECE);
     for (offset, bytes) in bytes.chunks(STORED_BYTES).enumerate() {
-        let bytes: [u8; STORED_BYTES] = bytes.try_into().map_err(|_| "its length is odd")?;
+        let bytes: [u8; STORED_BYTES] = bytes.try_into().map_err(|_| "its length is invalid")?;
         let slot = job
             .elements
             .get_mut(from.saturating_add(offset))
             .ok_or("it is too long")?;
-        *slot = Element::from_bytes(bytes).ok_or("an element has no known state")?;
+        *slot = Element::from_bytes(bytes).ok_or("an element has an unknown state")?;
     }
     Ok(())
 }
@@ -319,8 +319,8 @@ pub fn read_ended(
             wire::EndedRecord::decode(value.as_slice()),
         ) {
             (Some((number, page)), Ok(record)) => pages.push((number, page, record, key)),
-            (None, _) => useless.push((key.clone(), "its key is none of ours")),
-            (Some(_), Err(_)) => useless.push((key.clone(), "it cannot be read")),
+            (None, _) => useless.push((key.clone(), "its key is unknown")),
+            (Some(_), Err(_)) => useless.push((key.clone(), "it cannot be decoded")),
         }
     }
     // Newest page first, because it has the latest details of an element.
@@ -328,11 +328,11 @@ pub fn read_ended(
     for (number, page, record, key) in pages {
         let at = jobs.binary_search_by_key(&number, |job| job.number);
         let Some(job) = at.ok().and_then(|at| jobs.get_mut(at)) else {
-            useless.push((key.clone(), "its job is gone"));
+            useless.push((key.clone(), "its job does not exist"));
             continue;
         };
         if !restore(job, page, &record) {
-            useless.push((key.clone(), "no element of it has ended so"));
+            useless.push((key.clone(), "it matches no ended element"));
         }
     }
     useless

@@ -70,8 +70,8 @@ fn script(spec: &JobSpec) -> TaskFile {
     }
 }
 
-/// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`, Python
-/// imports from the working directory, and `dirname "$0"` is `.`.
+/// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`,
+/// Python imports from the working directory, and `dirname "$0"` is `.`.
 fn inline(spec: &JobSpec) -> Vec<String> {
     let first = spec.script.lines().next().unwrap_or_default();
     let words = first.strip_prefix("#!").unwrap_or("/bin/sh");

@@ -168,18 +168,18 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
     };
     let detail = if code == Code::Unknown {
         format!(
-            "nobody can tell yet whether this was taken: {why}; a submit with the same key is the \
-             same job, and `mete batch list` shows whether it is there"
+            "it is unknown whether the request was stored: {why}; check with `mete batch list`, \
+             or repeat a submit with the same idempotency key"
         )
     } else if code == Code::DiskFull {
-        format!("nothing was taken, the queue cannot be stored: {why}, then submit again")
+        format!("request rejected because the queue cannot be stored: {why}, then submit again")
     } else if code == Code::StoreFull {
         format!(
-            "nothing was taken, the queue has no room: {why}; the records of ended jobs make room \
-             by themselves, else wait for jobs to end or cancel some"
+            "request rejected because the queue's store is full: {why}; ended jobs are removed \
+             automatically, otherwise wait for jobs to end or cancel some"
         )
     } else {
-        format!("nothing was taken, the queue could not be stored: {why}")
+        format!("request rejected because the queue could not be stored: {why}")
     };
     Refused {
         code,
@@ -194,8 +194,8 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
         .await
         .map_err(|_late| {
             let detail = format!(
-                "the batch framework has not dealt with this within {ANSWER_WITHIN:?} and may do \
-                 so later; a submit with the same key is the same job"
+                "the batch framework did not process the request within {ANSWER_WITHIN:?} but may \
+                 still do so; a submit can be repeated with the same idempotency key"
             );
             let code = Code::Unknown;
             let field = "";
@@ -260,7 +260,7 @@ pub(crate) fn stopping() -> Status {
         "mete",
         std::collections::HashMap::new(),
     );
-    let detail = "the batch framework is stopping; ask again";
+    let detail = "the batch framework is stopping; try again";
     Status::with_error_details(tonic::Code::Unavailable, detail, details)
 }
 
@@ -280,7 +280,7 @@ impl Api {
                 let refused = Refused {
                     code: Code::Busy,
                     detail: format!(
-                        "the batch framework has no session with a master yet ({:?})",
+                        "the batch framework is not connected to a master yet ({:?})",
                         *self.shared.session.connection().borrow()
                     ),
                     field: "",
@@ -449,7 +449,7 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0))
-            .map_err(|_| status(&Refused::field("page_token", "not one of ours")))?;
+            .map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let most = page(request.page_size);
         let response = self.shared.read(|queue| {
             let (name, index) = queue.split(&request.job);
@@ -524,7 +524,7 @@ impl BatchService for Api {
             for (verdict, job) in verdicts.iter_mut().zip(&jobs) {
                 if let Some(node) = queue.unreachable_node(job).filter(|_| verdict.code == "OK") {
                     verdict.detail =
-                        format!("node {node} is unreachable, so it may still run there");
+                        format!("node {node} is unreachable, so the job may still run there");
                 }
             }
         });
@@ -550,7 +550,7 @@ impl BatchService for Api {
             dry_run,
         } = request.into_inner();
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
-        let nothing = || status(&Refused::field("changes", "nothing is to be changed"));
+        let nothing = || status(&Refused::field("changes", "no change given"));
         let changes = changes.ok_or_else(nothing)?;
         let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
         let what = Alteration::Change(changes);
@@ -574,7 +574,7 @@ impl BatchService for Api {
         check_jobs(&request.jobs)?;
         let number = u8::try_from(request.signal).unwrap_or(0);
         if !(1..=64).contains(&number) {
-            let fault = format!("{} is no signal", request.signal);
+            let fault = format!("{} is not a valid signal", request.signal);
             return Err(status(&Refused::field("signal", fault)));
         }
         let mut jobs = Vec::new();
@@ -597,7 +597,7 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0));
-        let from = from.map_err(|_| status(&Refused::field("page_token", "not one of ours")))?;
+        let from = from.map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let found = self.shared.read(|queue| {
             let job = queue.find(&request.job)?;
             let mut keys = lines::answers_from(job, from, ANSWERS);
@@ -633,7 +633,7 @@ impl BatchService for Api {
 fn not_read(error: &Error) -> Refused {
     Refused {
         code: error.code().unwrap_or(Code::Internal),
-        detail: format!("the broker's store was not read: {error}"),
+        detail: format!("cannot read the broker's store: {error}"),
         field: "",
     }
 }
@@ -642,7 +642,7 @@ fn check_jobs(jobs: &[String]) -> Result<(), Status> {
     if (1..=10_000).contains(&jobs.len()) {
         return Ok(());
     }
-    let fault = "1 to 10000 jobs or elements";
+    let fault = "give 1 to 10000 jobs or elements";
     Err(status(&Refused::field("jobs", fault)))
 }
 
@@ -679,7 +679,7 @@ fn read_token(token: &str) -> Result<Option<u64>, Status> {
     if token.is_empty() {
         return Ok(None);
     }
-    let bad = |_| status(&Refused::field("page_token", "not one of ours"));
+    let bad = |_| status(&Refused::field("page_token", "invalid token"));
     token.parse().map(Some).map_err(bad)
 }
 

@@ -220,7 +220,7 @@ impl Shell {
                 self.updates(&updates, turn);
             }
             Event::Closed(error) => return Err(error),
-            Event::Disconnected(why) => tracing::info!(why, "batch lost its stream"),
+            Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
             Event::Reclaim(notice) => self.make_room(notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
             Event::Rescinded(_) => {}
@@ -239,7 +239,7 @@ impl Shell {
         let mut jobs = records::read(&stored).map_err(Error::handler)?;
         for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
             let name = String::from_utf8_lossy(&key);
-            tracing::warn!(%name, why, "details of ended elements are lost, their record goes");
+            tracing::warn!(%name, why, "deleting an unusable record of element details");
             self.unwritten.deletes.push(key);
         }
         let input = self.stored(lines::INPUT).await?;
@@ -269,7 +269,7 @@ impl Shell {
         tracing::info!(
             jobs = count,
             runs = runs.len(),
-            "batch took its queue up again"
+            "loaded the job queue from the store"
         );
         Ok(())
     }
@@ -299,7 +299,7 @@ impl Shell {
             }
         }
         if unusable.is_empty() {
-            offers.decline("nothing of the job waits", refusal(&self.in_flight));
+            offers.decline("the job has no pending element", refusal(&self.in_flight));
         } else {
             offers.decline("the job needs a newer agent", Refuse::For(AGAIN));
         }
@@ -463,7 +463,7 @@ impl Shell {
             Err(error) => Some(error),
         };
         if let Some(error) = &failed {
-            tracing::warn!(%error, "the store refused the queue's records; they are kept");
+            tracing::warn!(%error, "cannot store the queue's records; will retry");
         }
         let unwritten = &self.unwritten;
         self.unstored.retain(|number| unwritten.has_job(*number));
@@ -547,7 +547,7 @@ impl Shell {
         let session = self.session.clone();
         tokio::spawn(async move {
             if let Err(refused) = signals::send(&session, signals).await {
-                tracing::warn!(detail = refused.detail, "elements were not warned");
+                tracing::warn!(detail = refused.detail, "cannot send warning signals");
             }
         });
     }
@@ -579,7 +579,7 @@ impl Shell {
                 }
             }
             Err(error) if error.is_final() => return Err(error),
-            Err(error) => tracing::warn!(%error, "kills not taken; they are kept"),
+            Err(error) => tracing::warn!(%error, "kill request failed; will retry"),
         }
         Ok(())
     }

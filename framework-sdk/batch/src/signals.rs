@@ -49,7 +49,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
     };
     if all > 1 {
         first.detail = format!(
-            "{failed} of {all} did not get it; the first: {}",
+            "{failed} of {all} elements did not receive the signal; first error: {}",
             first.detail
         );
     }

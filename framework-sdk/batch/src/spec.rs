@@ -28,14 +28,16 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         }
     }
     if job.spec.time_min_ms > job.spec.time_limit_ms {
-        return Err("time_min_ms: --time-min needs a --time that is as long at least".to_owned());
+        return Err("time_min_ms: --time-min needs a --time that is at least as long".to_owned());
     }
     if job
         .spec
         .warning
         .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
     {
-        return Err("time_min_ms: --signal would come at the start; raise --time-min".to_owned());
+        return Err(
+            "time_min_ms: --signal would be sent at the start; raise --time-min".to_owned(),
+        );
     }
     let mut wire = write_spec(&task_spec(job));
     // Use the containers as submitted, so that all their faults are reported.

@@ -354,7 +354,7 @@ fn what_can_never_be_set_up_ends_with_a_reason_of_its_own() {
     assert_eq!(job.row().reason, "PREPARE_FAILED");
     let element = job.element(0, "f").expect("the element");
     assert!(
-        element.message.contains("given up: 6 attempts"),
+        element.message.contains("gave up after 6 attempts"),
         "{}",
         element.message
     );

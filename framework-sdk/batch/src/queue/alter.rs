@@ -96,7 +96,7 @@ impl Queue {
         let session = self.named(&job.spec.in_session);
         let is_closed = |it: &Job| it.is_over() || (job.is_over() && job.spec.reuse > 0);
         if job.is_in_session() && session.ok().is_none_or(is_closed) {
-            let detail = format!("the executors of '{selector}' are gone; submit it anew");
+            let detail = format!("the executors of '{selector}' have ended; submit the job again");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         if job.spec.gang {
@@ -110,11 +110,13 @@ impl Queue {
         });
         let states: Vec<(usize, State, u8)> = states.collect();
         if states.is_empty() {
-            let detail = format!("'{selector}' waits already, or is being cancelled");
+            let detail = format!("'{selector}' is already pending or is being cancelled");
             return Err(Refused::new(Code::NotReady, detail));
         }
         if states.iter().any(|(_, _, tried)| *tried >= MOST_ATTEMPTS) {
-            let detail = format!("it has run {MOST_ATTEMPTS} times; submit it anew");
+            let detail = format!(
+                "the job has reached the limit of {MOST_ATTEMPTS} attempts; submit it again"
+            );
             return Err(Refused::field("jobs", detail));
         }
         let running = states.iter().filter(|it| it.1 == State::Running);
@@ -153,26 +155,29 @@ impl Queue {
         dry_run: bool,
     ) -> Result<(), Refused> {
         if selector.contains('/') {
-            let detail = format!("'{selector}': only whole jobs are changed");
+            let detail = format!("cannot change '{selector}': only whole jobs can be changed");
             return Err(Refused::field("jobs", detail));
         }
         let job = self.named(selector)?;
         if job.is_over() {
-            let detail = format!("'{selector}' is over already");
+            let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         let (number, old) = (job.number, job.depends.clone());
         if changes.closing.is_some() && job.spec.session.is_none() {
-            let detail = format!("'{selector}' is no session");
+            let detail = format!("'{selector}' is not a session");
             return Err(Refused::field("changes.closing", detail));
         }
         if changes.time_limit_ms.is_some() && job.is_in_session() && job.spec.reuse == 0 {
-            let detail = format!("the tasks of '{selector}' have their session's --task-timeout");
+            let detail = format!("the time limit of '{selector}' is its session's --task-timeout");
             return Err(Refused::field("changes.time_limit_ms", detail));
         }
         let spec = changed(&job.spec, changes);
         if spec.retries > MOST_RETRIES {
-            let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);
+            let detail = format!(
+                "{} retries exceed the limit of {MOST_RETRIES}",
+                spec.retries
+            );
             return Err(Refused::field("changes.retries", detail));
         }
         let fresh = Job::new(number, spec, job.key.clone(), job.submitted);

@@ -304,17 +304,17 @@ impl Queue {
         let (code, detail) = if (1..=end).contains(&conditions.deadline_ms) {
             (
                 Code::Deadline,
-                "it could not end by its deadline".to_owned(),
+                "the job cannot finish before its deadline".to_owned(),
             )
         } else if conditions.held {
-            (Code::Held, "it is held until it is released".to_owned())
+            (Code::Held, "the job is held".to_owned())
         } else if let (Some(blocked), ..) = self.blocked(job, now) {
             return Some(blocked);
         } else {
             let parent = parents.find(|it| !it.is_over() && it.counts().completed == 0)?;
             (
                 Code::Dependency,
-                format!("it waits for the elements of {}", parent.name),
+                format!("the job waits for the elements of {}", parent.name),
             )
         };
         Some(Blocked { code, detail })
@@ -325,13 +325,16 @@ impl Queue {
         let conditions = job.spec.conditions.clone().unwrap_or_default();
         let because = |code, detail: String| Some(Blocked { code, detail });
         if conditions.held {
-            let detail = format!("held; mete batch release {} lets it go", job.name);
+            let detail = format!(
+                "the job is held; release it with mete batch release {}",
+                job.name
+            );
             return (because(Code::Held, detail), false, None);
         }
         let begin = Timestamp(conditions.begin_ms);
         if begin > now {
             let left = begin.since(now).rough();
-            let detail = format!("it may begin in {left}");
+            let detail = format!("the job's begin time is in {left}");
             return (because(Code::BeginTime, detail), false, Some(begin));
         }
         let mut later = None;
@@ -363,8 +366,8 @@ impl Queue {
         }
         let detail = match (lost, never, open) {
             (true, Some(condition), _) => format!("{condition} can never be met"),
-            (_, _, Some(condition)) => format!("it waits for {condition}"),
-            (_, _, None) => format!("it waits for {}", job.depends),
+            (_, _, Some(condition)) => format!("the job waits for {condition}"),
+            (_, _, None) => format!("the job waits for {}", job.depends),
         };
         (because(Code::Dependency, detail), lost, later)
     }
@@ -440,7 +443,7 @@ impl Queue {
                 self.ready.entry(number).or_default().insert(at);
                 self.dirty_demand.insert(number);
             } else if state != State::Completed && state.is_final() && !keeps {
-                let text = format!("element {index} of the job before it has not succeeded");
+                let text = format!("element {index} of a job that it depends on did not succeed");
                 self.end_one(
                     (number, at),
                     State::Cancelled,
@@ -478,7 +481,10 @@ impl Queue {
         if now < latest {
             return Some(latest);
         }
-        let why = (Code::Deadline, "it could not have ended by its deadline");
+        let why = (
+            Code::Deadline,
+            "the job could not finish before its deadline",
+        );
         self.end_waiting(number, State::Deadline, why, now);
         if now.0 < deadline {
             return Some(Timestamp(deadline));

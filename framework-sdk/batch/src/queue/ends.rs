@@ -51,8 +51,8 @@ pub(super) fn note_unprepared(
 pub(super) fn given_up(unprepared: &Unprepared, message: &str) -> String {
     let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
     format!(
-        "given up: {} attempts in a row could not be set up (on {}); check what the job asks for, \
-         such as its memory; the last one said: {message}",
+        "gave up after {} attempts in a row failed during setup (on {}); check the job's \
+         requests, such as its memory; last error: {message}",
         unprepared.attempts,
         nodes.join(", ")
     )

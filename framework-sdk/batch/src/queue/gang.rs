@@ -30,15 +30,15 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         return Ok(());
     }
     if !spec.gang {
-        let detail = "only elements that start together have a minimum";
+        let detail = "only a gang can have a minimum size";
         return Err(Refused::field("spec.gang_min", detail));
     }
     if spec.throttle > 0 {
-        let detail = "elements that start together cannot be throttled";
+        let detail = "a gang cannot be throttled";
         return Err(Refused::field("spec.throttle", detail));
     }
     if all > MOST_TOGETHER || job.throttle > 0 {
-        let detail = format!("at most {MOST_TOGETHER} elements start together, all at once");
+        let detail = format!("a gang has at most {MOST_TOGETHER} elements and no throttle");
         return Err(Refused::field("spec.array", detail));
     }
     let by_index = |condition: &Condition| {
@@ -46,11 +46,11 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         matches!(condition, Condition::Job { after, .. } if *after == corresponding)
     };
     if job.depends.conditions.iter().any(by_index) {
-        let detail = "elements that start together cannot wait one by one (aftercorr)";
+        let detail = "a gang cannot use an aftercorr dependency";
         return Err(Refused::field("spec.conditions.dependency", detail));
     }
     if least > all {
-        let detail = format!("there are {all} elements, {least} of them cannot start together");
+        let detail = format!("the gang's minimum of {least} exceeds its {all} elements");
         return Err(Refused::field("spec.gang_min", detail));
     }
     Ok(())

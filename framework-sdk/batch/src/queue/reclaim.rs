@@ -148,9 +148,7 @@ impl Queue {
         let agents: Vec<String> = agents.take(MOST_AGENTS).collect();
         if agents.is_empty() {
             let together = before.together;
-            return Answer::RatherNot(format!(
-                "{together} elements that run together would start anew"
-            ));
+            return Answer::RatherNot(format!("{together} gang members would have to restart"));
         }
         Answer::Elsewhere(agents)
     }

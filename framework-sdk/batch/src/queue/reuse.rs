@@ -36,7 +36,7 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     match others.iter().find(|(is_so, _)| *is_so) {
         Some((_, what)) => Err(Refused::field(
             "spec.reuse",
-            format!("it does not go with {what}; leave one of them out"),
+            format!("--reuse cannot be combined with {what}"),
         )),
         None => Ok(()),
     }

@@ -30,7 +30,7 @@ impl Queue {
                 None => self.by_prefix(name)?,
             },
         };
-        let lost = || Refused::new(Code::Internal, "the index of jobs is not whole");
+        let lost = || Refused::new(Code::Internal, "the job index is inconsistent");
         self.jobs.get(&number).ok_or_else(lost)
     }
 
@@ -91,7 +91,7 @@ impl Queue {
             return Ok(job);
         }
         let detail = format!(
-            "'{name}' is no job's whole name; did you mean {}?",
+            "'{name}' is not a full job name; did you mean {}?",
             job.name
         );
         Err(Refused::new(Code::Ambiguous, detail))
@@ -100,7 +100,7 @@ impl Queue {
     fn by_prefix(&self, prefix: &str) -> Result<u64, Refused> {
         if prefix.is_empty() {
             // An unset variable must not name whatever job happens to be the only one.
-            return Err(Refused::field("job", "a name is needed, it is empty"));
+            return Err(Refused::field("job", "the job name is empty"));
         }
         let matches: Vec<(&String, &u64)> = self
             .by_name
@@ -120,7 +120,7 @@ impl Queue {
                 Err(Refused::new(
                     Code::Ambiguous,
                     format!(
-                        "'{prefix}' may mean {}; give more of the name",
+                        "'{prefix}' matches {}; give a longer name",
                         names.join(", ")
                     ),
                 ))
@@ -147,7 +147,7 @@ impl Queue {
             None => Vec::new(),
         };
         if live.is_empty() {
-            let detail = format!("'{selector}' is over already");
+            let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         let mut kills = Vec::new();
@@ -220,7 +220,7 @@ fn read_number(text: &str) -> Option<u64> {
 }
 
 fn no_job(name: &str) -> Refused {
-    let detail = format!("no job '{name}'; `mete batch list -A` shows all there are");
+    let detail = format!("no job '{name}'; `mete batch list -A` lists all jobs");
     Refused::new(Code::NotFound, detail)
 }
 

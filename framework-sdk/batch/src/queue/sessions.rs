@@ -120,11 +120,12 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     if !(1..=MOST_EXECUTORS).contains(&session.max) || session.min > session.max {
         let (min, max) = (session.min, session.max);
         return bad(format!(
-            "{min} to {max} executors: at least 1, at most {MOST_EXECUTORS}, the least first"
+            "invalid executor range {min} to {max}: the maximum must be between 1 and \
+             {MOST_EXECUTORS} and not below the minimum"
         ));
     }
     if job.spec.gang || job.spec.stdin || !job.spec.in_session.is_empty() {
-        return bad("executors do not start together, and have no input but tasks".to_owned());
+        return bad("a session cannot be a gang, read stdin or run in a session".to_owned());
     }
     Ok(())
 }
@@ -150,9 +151,9 @@ impl Queue {
     ) -> Result<(), Refused> {
         if let Some(new) = spec.session {
             let (most, what) = if new.spawns {
-                (MOST_REUSING, "arrays reuse grants")
+                (MOST_REUSING, "jobs already use --reuse")
             } else {
-                (MOST_SESSIONS, "sessions are open")
+                (MOST_SESSIONS, "sessions are already open")
             };
             let open = self.sessions.open.keys().filter_map(|it| self.jobs.get(it));
             if open.filter(|it| it.spawns() == new.spawns).count() >= most {
@@ -173,16 +174,19 @@ impl Queue {
         }
         let session = self.named(&spec.in_session)?;
         let Some(settings) = &session.spec.session else {
-            let detail = format!("{} is a job, and no session", session.name);
+            let detail = format!("{} is not a session", session.name);
             return Err(Refused::field("spec.in_session", detail));
         };
         if session.is_over() || settings.closing {
-            let detail = format!("{} takes no more tasks: it ends or has ended", session.name);
+            let detail = format!("session {} is stopping or has ended", session.name);
             return Err(refused(Code::AlreadyTerminal, detail));
         }
         let most = crate::array::MOST_ELEMENTS;
         if !(1..=most).contains(&input.len()) {
-            let detail = format!("{} lines; 1 to {most}, each a task", input.len());
+            let detail = format!(
+                "the input has {} lines; it needs 1 to {most}, one per task",
+                input.len()
+            );
             return Err(Refused::field("input", detail));
         }
         spec.in_session.clone_from(&session.name);
@@ -378,9 +382,9 @@ impl Queue {
             // With separate grants, the elements would have failed the same way.
             Some((code, text)) if has_failed => (State::Failed, code, text),
             None if has_failed => cancelled(format!(
-                "the executors of {name} fail: see mete logs {name}"
+                "the executors of {name} keep failing; see mete logs {name}"
             )),
-            Some(_) | None => cancelled(format!("its session {name} is over")),
+            Some(_) | None => cancelled(format!("session {name} has ended")),
         };
         for job in open.jobs {
             self.end_waiting(job, state, (code, &text), now);

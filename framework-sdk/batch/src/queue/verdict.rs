@@ -88,10 +88,13 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let bad = |field: &'static str, detail: String| Err(Refused::field(field, detail));
     if let Some(ends) = &spec.ends {
         if ends.retry_on.len().saturating_add(ends.success_codes.len()) > MOST_RULES {
-            return bad("spec.ends", format!("at most {MOST_RULES} rules"));
+            return bad(
+                "spec.ends",
+                format!("at most {MOST_RULES} rules are allowed"),
+            );
         }
         if !ends.retry_on.is_empty() && spec.retries == 0 {
-            let detail = "says what is tried again, but there are no retries";
+            let detail = "--retry-on requires --retries";
             return bad("spec.ends.retry_on", detail.to_owned());
         }
         let is_rule = |rule: &&String| {
@@ -102,18 +105,18 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         if let Some(rule) = ends.retry_on.iter().find(|rule| !is_rule(rule)) {
             let shown: String = rule.chars().take(40).collect();
             let detail = format!(
-                "'{shown}' is no exit code such as 75, no signal such as SIGKILL, and no reason of \
-                 an end such as OUT_OF_MEMORY"
+                "'{shown}' is not an exit code such as 75, a signal such as SIGKILL or a reason \
+                 such as OUT_OF_MEMORY"
             );
             return bad("spec.ends.retry_on", detail);
         }
         if let Some(code) = ends.success_codes.iter().find(|code| **code > 255) {
-            let detail = format!("{code} is no exit code: they end at 255");
+            let detail = format!("exit code {code} is greater than 255");
             return bad("spec.ends.success_codes", detail);
         }
     }
     if let Some(warning) = spec.warning.filter(|it| !(1..=64).contains(&it.signal)) {
-        let detail = format!("{} is no signal", warning.signal);
+        let detail = format!("{} is not a valid signal", warning.signal);
         return bad("spec.warning.signal", detail);
     }
     let has_files = spec.files.as_ref();
@@ -126,22 +129,19 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     ];
     for (is_there, field, what) in odd {
         if is_there && spec.containers.is_some() {
-            return bad(
-                field,
-                format!("{what} and containers do not go together yet"),
-            );
+            return bad(field, format!("{what} cannot be combined with containers"));
         }
     }
     if has_files && spec.terminal {
-        let detail = "output goes to a terminal or to files, not to both";
+        let detail = "a terminal cannot be combined with output files";
         return bad("spec.files", detail.to_owned());
     }
     if spec.launcher && !spec.gang {
-        let detail = "only one of elements that start together can launch the others";
+        let detail = "a launcher requires a gang";
         return bad("spec.launcher", detail.to_owned());
     }
     if spec.launcher && job.is_elastic() {
-        let detail = "a launcher needs all the places it was promised: no minimum";
+        let detail = "a launcher requires the whole gang; remove the minimum";
         return bad("spec.gang_min", detail.to_owned());
     }
     Ok(())

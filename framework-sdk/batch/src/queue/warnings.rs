@@ -214,7 +214,7 @@ impl Queue {
             return Ok(Vec::new());
         };
         if job.is_in_session() {
-            let detail = format!("'{selector}' runs inside executors, which pass on no signals");
+            let detail = format!("'{selector}' runs in executors, which do not forward signals");
             return Err(Refused::new(mete_sdk::Code::Unsupported, detail));
         }
         let elements = positions.into_iter().filter_map(|at| {
@@ -231,7 +231,8 @@ impl Queue {
         });
         let signals: Vec<Signal> = signals.take(MOST_SIGNALLED.saturating_add(1)).collect();
         if signals.len() > MOST_SIGNALLED {
-            let detail = format!("more than {MOST_SIGNALLED} elements run; name a part of them");
+            let detail =
+                format!("more than {MOST_SIGNALLED} elements are running; select a range of them");
             return Err(Refused::field("jobs", detail));
         }
         if signals.is_empty() {
@@ -241,7 +242,10 @@ impl Queue {
             } else {
                 mete_sdk::Code::NotReady
             };
-            return Err(Refused::new(code, format!("nothing of '{selector}' runs")));
+            return Err(Refused::new(
+                code,
+                format!("'{selector}' has no running element"),
+            ));
         }
         Ok(signals)
     }

@@ -154,7 +154,7 @@ impl Shell {
             Ok(()) => Ok(true),
             Err(error) if error.is_final() => Err(error),
             Err(error) => {
-                tracing::warn!(%error, "demand not taken");
+                tracing::warn!(%error, "cannot update claims; will retry");
                 Ok(false)
             }
         }

@@ -67,7 +67,7 @@ impl Shell {
                 Ok(runs) => runs,
                 Err(error) if error.is_final() || error.code() == Some(Code::NotFound) => return,
                 Err(error) => {
-                    tracing::info!(ticket = %notice.ticket, %error, "the suggestion stands");
+                    tracing::info!(ticket = %notice.ticket, %error, "cannot answer a preemption notice");
                     notice.runs
                 }
             };

@@ -74,7 +74,7 @@ fn what_runs_together_is_kept_as_long_as_anything_else_can_go() {
     let asked = [members[0].run.clone()];
     assert_eq!(
         queue.answer(&asked, NOW),
-        Answer::RatherNot("2 elements that run together would start anew".to_owned())
+        Answer::RatherNot("2 gang members would have to restart".to_owned())
     );
 
     run(&mut queue, &single, "n3", NOW);

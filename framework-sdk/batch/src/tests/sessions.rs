@@ -287,7 +287,9 @@ fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
     let job = queue.find(&job).expect("it is there");
     let present = job.elements.touched()[0].present.as_ref().expect("why");
     assert!(
-        present.message.contains("the executors of price-1 fail"),
+        present
+            .message
+            .contains("the executors of price-1 keep failing"),
         "{present:?}"
     );
     assert_eq!(start(&mut queue, &session), None);

@@ -64,11 +64,11 @@ impl Queue {
             Some((number, at, job.elements.get(at)?))
         });
         let Some((number, at, element)) = element else {
-            let detail = format!("{run} is no executor of a session");
+            let detail = format!("{run} is not an executor of a session");
             return Err(refused(Code::NotFound, detail));
         };
         if element.state.is_final() || element.attempt() != run.attempt {
-            let detail = format!("{run} is over");
+            let detail = format!("{run} has ended");
             return Err(refused(Code::AlreadyTerminal, detail));
         }
         let place = element.present.as_deref().cloned().unwrap_or_default();
@@ -94,7 +94,7 @@ impl Queue {
         self.sessions.orders.extend(orders);
         // The order was lost with the previous stream.
         if let Some(given) = given.filter(|given| Some(given) != work.as_ref()) {
-            let text = "its executor never got it".to_owned();
+            let text = "the task never reached its executor".to_owned();
             self.update(&unended(&given, TaskPhase::Lost, None, text, now), now);
         }
         Ok(())
@@ -187,7 +187,7 @@ impl Queue {
         (index, attempt): (u32, u32),
         output: &str,
     ) -> Result<(), String> {
-        let advice = "write it to a file, and answer with its name";
+        let advice = "write it to a file and return the file name";
         if output.len() > LONGEST_ANSWER {
             let bytes = output.len();
             return Err(format!("an answer of {bytes} bytes is too long: {advice}"));
