@@ -2,9 +2,11 @@
 
 use std::fmt;
 
-pub const MOST_ELEMENTS: usize = 1_000_000;
+/// Maximum number of elements in one array.
+pub const MAX_ELEMENTS: usize = 1_000_000;
 
-pub const LARGEST_INDEX: u32 = 9_999_999;
+/// The largest array index.
+pub const MAX_INDEX: u32 = 9_999_999;
 
 /// A parsed array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,8 +77,8 @@ pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
             return Err(BadArray(format!("'{part}' is not an ascending range")));
         }
         let more = usize::try_from((last - first) / step).unwrap_or(usize::MAX);
-        if indices.len().saturating_add(more) >= MOST_ELEMENTS {
-            let most = MOST_ELEMENTS;
+        if indices.len().saturating_add(more) >= MAX_ELEMENTS {
+            let most = MAX_ELEMENTS;
             return Err(BadArray(format!("'{text}' has more than {most} elements")));
         }
         let step = usize::try_from(step).unwrap_or(usize::MAX);
@@ -90,13 +92,11 @@ pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
 fn number(text: &str, part: &str) -> Result<u32, BadArray> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let number = if digits { text.parse().ok() } else { None };
-    number
-        .filter(|number| *number <= LARGEST_INDEX)
-        .ok_or_else(|| {
-            BadArray(format!(
-                "'{part}' is not an index or range between 0 and {LARGEST_INDEX}"
-            ))
-        })
+    number.filter(|number| *number <= MAX_INDEX).ok_or_else(|| {
+        BadArray(format!(
+            "'{part}' is not an index or range between 0 and {MAX_INDEX}"
+        ))
+    })
 }
 
 #[cfg(test)]

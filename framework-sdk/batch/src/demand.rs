@@ -6,8 +6,8 @@ use mete_proto::types::v1 as types;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Shape};
 
+use crate::argv::needs_exec;
 use crate::job::Job;
-use crate::script::needs_exec;
 
 /// The shape of a job's elements.
 pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Faults> {
@@ -26,7 +26,7 @@ pub(crate) fn claim(
 ) -> Result<Claim, Faults> {
     let mut claim = types::Claim {
         priority,
-        ..written(job, count)
+        ..wire_claim(job, count)
     };
     if has_old_agents && needs_exec(&job.spec) {
         let terms = claim.terms.get_or_insert_default();
@@ -38,7 +38,7 @@ pub(crate) fn claim(
 }
 
 /// The claim in protobuf form.
-pub(crate) fn written(job: &Job, count: u32) -> types::Claim {
+pub(crate) fn wire_claim(job: &Job, count: u32) -> types::Claim {
     types::Claim {
         id: job.name.clone(),
         role: job.spec.role.clone(),
@@ -60,7 +60,7 @@ pub(crate) fn reserves(job: &Job) -> bool {
     } else {
         job.started.is_some()
     };
-    let has_begun = is_under_way && job.least() < job.elements.len();
+    let has_begun = is_under_way && job.min_size() < job.elements.len();
     (job.spec.gang || job.spec.time_limit_ms > 0) && !has_begun
 }
 
@@ -70,7 +70,7 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
         ..types::ClaimTerms::default()
     };
     if job.spec.gang {
-        terms.min = u32::try_from(job.least()).unwrap_or(u32::MAX);
+        terms.min = u32::try_from(job.min_size()).unwrap_or(u32::MAX);
         terms.barrier = true;
     }
     // The reservation applies only within the role; between roles, weights decide.

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-const MOST: usize = 1_000;
+const MAX_CONDITIONS: usize = 1_000;
 
 /// The state that the other job must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub enum Condition {
         minutes: u32,
     },
     /// All earlier jobs with the same name and user have ended.
-    Alone,
+    Singleton,
 }
 
 /// What a job waits for.
@@ -132,8 +132,10 @@ impl FromStr for Dependency {
         }
         for part in text.split([',', '?']) {
             read_part(part.trim(), &mut read.conditions)?;
-            if read.conditions.len() > MOST {
-                return Err(BadDependency(format!("more than {MOST} conditions")));
+            if read.conditions.len() > MAX_CONDITIONS {
+                return Err(BadDependency(format!(
+                    "more than {MAX_CONDITIONS} conditions"
+                )));
             }
         }
         let by_element = |condition: &Condition| {
@@ -157,7 +159,7 @@ impl FromStr for Dependency {
 /// Parses one part. `afterok:1:2` yields two conditions.
 fn read_part(part: &str, conditions: &mut Vec<Condition>) -> Result<(), BadDependency> {
     if part == "singleton" {
-        conditions.push(Condition::Alone);
+        conditions.push(Condition::Singleton);
         return Ok(());
     }
     let bad = |what: &str| BadDependency(format!("'{part}' {what}"));

@@ -6,19 +6,19 @@
 
 use std::collections::VecDeque;
 
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 
 /// Elements in one page.
 pub const PAGE: usize = 64;
 
 /// Elements per job and kind whose details are kept. Up to one more page may be.
-pub const MOST_OF_A_KIND: usize = 16_384;
+pub const MAX_PER_KIND: usize = 16_384;
 
 /// Budget for the details of all jobs, as counted by [`cost`].
-pub const MOST_BYTES: usize = 16 << 20;
+pub const MAX_BYTES: usize = 16 << 20;
 
 /// Longer messages are truncated.
-pub const MOST_MESSAGE_BYTES: usize = 512;
+pub const MAX_MESSAGE_BYTES: usize = 512;
 
 /// The list that a page belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +86,7 @@ pub struct Dropped {
 
 /// The bytes that an element's details count against the budget.
 #[must_use]
-pub fn cost(present: &Present) -> usize {
+pub fn cost(present: &Attempt) -> usize {
     const FIXED: usize = 64;
     [
         present.node.len(),
@@ -101,8 +101,8 @@ pub fn cost(present: &Present) -> usize {
 
 /// Cuts a message that is too long to be kept.
 pub fn cut(message: &mut String) {
-    if message.len() > MOST_MESSAGE_BYTES {
-        message.truncate(message.floor_char_boundary(MOST_MESSAGE_BYTES.saturating_sub(3)));
+    if message.len() > MAX_MESSAGE_BYTES {
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES.saturating_sub(3)));
         message.push('…');
     }
 }
@@ -178,7 +178,7 @@ impl Details {
 
     /// Drops the oldest page of a kind if the job exceeds its limit.
     pub fn trim(&mut self, kind: Kind) -> Option<Dropped> {
-        let most = MOST_OF_A_KIND.div_ceil(PAGE).saturating_add(1);
+        let most = MAX_PER_KIND.div_ceil(PAGE).saturating_add(1);
         (self.pages(kind).len() > most).then(|| self.drop_first(kind))?
     }
 
@@ -220,7 +220,7 @@ mod tests {
     fn the_oldest_page_of_the_same_kind_goes_first() {
         let mut details = Details::default();
         let failed = details.push(Kind::Failed, 7, 100);
-        let pages = MOST_OF_A_KIND / PAGE + 1;
+        let pages = MAX_PER_KIND / PAGE + 1;
         for position in 0..u32::try_from(pages * PAGE).expect("a count") {
             details.push(Kind::Other, position, 1);
             assert_eq!(details.trim(Kind::Other), None, "at {position}");
@@ -241,7 +241,7 @@ mod tests {
     fn a_long_message_is_cut_at_a_character() {
         let mut message = "ü".repeat(1_000);
         cut(&mut message);
-        assert!(message.len() <= MOST_MESSAGE_BYTES && message.ends_with('…'));
+        assert!(message.len() <= MAX_MESSAGE_BYTES && message.ends_with('…'));
         let mut short = "short".to_owned();
         cut(&mut short);
         assert_eq!(short, "short");

@@ -79,14 +79,14 @@ pub struct Element {
     pub exit: Option<Exit>,
     /// The current or last attempt. After the element ends, it is kept within the bounds of
     /// [`crate::details`].
-    pub present: Option<Box<Present>>,
+    pub present: Option<Box<Attempt>>,
     /// Consecutive setup failures since the framework started.
-    pub unprepared: Option<Box<Unprepared>>,
+    pub unprepared: Option<Box<SetupFailures>>,
 }
 
 /// Consecutive attempts that failed with `PREPARE_FAILED`. Not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unprepared {
+pub struct SetupFailures {
     /// How many.
     pub attempts: u8,
     /// On which nodes.
@@ -95,7 +95,7 @@ pub struct Unprepared {
 
 /// An element's current or last attempt. It is stored once the element has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Present {
+pub struct Attempt {
     /// The attempt, from 1.
     pub attempt: u32,
     /// Node's name.

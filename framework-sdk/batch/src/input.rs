@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 /// Maximum size of a job's input.
-pub const MOST_BYTES: usize = 16 << 20;
+pub const MAX_BYTES: usize = 16 << 20;
 
 /// Maximum size of one line.
-pub const LONGEST: usize = 4 << 10;
+pub const MAX_LINE_BYTES: usize = 4 << 10;
 
 /// Size of one store record.
 const PIECE: usize = 200 << 10;
@@ -25,8 +25,8 @@ impl Input {
     /// # Errors
     /// The input is not UTF-8, or it or one of its lines is too long.
     pub fn read(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.len() > MOST_BYTES {
-            let detail = format!("{} bytes exceed the limit of {MOST_BYTES}", bytes.len());
+        if bytes.len() > MAX_BYTES {
+            let detail = format!("{} bytes exceed the limit of {MAX_BYTES}", bytes.len());
             return Err(detail + "; put large data in files and pass their names");
         }
         let text = std::str::from_utf8(bytes).map_err(|error| format!("invalid UTF-8: {error}"))?;
@@ -35,10 +35,10 @@ impl Input {
             if line.trim().is_empty() {
                 continue;
             }
-            if line.len() > LONGEST {
+            if line.len() > MAX_LINE_BYTES {
                 let number = at.saturating_add(1);
                 let detail = format!(
-                    "line {number} has {} bytes, but the limit is {LONGEST}",
+                    "line {number} has {} bytes, but the limit is {MAX_LINE_BYTES}",
                     line.len()
                 );
                 return Err(detail + "; put large data in a file and pass its name");
@@ -48,9 +48,9 @@ impl Input {
             input.ends.push(input.text.len());
         }
         // The stored form, in which every line has a newline, must pass this check when it is read.
-        if input.text.len() > MOST_BYTES {
+        if input.text.len() > MAX_BYTES {
             return Err(format!(
-                "the input exceeds {MOST_BYTES} bytes, including newlines"
+                "the input exceeds {MAX_BYTES} bytes, including newlines"
             ));
         }
         Ok(input)
@@ -109,7 +109,7 @@ mod tests {
         let pieces = (0..input.pieces()).flat_map(|piece| input.piece(piece).to_vec());
         let whole: Vec<u8> = pieces.collect();
         assert_eq!(Input::read(&whole), Ok(input));
-        assert!(Input::read(&vec![b'1'; LONGEST + 1]).is_err());
+        assert!(Input::read(&vec![b'1'; MAX_LINE_BYTES + 1]).is_err());
         assert!(Input::read(&[0xff]).is_err());
     }
 }

@@ -200,7 +200,7 @@ impl Job {
 
     /// The minimum number of elements that must run together; 1 unless the job is a gang.
     #[must_use]
-    pub fn least(&self) -> usize {
+    pub fn min_size(&self) -> usize {
         let all = self.elements.len();
         match usize::try_from(self.spec.gang_min).unwrap_or(all) {
             _ if !self.spec.gang => 1,
@@ -212,7 +212,7 @@ impl Job {
     /// Whether the job is a gang that may run with fewer than all its elements.
     #[must_use]
     pub fn is_elastic(&self) -> bool {
-        self.spec.gang && self.least() < self.elements.len()
+        self.spec.gang && self.min_size() < self.elements.len()
     }
 
     /// The number of elements in each state.
@@ -364,7 +364,8 @@ impl Job {
         };
         let needless = if self.spec.session.is_some() && self.counts.cancelled > 0 {
             let all = self.elements.iter().enumerate();
-            let needless = all.filter(|(at, it)| it.state == State::Cancelled && !self.lists(*at));
+            let needless =
+                all.filter(|(at, it)| it.state == State::Cancelled && !self.is_listed(*at));
             u32::try_from(needless.count()).unwrap_or(u32::MAX)
         } else {
             0
@@ -410,7 +411,7 @@ impl Job {
     }
 
     /// Whether an element is shown to users. A session hides the executors that it never started.
-    pub(crate) fn lists(&self, at: usize) -> bool {
+    pub(crate) fn is_listed(&self, at: usize) -> bool {
         let was_launched =
             |it: &Element| it.attempts > 0 || it.present.as_ref().is_some_and(|it| it.attempt > 0);
         self.spec.session.is_none() || self.elements.get(at).is_some_and(was_launched)

@@ -16,20 +16,20 @@ pub mod queue;
 pub mod records;
 pub mod retry;
 
+mod argv;
 mod demand;
-mod executors;
+mod event_loop;
+mod executor_service;
+mod launch;
 mod launcher;
-mod lines;
-mod plan;
-mod script;
 mod service;
-mod shell;
 mod signals;
-mod spec;
+mod task_records;
+mod task_spec;
 #[cfg(test)]
 mod tests;
 mod time_limit;
-mod watching;
+mod watch;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -45,9 +45,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::server::Connected;
 
-use crate::executors::Executors;
+use crate::event_loop::EventLoop;
+use crate::executor_service::Executors;
 use crate::service::{Api, Shared};
-use crate::shell::Shell;
 
 /// The framework's settings.
 #[derive(Clone, Debug)]
@@ -146,8 +146,8 @@ where
     let (session, events) = Session::open(config.session)?;
     let (shared, commands) = Shared::new(session.clone(), roles, config.clock);
     let api = BatchServiceServer::new(Api::new(shared.clone()))
-        .max_decoding_message_size(service::MOST_BYTES.saturating_add(input::MOST_BYTES))
-        .max_encoding_message_size(service::MOST_BYTES);
+        .max_decoding_message_size(service::MAX_BYTES.saturating_add(input::MAX_BYTES))
+        .max_encoding_message_size(service::MAX_BYTES);
     let mut routes = tonic::service::Routes::builder();
     let executors = ExecutorServiceServer::new(Executors::new(shared.clone()));
     routes.add_service(api).add_service(executors);
@@ -161,7 +161,7 @@ where
     let serving = tonic::transport::Server::builder()
         .add_routes(routes.routes())
         .serve_with_incoming(incoming);
-    let shell = Shell::new(session.clone(), shared, config.clock, config.lost_nodes);
+    let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let ended = tokio::select! {

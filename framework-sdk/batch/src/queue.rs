@@ -7,11 +7,12 @@
 
 mod alter;
 mod conditions;
+mod detail_budget;
+mod end_rules;
 mod ends;
-mod fair;
+mod fair_share;
 mod gang;
-mod keep;
-mod lost;
+mod lost_gangs;
 mod ready;
 mod reclaim;
 mod recover;
@@ -20,7 +21,6 @@ mod select;
 mod sessions;
 mod time_limit;
 mod unreachable;
-mod verdict;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,31 +30,31 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId, TaskId, TaskPhase, TaskUpdate};
 
 use crate::details::PageId;
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 use crate::input::Input;
 use crate::job::Job;
-use crate::lines;
 use crate::records;
-use crate::retry::{End, Next, Tries, wait};
+use crate::retry::{AttemptHistory, End, Next, wait};
+use crate::task_records;
 pub use alter::Alteration;
 use ends::{given_up, note_end, note_unprepared};
-pub use fair::KEY as FAIR;
+pub use fair_share::KEY as FAIR_SHARE_KEY;
 use ready::Ready;
-pub use reclaim::Answer;
+pub use reclaim::ReclaimAnswer;
 pub use sessions::Order;
 pub use unreachable::LostNodes;
 pub use warnings::Signal;
-pub(crate) use warnings::{LAUNCHED, LIMIT};
+pub(crate) use warnings::{LAUNCHED_LABEL, TIME_LIMIT_LABEL};
 
 /// Maximum number of jobs, including ended ones.
-pub const MOST_JOBS: usize = 10_000;
+pub const MAX_JOBS: usize = 10_000;
 
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
-const MOST_NAME_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 const MAX_FULL_NAME_BYTES: usize = 1024;
 /// Retries and requeues together must fit in an element's one-byte attempt count.
-const MOST_RETRIES: u32 = 100;
+const MAX_RETRIES: u32 = 100;
 
 /// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,9 +156,9 @@ pub struct Queue {
     /// Jobs whose demand may differ from what the broker has.
     dirty_demand: BTreeSet<u64>,
     /// What jobs wait for.
-    conditions: conditions::Watch,
+    conditions: conditions::Conditions,
     /// Who has used how much.
-    fair: fair::Fair,
+    fair: fair_share::FairShare,
     /// When running elements are to be warned.
     warnings: warnings::Warnings,
     /// Executors and their tasks.
@@ -222,10 +222,10 @@ impl Queue {
             return Ok(Submitted::of(job, false));
         }
         self.prune(now);
-        if self.jobs.len() >= MOST_JOBS {
+        if self.jobs.len() >= MAX_JOBS {
             return Err(Refused::new(
                 Code::Busy,
-                format!("the queue is full ({MOST_JOBS} jobs); wait until some have ended"),
+                format!("the queue is full ({MAX_JOBS} jobs); wait until some have ended"),
             ));
         }
         self.join_session(&mut spec, &input)?;
@@ -258,12 +258,12 @@ impl Queue {
         spec.script_is_file = !spec.script.is_empty();
         let name = &spec.name;
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-        let fits = (1..=MOST_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
+        let fits = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
         if !fits || name.starts_with(['-', '.']) {
             // Truncated, so that the error fits in a response.
-            let shown: String = name.chars().take(MOST_NAME_BYTES).collect();
+            let shown: String = name.chars().take(MAX_NAME_BYTES).collect();
             let detail = format!(
-                "invalid job name '{shown}': use 1 to {MOST_NAME_BYTES} letters, digits, '-', '_' \
+                "invalid job name '{shown}': use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' \
                  or '.', and do not start with '-' or '.'"
             );
             return Err(Refused::field("spec.name", detail));
@@ -274,11 +274,8 @@ impl Queue {
             );
             return Err(Refused::field("spec.full_name", detail));
         }
-        if spec.retries > MOST_RETRIES {
-            let detail = format!(
-                "{} retries exceed the limit of {MOST_RETRIES}",
-                spec.retries
-            );
+        if spec.retries > MAX_RETRIES {
+            let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("spec.retries", detail));
         }
         if spec.command.is_empty() && spec.containers.is_none() {
@@ -291,10 +288,10 @@ impl Queue {
             Job::new(number, spec, key, now).map_err(|bad| Refused::field(bad.field, bad.fault))?;
         gang::check(&job)?;
         sessions::check(&job)?;
-        verdict::check(&job)?;
+        end_rules::check(&job)?;
         let bytes = records::job_bytes(&job);
-        if bytes > records::MOST_JOB_BYTES {
-            let most = records::MOST_JOB_BYTES;
+        if bytes > records::MAX_JOB_BYTES {
+            let most = records::MAX_JOB_BYTES;
             let detail = format!("the job takes {bytes} bytes, but the limit is {most}");
             return Err(Refused::field("spec", detail));
         }
@@ -324,7 +321,7 @@ impl Queue {
 
     /// Forgets jobs that ended long ago, and the oldest ended ones when there are too many.
     fn prune(&mut self, now: Timestamp) {
-        let full = self.jobs.len() >= MOST_JOBS;
+        let full = self.jobs.len() >= MAX_JOBS;
         let old: Vec<u64> = self
             .jobs
             .values()
@@ -332,7 +329,7 @@ impl Queue {
             .filter(|(ended, _)| full || now.since(*ended).0 > KEEP_ENDED)
             .filter(|(_, number)| !self.conditions.is_awaited(*number))
             .map(|(_, number)| number)
-            .take(MOST_JOBS / 10)
+            .take(MAX_JOBS / 10)
             .collect();
         self.forget(old);
     }
@@ -364,7 +361,7 @@ impl Queue {
             self.dirty_pieces.retain(|(job, _)| *job != number);
             let pieces = records::pieces(job.elements.len());
             self.deleted.extend(records::keys(number, pieces));
-            self.deleted.extend(lines::keys(&job));
+            self.deleted.extend(task_records::keys(&job));
             let pages = job.details.ids();
             self.deleted
                 .extend(pages.map(|page| records::ended_key(number, page)));
@@ -408,7 +405,7 @@ impl Queue {
     }
 
     /// Takes the next element of a job for a launch. It counts as running from here on.
-    pub fn start_next(&mut self, name: &str, place: Present) -> Option<Start> {
+    pub fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
         let number = *self.by_name.get(name)?;
         let wanted = self.wanted(self.jobs.get(&number)?);
         if wanted == 0 {
@@ -418,7 +415,7 @@ impl Queue {
     }
 
     /// Marks the job's first ready element as running.
-    fn start(&mut self, number: u64, place: Present) -> Option<Start> {
+    fn start(&mut self, number: u64, place: Attempt) -> Option<Start> {
         let at = self.ready.get_mut(&number)?.pop_first()?;
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
@@ -427,7 +424,7 @@ impl Queue {
         let (array, together) = (job.is_array(), job.spec.gang);
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
-        element.present = Some(Box::new(Present { attempt, ..place }));
+        element.present = Some(Box::new(Attempt { attempt, ..place }));
         self.revision = self.revision.saturating_add(1);
         Some(Start {
             run: RunId::new(TaskId::new(&task).ok()?, attempt),
@@ -505,7 +502,7 @@ impl Queue {
         let Some((number, at)) = self.locate(&update.run()) else {
             return;
         };
-        self.excuse_gang((number, at), update, now);
+        self.undo_gang_failure((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
@@ -552,7 +549,7 @@ impl Queue {
         }
         let node = present.node.clone();
         let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
-        let tries = Tries {
+        let tries = AttemptHistory {
             failures: element.attempts.saturating_sub(element.requeues),
             requeues: element.requeues,
             unprepared,
@@ -560,7 +557,7 @@ impl Queue {
             retries: job.spec.retries,
         };
         self.fair.charge(&job.spec, ran, now);
-        let next = verdict::judge(&job.spec, end, cancelling, tries, now);
+        let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         if matches!(next, Next::Final(_))
             && let Some(unprepared) = element.unprepared.take()
@@ -617,7 +614,7 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
-        verdict::note_past(job, at, end);
+        end_rules::note_past(job, at, end);
         job.set(at, State::Pending);
         let Some(element) = job.elements.get_mut(at) else {
             return;
@@ -643,13 +640,13 @@ impl Queue {
 
     /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals, fair share
     /// and sessions. Returns the time of the next timer.
-    pub fn release_delayed(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let looked = self.look_around(now);
-        let repaired = self.give_up_gangs(now);
+    pub fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let looked = self.evaluate_conditions(now);
+        let repaired = self.expire_gangs(now);
         let released = self.release(now);
         let warned = self.warn(now);
-        let shared = self.share_fairly(now);
-        let minded = self.mind_sessions(now);
+        let shared = self.update_fair_share(now);
+        let minded = self.maintain_sessions(now);
         let moments = [looked, repaired, released, warned, shared, minded];
         moments.into_iter().flatten().min()
     }
@@ -683,7 +680,7 @@ impl Queue {
             self.dirty_details.retain(|(job, _)| *job != number);
             self.detail_bytes = self.detail_bytes.saturating_sub(job.details.bytes());
             self.detailed.remove(&number);
-            self.deleted.extend(lines::keys(&job));
+            self.deleted.extend(task_records::keys(&job));
             self.delayed.retain(|(_, job, _)| *job != number);
             self.conditions.remove(number, &job.depends);
         }
@@ -705,7 +702,7 @@ impl Queue {
         for number in std::mem::take(&mut self.dirty_jobs) {
             if let Some(job) = self.jobs.get(&number) {
                 if self.fresh.remove(&number) {
-                    writes.puts.extend(lines::input(job));
+                    writes.puts.extend(task_records::input(job));
                 }
                 writes.puts.push(records::job(job));
             }

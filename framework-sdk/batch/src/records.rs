@@ -11,9 +11,9 @@ use mete_sdk::store::Write;
 use prost::Message;
 
 use crate::details::{self, Kind, PageId};
-use crate::element::{Element, Present, STORED_BYTES};
+use crate::element::{Attempt, Element, STORED_BYTES};
 use crate::job::Job;
-use crate::lines;
+use crate::task_records;
 
 /// Elements in one record.
 const PIECE: usize = 4096;
@@ -23,7 +23,7 @@ const PIECE: usize = 4096;
 const MAX_REQUEUED: usize = 256;
 
 /// The largest job record; the store takes 256 KiB.
-pub const MOST_JOB_BYTES: usize = 240 << 10;
+pub const MAX_JOB_BYTES: usize = 240 << 10;
 
 /// How many leading deletes and puts one write contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Writes {
 
     /// Drops the pending puts of a job that was never stored.
     pub fn withdraw(&mut self, number: u64) {
-        let [input, answers] = lines::prefixes(number);
+        let [input, answers] = task_records::prefixes(number);
         let all = [job_key(number), ended_prefix(number), input, answers];
         let is_of_it = |key: &[u8]| all.iter().any(|prefix| key.starts_with(prefix));
         self.puts.retain(|(key, _)| !is_of_it(key));
@@ -374,7 +374,7 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
         let place = usize::try_from(ended.place).ok();
         let place = place.and_then(|place| record.places.get(place).cloned());
         let place = place.unwrap_or_default();
-        let present = Present {
+        let present = Attempt {
             limit_ms: 0,
             attempt: ended.attempt,
             node: place.node,

@@ -8,14 +8,14 @@ use mete_sdk::{Code, Exit, TaskPhase};
 use crate::element::State;
 
 /// Maximum number of requeues after infrastructure failures.
-pub const MOST_REQUEUES: u8 = 10;
+pub const MAX_REQUEUES: u8 = 10;
 
 /// Maximum number of consecutive setup failures. Beyond it, the likelier cause is the request, such
 /// as a memory limit too small for any process.
-pub const MOST_UNPREPARED: u8 = 6;
+pub const MAX_SETUP_FAILURES: u8 = 6;
 
 /// Consecutive setup failures on this many different nodes rule out the node as the cause.
-pub const MOST_UNPREPARED_NODES: u8 = 3;
+pub const MAX_SETUP_FAILURE_NODES: u8 = 3;
 
 /// What becomes of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct End {
 
 /// An element's earlier attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tries {
+pub struct AttemptHistory {
     /// Attempts in which the command failed.
     pub failures: u8,
     /// Attempts lost to the infrastructure.
@@ -69,12 +69,12 @@ fn is_evicted(end: End) -> bool {
 
 /// Decides whether an element ends or is retried.
 #[must_use]
-pub fn judge(end: End, cancelling: bool, tries: Tries) -> Next {
+pub fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
         return Next::Final(State::Cancelled);
     }
     let infrastructure = |given_up: State| {
-        if tries.requeues < MOST_REQUEUES {
+        if tries.requeues < MAX_REQUEUES {
             Next::Again { free: true }
         } else {
             Next::Final(given_up)
@@ -89,8 +89,8 @@ pub fn judge(end: End, cancelling: bool, tries: Tries) -> Next {
         TaskPhase::Failed => match end.reason {
             Some(Code::TimeLimit) => Next::Final(State::Timeout),
             Some(Code::PrepareFailed)
-                if tries.unprepared >= MOST_UNPREPARED
-                    || tries.unprepared_nodes >= MOST_UNPREPARED_NODES =>
+                if tries.unprepared >= MAX_SETUP_FAILURES
+                    || tries.unprepared_nodes >= MAX_SETUP_FAILURE_NODES =>
             {
                 Next::Final(State::Failed)
             }
@@ -135,12 +135,12 @@ mod tests {
         }
     }
 
-    fn tries(failures: u8, requeues: u8, retries: u32) -> Tries {
-        Tries {
+    fn tries(failures: u8, requeues: u8, retries: u32) -> AttemptHistory {
+        AttemptHistory {
             failures,
             requeues,
             retries,
-            ..Tries::default()
+            ..AttemptHistory::default()
         }
     }
 
@@ -150,7 +150,7 @@ mod tests {
         let again = Next::Again { free: true };
         assert_eq!(judge(lost, false, tries(0, 0, 0)), again);
         assert_eq!(
-            judge(lost, false, tries(0, MOST_REQUEUES, 9)),
+            judge(lost, false, tries(0, MAX_REQUEUES, 9)),
             Next::Final(State::NodeFail)
         );
     }
@@ -159,7 +159,7 @@ mod tests {
     fn what_cannot_be_set_up_is_given_up_sooner_than_a_node_and_costs_no_retry() {
         let failed = end(TaskPhase::Failed, Some(Code::PrepareFailed));
         let judged = |unprepared, unprepared_nodes| {
-            let tries = Tries {
+            let tries = AttemptHistory {
                 unprepared,
                 unprepared_nodes,
                 ..tries(0, unprepared - 1, 5)
@@ -168,11 +168,14 @@ mod tests {
         };
         let given_up = Next::Final(State::Failed);
         assert_eq!(judged(1, 1), Next::Again { free: true });
-        assert_eq!(judged(MOST_UNPREPARED - 1, 1), Next::Again { free: true });
-        assert_eq!(judged(MOST_UNPREPARED, 1), given_up);
-        assert_eq!(judged(3, MOST_UNPREPARED_NODES), given_up);
+        assert_eq!(
+            judged(MAX_SETUP_FAILURES - 1, 1),
+            Next::Again { free: true }
+        );
+        assert_eq!(judged(MAX_SETUP_FAILURES, 1), given_up);
+        assert_eq!(judged(3, MAX_SETUP_FAILURE_NODES), given_up);
         // A restart loses the consecutive count, but not the total.
-        let forgotten = tries(0, MOST_REQUEUES, 5);
+        let forgotten = tries(0, MAX_REQUEUES, 5);
         assert_eq!(judge(failed, false, forgotten), given_up);
     }
 

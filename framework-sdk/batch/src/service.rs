@@ -18,29 +18,29 @@ use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::demand;
-use crate::executors::Said;
+use crate::executor_service::ExecutorEvent;
 use crate::input::Input;
 use crate::job::Job;
-use crate::lines;
 use crate::queue::{Alteration, Queue, Refused};
 use crate::signals;
+use crate::task_records;
 use crate::time_limit;
-use crate::watching;
+use crate::watch::watch_job;
 
 /// Maximum size of a gRPC message.
-pub(crate) const MOST_BYTES: usize = 4 << 20;
+pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 /// How long a call waits for the event loop.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Capacity of the event loop's command channel.
-const MOST_CALLS: usize = 1024;
+const MAX_CALLS: usize = 1024;
 
 /// Size limit of a page of answers, which always has at least one record.
 const ANSWERS: u32 = 2 << 20;
 
 /// Records of answers in one page.
-const MOST_RECORDS: usize = 1_024;
+const MAX_RECORDS: usize = 1_024;
 
 /// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
@@ -60,7 +60,7 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Vec<Result<(), Refused>>>,
     },
     /// An event on the numbered stream of an executor.
-    Executor(RunId, u64, Said),
+    Executor(RunId, u64, ExecutorEvent),
     /// The agents of these runs enforce this time limit now, in milliseconds.
     TimeLimit(Vec<RunId>, u64),
 }
@@ -97,7 +97,7 @@ impl Shared {
         roles: Vec<String>,
         clock: fn() -> Timestamp,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
-        let (commands, receiver) = mpsc::channel(MOST_CALLS);
+        let (commands, receiver) = mpsc::channel(MAX_CALLS);
         let shared = Self {
             queue: RwLock::new(Queue::new()),
             commands,
@@ -127,7 +127,7 @@ impl Shared {
     }
 
     /// Wakes the watchers if the queue has changed.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn notify_watchers(&self) {
         let revision = self.read(Queue::revision);
         self.changed
             .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
@@ -190,11 +190,11 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
 
 /// Waits for the event loop, with a timeout.
 async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
-    tokio::time::timeout(ANSWER_WITHIN, what)
+    tokio::time::timeout(ANSWER_TIMEOUT, what)
         .await
         .map_err(|_late| {
             let detail = format!(
-                "the batch framework did not process the request within {ANSWER_WITHIN:?} but may \
+                "the batch framework did not process the request within {ANSWER_TIMEOUT:?} but may \
                  still do so; a submit can be repeated with the same idempotency key"
             );
             let code = Code::Unknown;
@@ -208,7 +208,7 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
 }
 
 /// Maximum length of an error message, in bytes.
-const LONGEST_TEXT: usize = 1_000;
+const MAX_ERROR_BYTES: usize = 1_000;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -249,7 +249,7 @@ pub(crate) fn status(refused: &Refused) -> Status {
 /// Truncates an error message. It travels in headers, which clients limit, and may quote a name of
 /// any length.
 fn cut(text: &str) -> &str {
-    text.get(..text.floor_char_boundary(LONGEST_TEXT))
+    text.get(..text.floor_char_boundary(MAX_ERROR_BYTES))
         .unwrap_or(text)
 }
 
@@ -344,7 +344,7 @@ impl Api {
         })?;
         // Reject now what the broker would reject at launch.
         let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
-        crate::spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
+        crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
         demand::claim(&job, 1, 0, false)
             .map_err(|faults| Refused::field("spec", faults.to_string()))?;
         Ok(spec)
@@ -387,7 +387,7 @@ impl BatchService for Api {
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
                 elements,
-                claim: (!job.is_in_session()).then(|| demand::written(&job, grants)),
+                claim: (!job.is_in_session()).then(|| demand::wire_claim(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),
             }));
         }
@@ -454,7 +454,7 @@ impl BatchService for Api {
         let response = self.shared.read(|queue| {
             let (name, index) = queue.split(&request.job);
             let job = queue.find(name)?;
-            let mut listed = (from..job.elements.len()).filter(|at| job.lists(*at));
+            let mut listed = (from..job.elements.len()).filter(|at| job.is_listed(*at));
             let positions: Vec<usize> = match index {
                 Some(index) => {
                     let index = index.parse().ok().and_then(|index| job.position(index));
@@ -503,7 +503,7 @@ impl BatchService for Api {
             .read(|queue| queue.find(&request.job).map(|job| job.name.clone()));
         let name = name.map_err(|refused| status(&refused))?;
         let (sender, receiver) = mpsc::channel(8);
-        tokio::spawn(watching::watch_job(
+        tokio::spawn(watch_job(
             Arc::clone(&self.shared),
             name,
             request.elements,
@@ -600,8 +600,8 @@ impl BatchService for Api {
         let from = from.map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let found = self.shared.read(|queue| {
             let job = queue.find(&request.job)?;
-            let mut keys = lines::answers_from(job, from, ANSWERS);
-            keys.truncate(MOST_RECORDS);
+            let mut keys = task_records::answers_from(job, from, ANSWERS);
+            keys.truncate(MAX_RECORDS);
             let all = from.saturating_add(keys.len()) >= job.answers.len();
             let last = all && job.is_over() && queue.has_all_answers(job);
             Ok((keys, last))
@@ -696,9 +696,9 @@ mod tests {
             detail: format!("no role {name}"),
         };
         let status = status(&refused);
-        assert!(status.message().len() <= LONGEST_TEXT);
+        assert!(status.message().len() <= MAX_ERROR_BYTES);
         // The text appears in the message and in the field violation, plus framing.
-        assert!(status.details().len() <= 3 * LONGEST_TEXT);
+        assert!(status.details().len() <= 3 * MAX_ERROR_BYTES);
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
     }
 }

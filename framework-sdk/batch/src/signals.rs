@@ -8,10 +8,10 @@ use tokio::task::JoinSet;
 use crate::queue::{Refused, Signal};
 
 /// Maximum number of concurrent deliveries.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT: usize = 32;
 
 /// How long a node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the stream stays open after sending, because closing it at once may drop the signal.
 const LINGER: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
     let mut sending: JoinSet<Result<(), Refused>> = JoinSet::new();
     let mut left = signals.into_iter();
     loop {
-        while sending.len() < AT_ONCE
+        while sending.len() < MAX_CONCURRENT
             && let Some(signal) = left.next()
         {
             let session = session.clone();
@@ -70,9 +70,9 @@ async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
         }
         first
     };
-    let sent = tokio::time::timeout(ANSWER_WITHIN, attempts).await;
+    let sent = tokio::time::timeout(ANSWER_TIMEOUT, attempts).await;
     let sent = sent.unwrap_or_else(|_late| {
-        let detail = format!("its node has not answered within {ANSWER_WITHIN:?}");
+        let detail = format!("its node has not answered within {ANSWER_TIMEOUT:?}");
         Err(Error::Unavailable(mete_sdk::Reason::new(
             Code::Unreachable,
             detail,

@@ -8,7 +8,7 @@ use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{AgentCondition, Code, Exit, Resources, RunId, RunInfo, TaskPhase, TaskUpdate};
 use proptest::prelude::*;
 
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 use crate::queue::Queue;
 use crate::records;
 
@@ -66,7 +66,7 @@ fn finished(run: &RunId) -> TaskUpdate {
 
 fn start(queue: &mut Queue, name: &str) -> Option<RunId> {
     queue
-        .start_next(name, Present::default())
+        .start_next(name, Attempt::default())
         .map(|start| start.run)
 }
 
@@ -165,7 +165,7 @@ fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
     let row = queue.find(&name).expect("the job").row();
     assert_eq!(row.state(), wire::JobState::Pending, "nothing of it runs");
 
-    assert_eq!(queue.release_delayed(Timestamp(NOW.0 + 1_000)), None);
+    assert_eq!(queue.tick(Timestamp(NOW.0 + 1_000)), None);
     let second = start(&mut queue, &name).expect("again");
     assert_eq!((first.attempt, second.attempt), (1, 2));
     queue.update(
@@ -233,7 +233,7 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
         let mut spec = spec("", 0);
         change(&mut spec);
         let job = Queue::check(spec, String::new(), 1, NOW).expect("its own rules hold");
-        crate::spec::check_task(&job).expect_err("the launch's rules do not")
+        crate::task_spec::check_task(&job).expect_err("the launch's rules do not")
     };
     assert!(fault(|spec| spec.command = vec![String::new()]).contains("command"));
     assert!(fault(|spec| spec.command = vec!["a\0b".to_owned()]).contains("command"));
@@ -263,8 +263,8 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
     });
     let words = spec.command.clone();
     let job = Queue::check(spec, String::new(), 1, NOW).expect("a job");
-    crate::spec::check_task(&job).expect("a task");
-    let task = crate::spec::task_spec(&job);
+    crate::task_spec::check_task(&job).expect("a task");
+    let task = crate::task_spec::task_spec(&job);
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);
@@ -320,14 +320,14 @@ fn a_job_is_stored_whole_or_not_at_all() {
 fn an_element_that_made_room_for_others_is_wanted_again_at_once_however_often() {
     let (mut queue, name) = queue_with("", 0);
     for _ in 0..8 {
-        queue.release_delayed(NOW);
+        queue.tick(NOW);
         let run = start(&mut queue, &name).expect("a run");
         queue.update(
             &ended(&run, TaskPhase::Killed, Some(Code::Evicted), None),
             NOW,
         );
     }
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     assert_eq!(queue.take_demand(), [(name, 1)]);
 }
 
@@ -340,16 +340,16 @@ fn what_can_never_be_set_up_ends_with_a_reason_of_its_own() {
         attempts += 1;
         assert!(attempts < 10, "for ever");
         now = Timestamp(now.0 + 70_000);
-        queue.release_delayed(now);
-        let place = Present {
+        queue.tick(now);
+        let place = Attempt {
             node: "n1".to_owned(),
-            ..Present::default()
+            ..Attempt::default()
         };
         let run = queue.start_next(&name, place).expect("a start").run;
         let reason = Some(Code::PrepareFailed);
         queue.update(&ended(&run, TaskPhase::Failed, reason, None), now);
     }
-    assert_eq!(attempts, u32::from(crate::retry::MOST_UNPREPARED));
+    assert_eq!(attempts, u32::from(crate::retry::MAX_SETUP_FAILURES));
     let job = queue.find(&name).expect("the job");
     assert_eq!(job.row().reason, "PREPARE_FAILED");
     let element = job.element(0, "f").expect("the element");
@@ -388,7 +388,7 @@ fn a_refused_launch_costs_no_attempt() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     queue.refused(&run, NOW);
-    queue.release_delayed(Timestamp(NOW.0 + 100));
+    queue.tick(Timestamp(NOW.0 + 100));
     assert_eq!(start(&mut queue, &name), Some(run));
 }
 
@@ -445,7 +445,7 @@ proptest! {
         let mut now = NOW;
         for (step, which) in steps {
             now = Timestamp(now.0 + 40_000);
-            queue.release_delayed(now);
+            queue.tick(now);
             let pick = |live: &Vec<RunId>| (!live.is_empty()).then(|| which.index(live.len()));
             match step {
                 0 | 1 => if let Some(run) = start(&mut queue, &name) {
@@ -483,7 +483,7 @@ proptest! {
         // Then everything ends.
         for _ in 0..200 {
             now = Timestamp(now.0 + 70_000);
-            queue.release_delayed(now);
+            queue.tick(now);
             while let Some(run) = start(&mut queue, &name) {
                 prop_assert!(!ever.contains(&run), "{run} started twice");
                 ever.push(run.clone());

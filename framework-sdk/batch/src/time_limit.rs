@@ -10,7 +10,7 @@ use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::queue::{LIMIT, Refused};
+use crate::queue::{Refused, TIME_LIMIT_LABEL};
 use crate::service::{Command, Shared};
 
 /// Runs in one call to the masters, and so the most calls to agents at a time.
@@ -88,7 +88,7 @@ async fn change(
             Err(reason) => missed.push((run, reason)),
         }
     }
-    let labels = BTreeMap::from([(LIMIT.to_owned(), limit_ms.to_string())]);
+    let labels = BTreeMap::from([(TIME_LIMIT_LABEL.to_owned(), limit_ms.to_string())]);
     if !changed.is_empty()
         && let Err(error) = session.record_time_limit(&changed, limit, labels).await
     {

@@ -5,13 +5,13 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
 
 use super::select::run_of;
-use super::{MOST_RETRIES, Queue, Refused, conditions, gang, verdict};
+use super::{MAX_RETRIES, Queue, Refused, conditions, end_rules, gang};
 use crate::element::State;
 use crate::job::Job;
 use crate::records;
 
 /// An element's attempt count must fit in one byte.
-const MOST_ATTEMPTS: u8 = 250;
+const MAX_ATTEMPTS: u8 = 250;
 
 /// A change to a job.
 #[derive(Clone, Debug, PartialEq)]
@@ -113,9 +113,9 @@ impl Queue {
             let detail = format!("'{selector}' is already pending or is being cancelled");
             return Err(Refused::new(Code::NotReady, detail));
         }
-        if states.iter().any(|(_, _, tried)| *tried >= MOST_ATTEMPTS) {
+        if states.iter().any(|(_, _, tried)| *tried >= MAX_ATTEMPTS) {
             let detail = format!(
-                "the job has reached the limit of {MOST_ATTEMPTS} attempts; submit it again"
+                "the job has reached the limit of {MAX_ATTEMPTS} attempts; submit it again"
             );
             return Err(Refused::field("jobs", detail));
         }
@@ -173,11 +173,8 @@ impl Queue {
             return Err(Refused::field("changes.time_limit_ms", detail));
         }
         let spec = changed(&job.spec, changes);
-        if spec.retries > MOST_RETRIES {
-            let detail = format!(
-                "{} retries exceed the limit of {MOST_RETRIES}",
-                spec.retries
-            );
+        if spec.retries > MAX_RETRIES {
+            let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("changes.retries", detail));
         }
         let fresh = Job::new(number, spec, job.key.clone(), job.submitted);
@@ -186,8 +183,8 @@ impl Queue {
             self.resolve(&mut fresh)?;
         }
         gang::check(&fresh)?;
-        verdict::check(&fresh)?;
-        if records::job_bytes(&fresh) > records::MOST_JOB_BYTES {
+        end_rules::check(&fresh)?;
+        if records::job_bytes(&fresh) > records::MAX_JOB_BYTES {
             return Err(Refused::field(
                 "changes",
                 "the job's record would be too large",
@@ -225,14 +222,14 @@ impl Queue {
     }
 
     /// Has the claim of every unfinished job sent again.
-    pub(crate) fn restate_all(&mut self) {
+    pub(crate) fn resend_all_claims(&mut self) {
         let open = self.jobs.values().filter(|job| !job.is_over());
         self.restated.extend(open.map(|job| job.name.clone()));
         self.touch_all_demand();
     }
 
     /// The jobs whose claim or task spec has changed since the last call.
-    pub fn take_restated(&mut self) -> std::collections::BTreeSet<String> {
+    pub fn take_changed_specs(&mut self) -> std::collections::BTreeSet<String> {
         std::mem::take(&mut self.restated)
     }
 }

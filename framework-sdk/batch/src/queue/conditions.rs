@@ -12,12 +12,12 @@ use super::ready::Ready;
 use super::select::run_of;
 use super::{Queue, Refused};
 use crate::dependency::{After, Condition, Dependency};
-use crate::element::{Element, Present, State};
+use crate::element::{Attempt, Element, State};
 use crate::job::{Blocked, Job};
 
 /// The dependency index and the jobs that need evaluation.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct Conditions {
     /// For each job, the jobs that depend on it.
     after: BTreeMap<u64, BTreeSet<u64>>,
     /// Jobs with a `singleton` dependency.
@@ -46,7 +46,7 @@ fn parents(depends: &Dependency) -> impl Iterator<Item = (u64, After)> {
         .iter()
         .filter_map(|condition| match condition {
             Condition::Job { job, after, .. } => Some((number_of(job), *after)),
-            Condition::Alone => None,
+            Condition::Singleton => None,
         })
 }
 
@@ -72,7 +72,7 @@ pub(super) fn ready(job: &Job) -> Ready {
     )
 }
 
-impl Watch {
+impl Conditions {
     /// Indexes a job's dependencies and schedules its evaluation.
     pub(super) fn add(&mut self, job: &Job) {
         self.look.insert(job.number);
@@ -82,7 +82,7 @@ impl Watch {
         for (parent, _) in parents(&job.depends) {
             self.after.entry(parent).or_default().insert(job.number);
         }
-        if job.depends.conditions.contains(&Condition::Alone) {
+        if job.depends.conditions.contains(&Condition::Singleton) {
             self.alone.insert(job.number);
         }
     }
@@ -123,7 +123,7 @@ impl Watch {
 
 /// The state of one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Status {
     Met,
     Open,
     /// It cannot be met any more.
@@ -144,7 +144,7 @@ fn fate(
     elements: Option<(u32, u32)>,
     minutes: u32,
     now: Timestamp,
-) -> (Fate, Option<Timestamp>) {
+) -> (Status, Option<Timestamp>) {
     let (over, good, begun) = match elements {
         None => {
             let good = parent.state() == mete_proto::batch::v1::JobState::Completed;
@@ -157,13 +157,13 @@ fn fate(
         ),
     };
     let ended = |met: bool| match (over, met) {
-        (false, _) => Fate::Open,
-        (true, true) => Fate::Met,
-        (true, false) => Fate::Never,
+        (false, _) => Status::Open,
+        (true, true) => Status::Met,
+        (true, false) => Status::Never,
     };
     match after {
         // Judged for each element.
-        After::Corresponding => (Fate::Met, None),
+        After::Corresponding => (Status::Met, None),
         After::Any => (ended(true), None),
         After::Ok => (ended(good), None),
         After::NotOk => (ended(!good), None),
@@ -171,8 +171,8 @@ fn fate(
             let since = parent.started.filter(|_| begun || over);
             let wait = u64::from(minutes).saturating_mul(60_000);
             match since.map(|since| Timestamp(since.0.saturating_add(wait))) {
-                Some(from) if from <= now => (Fate::Met, None),
-                later => (Fate::Open, later),
+                Some(from) if from <= now => (Status::Met, None),
+                later => (Status::Open, later),
             }
         }
     }
@@ -243,7 +243,7 @@ impl Queue {
     }
 
     /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
-    pub(super) fn look_around(&mut self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn evaluate_conditions(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number)) = self.conditions.alarms.first().copied()
             && when <= now
         {
@@ -258,13 +258,13 @@ impl Queue {
             let Some(number) = self.conditions.look.pop_first() else {
                 break;
             };
-            self.look_at(number, now);
+            self.evaluate(number, now);
         }
         self.conditions.alarms.first().map(|(when, _)| *when)
     }
 
-    fn look_at(&mut self, number: u64, now: Timestamp) {
-        let again = self.mind_deadline(number, now);
+    fn evaluate(&mut self, number: u64, now: Timestamp) {
+        let again = self.enforce_deadline(number, now);
         let Some(job) = self.jobs.get(&number) else {
             return;
         };
@@ -343,12 +343,12 @@ impl Queue {
         for condition in &job.depends.conditions {
             let (fate, again) = self.fate(job, condition, now);
             later = later.into_iter().chain(again).min();
-            any_met |= fate == Fate::Met;
-            all_never &= fate == Fate::Never;
+            any_met |= fate == Status::Met;
+            all_never &= fate == Status::Never;
             match fate {
-                Fate::Met => {}
-                Fate::Open => open = open.or(Some(condition)),
-                Fate::Never => never = never.or(Some(condition)),
+                Status::Met => {}
+                Status::Open => open = open.or(Some(condition)),
+                Status::Never => never = never.or(Some(condition)),
             }
         }
         let lost = if job.depends.any {
@@ -372,12 +372,17 @@ impl Queue {
         (because(Code::Dependency, detail), lost, later)
     }
 
-    fn fate(&self, job: &Job, condition: &Condition, now: Timestamp) -> (Fate, Option<Timestamp>) {
+    fn fate(
+        &self,
+        job: &Job,
+        condition: &Condition,
+        now: Timestamp,
+    ) -> (Status, Option<Timestamp>) {
         match condition {
-            Condition::Alone => {
+            Condition::Singleton => {
                 let mut earlier = self.jobs.range(..job.number).map(|(_, earlier)| earlier);
                 let is_left = earlier.any(|earlier| !earlier.is_over() && is_like(earlier, job));
-                (if is_left { Fate::Open } else { Fate::Met }, None)
+                (if is_left { Status::Open } else { Status::Met }, None)
             }
             Condition::Job {
                 after,
@@ -387,7 +392,7 @@ impl Queue {
             } => match self.jobs.get(&number_of(job)) {
                 Some(parent) => fate(parent, *after, *elements, *minutes, now),
                 // The parent was withdrawn because it could not be stored.
-                None => (Fate::Never, None),
+                None => (Status::Never, None),
             },
         }
     }
@@ -471,7 +476,7 @@ impl Queue {
 
     /// Ends pending elements that can no longer finish in time, and kills running ones at the
     /// deadline. Returns the next timer.
-    fn mind_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
+    fn enforce_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
         let job = self.jobs.get(&number).filter(|job| !job.is_over())?;
         let deadline = job.spec.conditions.as_ref()?.deadline_ms;
         if deadline == 0 {
@@ -530,7 +535,7 @@ impl Queue {
     ) {
         let job = self.jobs.get_mut(&number);
         if let Some(element) = job.and_then(|job| job.elements.get_mut(at)) {
-            let present: &mut Present = element.present.get_or_insert_default();
+            let present: &mut Attempt = element.present.get_or_insert_default();
             code.as_str().clone_into(&mut present.reason);
             text.clone_into(&mut present.message);
         }

@@ -4,7 +4,7 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, TaskUpdate};
 
 use super::Queue;
-use crate::element::{Present, Unprepared};
+use crate::element::{Attempt, SetupFailures};
 use crate::retry::{End, Next, is_unprepared};
 
 impl Queue {
@@ -21,7 +21,7 @@ impl Queue {
 }
 
 /// Records how a run ended. A requested kill gets no reason.
-pub(super) fn note_end(present: &mut Present, update: &TaskUpdate, cancelling: bool) {
+pub(super) fn note_end(present: &mut Attempt, update: &TaskUpdate, cancelling: bool) {
     let asked_for = |code: &Code| cancelling && *code == Code::KilledByFramework;
     let reason = update.reason.filter(|code| !asked_for(code));
     present.ended = update.at;
@@ -32,7 +32,7 @@ pub(super) fn note_end(present: &mut Present, update: &TaskUpdate, cancelling: b
 
 /// Counts consecutive setup failures, including this attempt, and their distinct nodes.
 pub(super) fn note_unprepared(
-    known: &mut Option<Box<Unprepared>>,
+    known: &mut Option<Box<SetupFailures>>,
     end: End,
     node: String,
 ) -> (u8, u8) {
@@ -48,7 +48,7 @@ pub(super) fn note_unprepared(
 }
 
 /// The message for an element that failed setup too often.
-pub(super) fn given_up(unprepared: &Unprepared, message: &str) -> String {
+pub(super) fn given_up(unprepared: &SetupFailures, message: &str) -> String {
     let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
     format!(
         "gave up after {} attempts in a row failed during setup (on {}); check the job's \

@@ -12,15 +12,15 @@ use mete_sdk::model::Timestamp;
 use super::select::run_of;
 use super::{Queue, Refused, Start};
 use crate::dependency::{After, Condition};
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::retry::Next;
 
 /// A gang must fit in one accept.
-const MOST_TOGETHER: usize = 10_000;
+const MAX_GANG_SIZE: usize = 10_000;
 
 /// How long an elastic gang may stay below its minimum, in milliseconds.
-const REPAIR_WITHIN: u64 = 60_000;
+const BELOW_MINIMUM_TIMEOUT: u64 = 60_000;
 
 /// Validates a job's gang settings.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
@@ -37,8 +37,8 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         let detail = "a gang cannot be throttled";
         return Err(Refused::field("spec.throttle", detail));
     }
-    if all > MOST_TOGETHER || job.throttle > 0 {
-        let detail = format!("a gang has at most {MOST_TOGETHER} elements and no throttle");
+    if all > MAX_GANG_SIZE || job.throttle > 0 {
+        let detail = format!("a gang has at most {MAX_GANG_SIZE} elements and no throttle");
         return Err(Refused::field("spec.array", detail));
     }
     let by_index = |condition: &Condition| {
@@ -67,18 +67,18 @@ impl Queue {
         if !job.is_elastic() {
             return ready == job.elements.len();
         }
-        !self.stopping.contains(&job.number) && ready.saturating_add(running(job)) >= job.least()
+        !self.stopping.contains(&job.number) && ready.saturating_add(running(job)) >= job.min_size()
     }
 
     /// Starts as many ranks as there are places, in rank order, or none if the gang would stay
     /// below its minimum.
-    pub fn start_gang(&mut self, name: &str, places: Vec<Present>) -> Vec<Start> {
+    pub fn start_gang(&mut self, name: &str, places: Vec<Attempt>) -> Vec<Start> {
         let Ok(job) = self.find(name) else {
             return Vec::new();
         };
         let wanted = usize::try_from(self.wanted(job)).unwrap_or(usize::MAX);
         let started = places.len().min(wanted);
-        if started.saturating_add(running(job)) < job.least() {
+        if started.saturating_add(running(job)) < job.min_size() {
             return Vec::new();
         }
         let number = job.number;
@@ -151,7 +151,7 @@ impl Queue {
             self.stopping.remove(&number);
             return false;
         }
-        if running(job) < job.least() {
+        if running(job) < job.min_size() {
             self.repair(number, now);
         }
         true
@@ -160,20 +160,20 @@ impl Queue {
     fn repair(&mut self, number: u64, now: Timestamp) {
         let mut known = self.repairs.iter().map(|(_, job)| *job);
         if !self.stopping.contains(&number) && !known.any(|job| job == number) {
-            let until = Timestamp(now.0.saturating_add(REPAIR_WITHIN));
+            let until = Timestamp(now.0.saturating_add(BELOW_MINIMUM_TIMEOUT));
             self.repairs.insert((until, number));
         }
     }
 
     /// Kills the gangs that stayed below their minimum for too long. Returns the next timer.
-    pub(super) fn give_up_gangs(&mut self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn expire_gangs(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number)) = self.repairs.first().copied() {
             if when > now {
                 return Some(when);
             }
             self.repairs.pop_first();
             let job = self.jobs.get(&number);
-            let job = job.filter(|job| (1..job.least()).contains(&running(job)));
+            let job = job.filter(|job| (1..job.min_size()).contains(&running(job)));
             if let Some(job) = job {
                 let elements = job.elements.iter().enumerate();
                 let left = elements.filter(|(_, element)| element.state == State::Running);
@@ -226,9 +226,9 @@ impl Queue {
 
     /// After a restart, returns the runs of partly running gangs, which must be killed. Elastic
     /// gangs get time to recover.
-    pub(super) fn end_parts_of_gangs(&mut self, now: Timestamp) -> Vec<RunId> {
+    pub(super) fn recover_gangs(&mut self, now: Timestamp) -> Vec<RunId> {
         let gangs = self.jobs.values().filter(|job| job.is_elastic());
-        let short = gangs.filter(|job| (1..job.least()).contains(&running(job)));
+        let short = gangs.filter(|job| (1..job.min_size()).contains(&running(job)));
         let short: Vec<u64> = short.map(|job| job.number).collect();
         short.iter().for_each(|number| self.repair(*number, now));
         let gangs = self

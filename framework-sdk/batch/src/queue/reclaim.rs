@@ -16,19 +16,19 @@ use crate::element::State;
 use crate::job::Job;
 
 /// Maximum number of agents in a counter-proposal.
-const MOST_AGENTS: usize = 100;
+const MAX_AGENTS: usize = 100;
 
 /// The answer to a preemption notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReclaimAnswer {
     /// Accept the suggested victims.
-    Nothing,
+    Accept,
     /// These runs in place of the suggested ones.
     Others(Vec<RunId>),
     /// Preempt on these agents instead.
     Elsewhere(Vec<String>),
     /// Decline, for this reason.
-    RatherNot(String),
+    Decline(String),
 }
 
 /// The cost of preempting a set of runs, compared field by field.
@@ -44,7 +44,7 @@ struct Loss {
 
 /// A running element that could be preempted.
 #[derive(Clone, Debug)]
-struct Unit<'a> {
+struct Candidate<'a> {
     job: &'a Job,
     at: usize,
     agent: &'a str,
@@ -52,14 +52,14 @@ struct Unit<'a> {
     work: u128,
 }
 
-impl Unit<'_> {
+impl Candidate<'_> {
     /// The cost of preempting only this element.
     fn loss(&self) -> Loss {
         loss([self])
     }
 }
 
-fn loss<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Loss {
+fn loss<'a>(units: impl IntoIterator<Item = &'a Candidate<'a>>) -> Loss {
     let mut gangs = BTreeSet::new();
     let mut loss = Loss::default();
     for unit in units {
@@ -72,7 +72,7 @@ fn loss<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Loss {
     loss
 }
 
-fn sum<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Charge {
+fn sum<'a>(units: impl IntoIterator<Item = &'a Candidate<'a>>) -> Charge {
     let mut sum = Charge::default();
     units.into_iter().for_each(|unit| sum.add(&unit.charge));
     sum
@@ -83,8 +83,8 @@ fn covers(have: &Charge, want: &Charge) -> bool {
 }
 
 /// Greedily picks the cheapest elements that cover `need`.
-fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
-    units.sort_by_key(Unit::loss);
+fn cheapest<'a>(mut units: Vec<Candidate<'a>>, need: &Charge) -> Vec<Candidate<'a>> {
+    units.sort_by_key(Candidate::loss);
     let mut have = Charge::default();
     let enough = units.iter().position(|unit| {
         have.add(&unit.charge);
@@ -104,11 +104,11 @@ fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
 impl Queue {
     /// Answers a notice that suggests these victims.
     #[must_use]
-    pub fn answer(&self, asked: &[RunId], now: Timestamp) -> Answer {
+    pub fn answer(&self, asked: &[RunId], now: Timestamp) -> ReclaimAnswer {
         let asked: BTreeSet<(u64, usize)> =
             asked.iter().filter_map(|run| self.locate(run)).collect();
-        let is_asked = |unit: &Unit<'_>| asked.contains(&(unit.job.number, unit.at));
-        let mut units: BTreeMap<&str, Vec<Unit<'_>>> = BTreeMap::new();
+        let is_asked = |unit: &Candidate<'_>| asked.contains(&(unit.job.number, unit.at));
+        let mut units: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         let roles = asked.iter().filter_map(|(number, _)| self.jobs.get(number));
         let roles: BTreeSet<&str> = roles.map(|job| job.spec.role.as_str()).collect();
         for unit in self.units(&roles, now) {
@@ -117,7 +117,8 @@ impl Queue {
         let (mut suggested, mut chosen) = (Vec::new(), Vec::new());
         let mut most = Charge::default();
         for here in units.values() {
-            let these: Vec<Unit<'_>> = here.iter().filter(|unit| is_asked(unit)).cloned().collect();
+            let these: Vec<Candidate<'_>> =
+                here.iter().filter(|unit| is_asked(unit)).cloned().collect();
             if these.is_empty() {
                 continue;
             }
@@ -131,26 +132,28 @@ impl Queue {
         let before = loss(&suggested);
         if loss(&chosen) < before {
             let runs = chosen.iter().filter_map(|unit| run_of(unit.job, unit.at));
-            return Answer::Others(runs.collect());
+            return ReclaimAnswer::Others(runs.collect());
         }
         if before.together == 0 {
-            return Answer::Nothing;
+            return ReclaimAnswer::Accept;
         }
         // Look for agents on which no gang has to be preempted.
-        let single = |here: &&Vec<Unit<'_>>| {
+        let single = |here: &&Vec<Candidate<'_>>| {
             let single = here.iter().filter(|unit| !unit.job.spec.gang);
             !here.iter().any(is_asked) && covers(&sum(single), &most)
         };
-        let mut elsewhere: Vec<&Vec<Unit<'_>>> = units.values().filter(single).collect();
+        let mut elsewhere: Vec<&Vec<Candidate<'_>>> = units.values().filter(single).collect();
         elsewhere.sort_by_key(|here| loss(here.iter().filter(|unit| !unit.job.spec.gang)));
         let agents = elsewhere.iter().filter_map(|here| here.first());
         let agents = agents.map(|unit| unit.agent.to_owned());
-        let agents: Vec<String> = agents.take(MOST_AGENTS).collect();
+        let agents: Vec<String> = agents.take(MAX_AGENTS).collect();
         if agents.is_empty() {
             let together = before.together;
-            return Answer::RatherNot(format!("{together} gang members would have to restart"));
+            return ReclaimAnswer::Decline(format!(
+                "{together} gang members would have to restart"
+            ));
         }
-        Answer::Elsewhere(agents)
+        ReclaimAnswer::Elsewhere(agents)
     }
 
     /// The running elements of these roles.
@@ -158,7 +161,7 @@ impl Queue {
         &'a self,
         roles: &'a BTreeSet<&str>,
         now: Timestamp,
-    ) -> impl Iterator<Item = Unit<'a>> {
+    ) -> impl Iterator<Item = Candidate<'a>> {
         let jobs = self.jobs.values();
         let jobs = jobs.filter(|job| roles.contains(job.spec.role.as_str()));
         // Tasks of a session hold nothing: their executors do.
@@ -176,7 +179,7 @@ impl Queue {
                     None => 0,
                 };
                 let cpu = charge.get(&Kind::Cpu);
-                Some(Unit {
+                Some(Candidate {
                     job,
                     at,
                     agent: &present.agent,

@@ -46,7 +46,7 @@ impl Queue {
                 State::Cancelling => kills.push(info.run.clone()),
                 State::Pending => {
                     present.started = warnings::launched(&info.labels);
-                    let limit = info.labels.get(warnings::LIMIT);
+                    let limit = info.labels.get(warnings::TIME_LIMIT_LABEL);
                     present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
                     self.warnings.add(&job.spec, (number, at), present);
                     self.warnings.recall(job, at, info.run.attempt);
@@ -66,7 +66,7 @@ impl Queue {
         }
         self.settle_absent(&alive, now);
         self.expect_executors(&alive, now);
-        kills.extend(self.end_parts_of_gangs(now));
+        kills.extend(self.recover_gangs(now));
         let jobs: Vec<u64> = self.jobs.keys().copied().collect();
         jobs.iter().for_each(|number| self.follow_parents(*number));
         self.dirty_demand.extend(jobs);

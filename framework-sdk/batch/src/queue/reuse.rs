@@ -4,7 +4,7 @@
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 
-use super::sessions::MOST_EXECUTORS;
+use super::sessions::MAX_EXECUTORS;
 use super::{Queue, Refused};
 use crate::input::Input;
 use crate::job::Job;
@@ -22,7 +22,7 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
         return Ok(());
     }
     let others = [
-        (spec.reuse > MOST_EXECUTORS, "more than 1000 executors"),
+        (spec.reuse > MAX_EXECUTORS, "more than 1000 executors"),
         (spec.gang, "a gang"),
         (spec.time_min_ms > 0, "a minimum time"),
         (spec.containers.is_some(), "containers"),
@@ -43,7 +43,7 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
 }
 
 /// Whether a variable would configure the executor itself, and so goes only to the elements.
-pub(super) fn steers(name: &str) -> bool {
+pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
@@ -88,7 +88,8 @@ impl Queue {
         if let Some(shape) = spec.shape.as_mut().filter(|it| it.memory_bytes > 0) {
             shape.memory_bytes = shape.memory_bytes.saturating_add(OWN_MEMORY);
         }
-        spec.environment.retain(|name, _| !steers(name));
+        spec.environment
+            .retain(|name, _| !configures_executor(name));
         if spec.pids_limit > 0 {
             spec.pids_limit = spec.pids_limit.saturating_add(OWN_THREADS);
         }

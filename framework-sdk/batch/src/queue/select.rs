@@ -14,7 +14,7 @@ use crate::job::Job;
 use crate::retry::Next;
 
 /// Maximum number of jobs with one name that a lookup examines.
-const MOST_CALLED: usize = 10_000;
+const MAX_SAME_NAME: usize = 10_000;
 
 impl Queue {
     /// A job by its id, its name, or a unique prefix.
@@ -41,7 +41,10 @@ impl Queue {
         let jobs = self.by_name.range(ids.clone()..);
         let jobs = jobs.take_while(|(id, _)| id.starts_with(&ids));
         let jobs = jobs.filter(|(id, _)| id.strip_prefix(&ids).is_some_and(is_number));
-        let jobs: Vec<u64> = jobs.map(|(_, number)| *number).take(MOST_CALLED).collect();
+        let jobs: Vec<u64> = jobs
+            .map(|(_, number)| *number)
+            .take(MAX_SAME_NAME)
+            .collect();
         let is_open = |number: &&u64| self.jobs.get(number).is_some_and(|job| !job.is_over());
         match jobs.as_slice() {
             [only] => Some(*only),
@@ -171,7 +174,7 @@ impl Queue {
         // A gang with too few members left would wait forever.
         let is_short = |job: &Job| {
             let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
-            job.counts().running == 0 && (1..job.least()).contains(&waiting)
+            job.counts().running == 0 && (1..job.min_size()).contains(&waiting)
         };
         if self.jobs.get(&number).is_some_and(is_short) {
             self.follow_gang(number, Next::Final(State::Cancelled), now);

@@ -21,29 +21,29 @@ use crate::input::Input;
 use crate::job::Job;
 
 /// Executors that a session may start in its life; its job has an element for each.
-const STARTS: u32 = 10_000;
+const MAX_STARTS: u32 = 10_000;
 
 /// Maximum number of concurrent executors in a session.
-pub(super) const MOST_EXECUTORS: u32 = 1_000;
+pub(super) const MAX_EXECUTORS: u32 = 1_000;
 
 /// Limits on open sessions: those that users start, and those of `--reuse` arrays.
-const MOST_SESSIONS: usize = 100;
-const MOST_REUSING: usize = 1_000;
+const MAX_SESSIONS: usize = 100;
+const MAX_REUSE_SESSIONS: usize = 1_000;
 
 /// Maximum total size of a job's answers.
-const MOST_ANSWERS: usize = 16 << 20;
+const MAX_JOB_ANSWER_BYTES: usize = 16 << 20;
 
 /// Maximum size of one answer: twice the executor's line limit, since re-encoding may grow it.
-const LONGEST_ANSWER: usize = 128 << 10;
+const MAX_ANSWER_BYTES: usize = 128 << 10;
 
 /// The default idle timeout of executors above the minimum, in milliseconds.
 const IDLE: u64 = 60_000;
 
 /// How long a disconnected executor may stay away before it is killed, in milliseconds.
-const RETURN_WITHIN: u64 = 60_000;
+const RECONNECT_TIMEOUT: u64 = 60_000;
 
 /// A session is stopped after this many consecutive executors fail without finishing a task.
-const MOST_FAILURES: u32 = 5;
+const MAX_FAILURES: u32 = 5;
 
 /// An instruction to an executor.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,11 +117,11 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         return Ok(());
     };
     let bad = |detail: String| Err(Refused::field("spec.session", detail));
-    if !(1..=MOST_EXECUTORS).contains(&session.max) || session.min > session.max {
+    if !(1..=MAX_EXECUTORS).contains(&session.max) || session.min > session.max {
         let (min, max) = (session.min, session.max);
         return bad(format!(
             "invalid executor range {min} to {max}: the maximum must be between 1 and \
-             {MOST_EXECUTORS} and not below the minimum"
+             {MAX_EXECUTORS} and not below the minimum"
         ));
     }
     if job.spec.gang || job.spec.stdin || !job.spec.in_session.is_empty() {
@@ -151,9 +151,9 @@ impl Queue {
     ) -> Result<(), Refused> {
         if let Some(new) = spec.session {
             let (most, what) = if new.spawns {
-                (MOST_REUSING, "jobs already use --reuse")
+                (MAX_REUSE_SESSIONS, "jobs already use --reuse")
             } else {
-                (MOST_SESSIONS, "sessions are already open")
+                (MAX_SESSIONS, "sessions are already open")
             };
             let open = self.sessions.open.keys().filter_map(|it| self.jobs.get(it));
             if open.filter(|it| it.spawns() == new.spawns).count() >= most {
@@ -161,7 +161,7 @@ impl Queue {
             }
         }
         if spec.session.is_some() && spec.array.is_empty() {
-            spec.array = format!("0-{}", STARTS.saturating_sub(1));
+            spec.array = format!("0-{}", MAX_STARTS.saturating_sub(1));
         }
         if spec.in_session.is_empty() {
             if input.is_empty() {
@@ -181,7 +181,7 @@ impl Queue {
             let detail = format!("session {} is stopping or has ended", session.name);
             return Err(refused(Code::AlreadyTerminal, detail));
         }
-        let most = crate::array::MOST_ELEMENTS;
+        let most = crate::array::MAX_ELEMENTS;
         if !(1..=most).contains(&input.len()) {
             let detail = format!(
                 "the input has {} lines; it needs 1 to {most}, one per task",
@@ -283,7 +283,7 @@ impl Queue {
 
     /// Stops idle executors, kills disconnected ones and closes finished sessions. Returns the next
     /// timer.
-    pub(super) fn mind_sessions(&mut self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn maintain_sessions(&mut self, now: Timestamp) -> Option<Timestamp> {
         let mut next = None;
         let sessions: Vec<u64> = self.sessions.open.keys().copied().collect();
         for number in sessions {
@@ -310,7 +310,7 @@ impl Queue {
                 if is_done && running > 0 {
                     // Let the executors exit by themselves, so that they count as completed.
                     (settings.idle_ms, settings.min) = (1, 0);
-                } else if is_done || session.failures >= MOST_FAILURES {
+                } else if is_done || session.failures >= MAX_FAILURES {
                     if !std::mem::replace(&mut session.stops, true) {
                         self.stop_session(&name, now);
                         next = Some(now);
@@ -320,13 +320,13 @@ impl Queue {
             }
             let least = open.clamp(settings.min, settings.max);
             let spare = running.saturating_sub(least);
-            let moment = self.let_go(number, (settings, spare), now);
+            let moment = self.retire_executors(number, (settings, spare), now);
             next = next.into_iter().chain(moment).min();
         }
         next
     }
 
-    fn let_go(
+    fn retire_executors(
         &mut self,
         number: u64,
         (settings, spare): (wire::Session, u32),
@@ -347,7 +347,7 @@ impl Queue {
                 continue;
             };
             let bears = match (executor.here, &executor.work) {
-                (false, _) => RETURN_WITHIN,
+                (false, _) => RECONNECT_TIMEOUT,
                 (true, None) if spare > 0 && !executor.leaves => idle,
                 (true, _) => continue,
             };
@@ -376,7 +376,7 @@ impl Queue {
         };
         let job = self.jobs.get(&session);
         let name = job.map_or("", |job| &job.name);
-        let has_failed = open.failures >= MOST_FAILURES;
+        let has_failed = open.failures >= MAX_FAILURES;
         let cancelled = |text| (State::Cancelled, Code::Dependency, text);
         let (state, code, text) = match open.failure.filter(|_| job.is_some_and(Job::spawns)) {
             // With separate grants, the elements would have failed the same way.
@@ -401,7 +401,7 @@ impl Queue {
         let new = std::mem::take(&mut self.sessions.answers).into_iter();
         let records = new.flat_map(|(number, answers)| {
             let job = self.jobs.get_mut(&number);
-            job.map(|job| crate::lines::answers(job, answers))
+            job.map(|job| crate::task_records::answers(job, answers))
         });
         records.flatten().collect()
     }

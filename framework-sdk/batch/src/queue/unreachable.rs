@@ -9,7 +9,7 @@ use mete_sdk::model::Span;
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::{Queue, Refused};
-use crate::element::{Element, Present, State};
+use crate::element::{Attempt, Element, State};
 use crate::retry::{End, Next};
 
 /// What happens to jobs on a node that stays unreachable.
@@ -54,7 +54,7 @@ pub(super) fn as_node_loss(update: &TaskUpdate) -> Cow<'_, TaskUpdate> {
 impl Element {
     /// The present attempt, if it has not ended and its node is unreachable.
     #[must_use]
-    pub fn unreachable(&self) -> Option<&Present> {
+    pub fn unreachable(&self) -> Option<&Attempt> {
         let is_live = matches!(self.state, State::Running | State::Cancelling);
         let present = self.present.as_deref().filter(|_| is_live);
         present.filter(|present| present.reason == Code::NodeUnreachable.as_str())

@@ -9,24 +9,24 @@ use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::select::run_of;
 use super::{Queue, Refused};
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::retry::End;
 
 /// The run label that holds the launch time, in milliseconds since the Unix epoch.
-pub(crate) const LAUNCHED: &str = "launched";
+pub(crate) const LAUNCHED_LABEL: &str = "launched";
 
 /// The run label that holds its time limit in milliseconds, which may differ from the job's.
-pub(crate) const LIMIT: &str = "time-limit-ms";
+pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;
 
 /// Maximum number of eviction warnings in a job's record.
-const MOST_STORED: usize = 512;
+const MAX_STORED: usize = 512;
 
 /// Maximum number of elements signalled in one call.
-const MOST_SIGNALLED: usize = 10_000;
+const MAX_SIGNALLED: usize = 10_000;
 
 /// The schedule of warning signals.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ pub struct Signal {
 
 /// A run's launch time from its labels; 0 if unknown.
 pub(super) fn launched(labels: &BTreeMap<String, String>) -> Timestamp {
-    let launched = labels.get(LAUNCHED).and_then(|at| at.parse().ok());
+    let launched = labels.get(LAUNCHED_LABEL).and_then(|at| at.parse().ok());
     Timestamp(launched.unwrap_or(0))
 }
 
@@ -81,7 +81,7 @@ impl Warnings {
         &mut self,
         (job, at): (u64, usize),
         update: &TaskUpdate,
-        present: &mut Present,
+        present: &mut Attempt,
     ) -> End {
         let ticket = self.tickets.remove(&(job, at, update.attempt));
         let notice = self.evicted.remove(&(job, at, update.attempt));
@@ -116,7 +116,7 @@ impl Warnings {
     }
 
     /// Schedules the time-limit warning of a running element.
-    pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Present) {
+    pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Attempt) {
         let Some(warning) = &spec.warning else {
             return;
         };
@@ -191,7 +191,7 @@ impl Queue {
                         until_ms: until.0,
                     });
                     job.warned
-                        .drain(..job.warned.len().saturating_sub(MOST_STORED));
+                        .drain(..job.warned.len().saturating_sub(MAX_STORED));
                     self.dirty_jobs.insert(number);
                 }
             }
@@ -229,10 +229,10 @@ impl Queue {
                 number,
             })
         });
-        let signals: Vec<Signal> = signals.take(MOST_SIGNALLED.saturating_add(1)).collect();
-        if signals.len() > MOST_SIGNALLED {
+        let signals: Vec<Signal> = signals.take(MAX_SIGNALLED.saturating_add(1)).collect();
+        if signals.len() > MAX_SIGNALLED {
             let detail =
-                format!("more than {MOST_SIGNALLED} elements are running; select a range of them");
+                format!("more than {MAX_SIGNALLED} elements are running; select a range of them");
             return Err(Refused::field("jobs", detail));
         }
         if signals.is_empty() {

@@ -14,7 +14,7 @@ fn submit(queue: &mut Queue, name: &str, more: wire::JobSpec) -> String {
         ..more
     };
     let job = queue.submit(spec, String::new(), NOW).expect("a job");
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     job.name
 }
 
@@ -54,7 +54,7 @@ fn run_all(queue: &mut Queue, name: &str, code: u8) {
             failed(&run, code)
         };
         queue.update(&update, NOW);
-        queue.release_delayed(NOW);
+        queue.tick(NOW);
     }
 }
 
@@ -103,7 +103,7 @@ fn only_the_last_word_of_an_element_counts_for_those_behind_it() {
         &ended(&run, TaskPhase::Killed, Some(Code::Evicted), None),
         NOW,
     );
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     let job = queue.find(&first).expect("the job");
     assert_eq!(job.state(), wire::JobState::Pending);
     let past = job.past.first().expect("the attempt is remembered");
@@ -120,7 +120,7 @@ fn an_attempt_that_never_began_is_no_attempt_before_the_next() {
     let name = submit(&mut queue, "x", wire::JobSpec::default());
     let run = start(&mut queue, &name).expect("a run");
     queue.refused(&run, NOW);
-    queue.release_delayed(Timestamp(NOW.0 + 1_000));
+    queue.tick(Timestamp(NOW.0 + 1_000));
     let run = start(&mut queue, &name).expect("the same again");
     assert_eq!(run.attempt, 1);
     let never = ended(&run, TaskPhase::Refused, Some(Code::NamesTaken), None);
@@ -142,11 +142,11 @@ fn elements_wait_for_their_counterparts_one_by_one() {
             failed(&run, code)
         };
         queue.update(&update, NOW);
-        queue.release_delayed(NOW);
+        queue.tick(NOW);
     }
     let mut stored = BTreeMap::new();
     let mut again = stored_again(&mut stored, &mut queue);
-    again.release_delayed(NOW);
+    again.tick(NOW);
     for queue in [&mut queue, &mut again] {
         let runs = std::iter::from_fn(|| start(queue, &second));
         let tasks: Vec<String> = runs.map(|run| run.task.to_string()).collect();
@@ -175,7 +175,7 @@ fn jobs_of_one_name_go_one_after_another_if_they_want() {
         (2, "DEPENDENCY")
     );
     queue.cancel(&names[1], false, NOW).expect("it waits");
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     assert_eq!(free(&queue), 3);
 }
 
@@ -235,20 +235,14 @@ fn a_job_is_held_begins_later_and_is_over_by_its_deadline() {
     };
     let release = Alteration::Change(release);
     queue.alter(&name, &release, false, NOW).expect("released");
-    assert_eq!(queue.release_delayed(NOW), Some(Timestamp(5_000)));
+    assert_eq!(queue.tick(NOW), Some(Timestamp(5_000)));
     assert_eq!(waits(&queue, &name), "BEGIN_TIME");
-    assert_eq!(
-        queue.release_delayed(Timestamp(5_000)),
-        Some(Timestamp(10_000))
-    );
+    assert_eq!(queue.tick(Timestamp(5_000)), Some(Timestamp(10_000)));
     let run = start(&mut queue, &name).expect("the first");
     assert_eq!(start(&mut queue, &name), None, "one at a time");
     // The second could not end in time any more; the first is ended when time is up.
-    assert_eq!(
-        queue.release_delayed(Timestamp(10_001)),
-        Some(Timestamp(20_000))
-    );
-    queue.release_delayed(Timestamp(20_000));
+    assert_eq!(queue.tick(Timestamp(10_001)), Some(Timestamp(20_000)));
+    queue.tick(Timestamp(20_000));
     assert_eq!(queue.take_kills(), std::slice::from_ref(&run));
     let killed = ended(&run, TaskPhase::Killed, Some(Code::KilledByFramework), None);
     queue.update(&killed, Timestamp(20_001));
@@ -263,7 +257,7 @@ fn a_job_runs_once_more_under_its_own_name() {
     assert_eq!(state(&queue, &name), wire::JobState::Failed);
     let kills = queue.alter("1", &Alteration::Requeue, false, NOW);
     assert_eq!(kills.expect("it is over"), []);
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     let run = start(&mut queue, &name).expect("again");
     assert_eq!(run.attempt, 2);
     let kills = queue.alter(&name, &Alteration::Requeue, false, NOW);
@@ -286,7 +280,7 @@ fn a_requeued_element_runs_again_however_its_attempt_ends() {
         kills.expect("it runs");
         queue.update(&ended(&run, phase, reason, None), NOW);
         assert_eq!(state(&queue, &name), wire::JobState::Pending);
-        queue.release_delayed(Timestamp(NOW.0 + 60_000));
+        queue.tick(Timestamp(NOW.0 + 60_000));
         let run = start(&mut queue, &name).expect("a second run");
         queue.update(&finished(&run), NOW);
         assert_eq!(state(&queue, &name), wire::JobState::Completed);
@@ -342,16 +336,16 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
     let run = start(&mut queue, &name).expect("a run");
     queue.update(&ended(&run, TaskPhase::Running, None, None), NOW);
     let limit = Timestamp(NOW.0 + 58_000);
-    assert_eq!(queue.release_delayed(NOW), Some(limit));
+    assert_eq!(queue.tick(NOW), Some(limit));
     queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
-    assert_eq!(queue.release_delayed(NOW), Some(Timestamp(8_000)));
+    assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
     let signal = Signal {
         run,
         node_address: String::new(),
         number: 10,
     };
     for moment in [Timestamp(8_000), limit] {
-        queue.release_delayed(moment);
+        queue.tick(moment);
         assert_eq!(queue.take_signals(), std::slice::from_ref(&signal));
     }
 }
@@ -372,8 +366,8 @@ fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
     queue.update(&ended(&runs[0], TaskPhase::Running, None, None), NOW);
     queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1");
     queue.time_limit_changed(&runs, 62_000);
-    assert_eq!(queue.release_delayed(NOW), Some(Timestamp(8_000)));
-    let next = queue.release_delayed(Timestamp(8_000));
+    assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
+    let next = queue.tick(Timestamp(8_000));
     assert_eq!(next, Some(Timestamp(NOW.0 + 60_000)));
 }
 
@@ -395,7 +389,7 @@ fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
         queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
         let mut end = ended(&run, TaskPhase::Finished, None, None);
         end.at = Timestamp(ends);
-        queue.release_delayed(end.at);
+        queue.tick(end.at);
         queue.update(&end, end.at);
         let job = queue.find(&name).expect("the job");
         assert_eq!(job.is_over(), is_over);
@@ -425,21 +419,21 @@ fn who_has_used_a_role_lately_goes_behind_who_has_not() {
     }
     let names = ["ada", "bob", "eve"].map(|user| submit(&mut queue, "waits", of(user)));
     let minute = Timestamp(NOW.0 + 60_000);
-    assert_eq!(queue.release_delayed(NOW), Some(minute));
-    queue.release_delayed(minute);
+    assert_eq!(queue.tick(NOW), Some(minute));
+    queue.tick(minute);
     let places = |queue: &Queue| {
         names
             .clone()
             .map(|name| queue.priority(queue.find(&name).expect("it is there")))
     };
     assert_eq!(places(&queue), [-28, 0, 0]);
-    assert!(queue.take_restated().contains(&names[0]));
+    assert!(queue.take_changed_specs().contains(&names[0]));
     // Another process takes it up.
     let writes = queue.take_writes();
     let record = writes.puts.iter().find(|(key, _)| key == b"fair");
     let mut again = Queue::new();
     again.read_fair(&record.expect("it is stored").1);
-    again.release_delayed(Timestamp(minute.0 + 60_000));
+    again.tick(Timestamp(minute.0 + 60_000));
     let ada = queue.find(&names[0]).expect("it is there");
     assert_eq!(again.priority(ada), -28);
 }

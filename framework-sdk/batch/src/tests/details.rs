@@ -3,14 +3,14 @@
 use mete_sdk::model::{Bytes, Usage};
 
 use super::*;
-use crate::details::{MOST_OF_A_KIND, PAGE};
+use crate::details::{MAX_PER_KIND, PAGE};
 
-fn place(node: &str) -> Present {
-    Present {
+fn place(node: &str) -> Attempt {
+    Attempt {
         node: node.to_owned(),
         agent: "8d0e3f0c-0000-4000-8000-000000000001".to_owned(),
         node_address: format!("{node}:7444"),
-        ..Present::default()
+        ..Attempt::default()
     }
 }
 
@@ -126,7 +126,7 @@ fn details_are_kept_within_bounds_in_memory_and_in_the_store_and_what_is_gone_is
         let (gone, kept): (Vec<_>, Vec<_>) = elements
             .into_iter()
             .partition(|element| element.details_dropped);
-        assert!(kept.len() > MOST_OF_A_KIND && kept.len() <= MOST_OF_A_KIND + 64 + 1);
+        assert!(kept.len() > MAX_PER_KIND && kept.len() <= MAX_PER_KIND + 64 + 1);
         assert_eq!((kept[0].index, kept[0].reason.as_str()), (0, "EXIT_CODE"));
         assert_eq!(kept.last().map(|element| element.index), Some(39_999));
         assert!(
@@ -138,7 +138,7 @@ fn details_are_kept_within_bounds_in_memory_and_in_the_store_and_what_is_gone_is
         .keys()
         .filter(|key| key.starts_with(b"ended/"))
         .count();
-    assert!(pages <= MOST_OF_A_KIND / PAGE + 2, "{pages}");
+    assert!(pages <= MAX_PER_KIND / PAGE + 2, "{pages}");
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
         .filter(|(key, _)| key.starts_with(b"ended/"))
         .map(|(_, value)| value.len())
         .sum();
-    assert!(bytes <= crate::details::MOST_BYTES, "{bytes}");
+    assert!(bytes <= crate::details::MAX_BYTES, "{bytes}");
 
     queue.forget_oldest();
     store(&mut stored, &mut queue);

@@ -5,7 +5,7 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Exit, RunId, TaskPhase};
 
 use super::{NOW, ended, finished, spec};
-use crate::element::Present;
+use crate::element::Attempt;
 use crate::queue::Queue;
 
 fn gang(retries: u32) -> (Queue, String) {
@@ -18,8 +18,8 @@ fn gang(retries: u32) -> (Queue, String) {
     (queue, name)
 }
 
-fn places(count: usize) -> Vec<Present> {
-    vec![Present::default(); count]
+fn places(count: usize) -> Vec<Attempt> {
+    vec![Attempt::default(); count]
 }
 
 fn start(queue: &mut Queue, name: &str) -> Vec<RunId> {
@@ -81,7 +81,7 @@ fn a_lost_node_starts_all_of_it_anew() {
     let killed = Some(Code::KilledByFramework);
     queue.update(&ended(&runs[2], TaskPhase::Killed, killed, None), NOW);
 
-    queue.release_delayed(Timestamp(NOW.0 + 60_000));
+    queue.tick(Timestamp(NOW.0 + 60_000));
     let again = start(&mut queue, &name);
     let attempts: Vec<u32> = again.iter().map(|run| run.attempt).collect();
     assert_eq!(attempts, [2, 2, 2], "{again:?}");
@@ -131,7 +131,7 @@ fn an_elastic_gang_starts_with_its_minimum_and_others_join_and_may_be_lost() {
     lose(&mut queue, &run_of(&name, 1, 1), NOW);
     assert!(queue.take_kills().is_empty());
     let later = Timestamp(NOW.0 + 120_000);
-    queue.release_delayed(later);
+    queue.tick(later);
     assert!(queue.take_kills().is_empty(), "it is whole");
     assert_eq!(join(&mut queue, &name, 1), [(1, 2)]);
 
@@ -148,14 +148,14 @@ fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
     assert_eq!(join(&mut queue, &name, 3).len(), 3);
     lose(&mut queue, &run_of(&name, 0, 1), NOW);
     let soon = Timestamp(NOW.0 + 30_000);
-    queue.release_delayed(soon);
+    queue.tick(soon);
     assert!(queue.take_kills().is_empty());
     assert_eq!(join(&mut queue, &name, 1), [(0, 2)]);
-    queue.release_delayed(Timestamp(NOW.0 + 61_000));
+    queue.tick(Timestamp(NOW.0 + 61_000));
     assert!(queue.take_kills().is_empty(), "it was repaired");
 
     lose(&mut queue, &run_of(&name, 0, 2), soon);
-    queue.release_delayed(Timestamp(soon.0 + 61_000));
+    queue.tick(Timestamp(soon.0 + 61_000));
     let left = [run_of(&name, 1, 1), run_of(&name, 2, 1)];
     assert_eq!(queue.take_kills(), left);
     assert_eq!(join(&mut queue, &name, 5), [], "what is left ends first");
@@ -163,7 +163,7 @@ fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
         let killed = Some(Code::KilledByFramework);
         queue.update(&ended(run, TaskPhase::Killed, killed, None), soon);
     }
-    queue.release_delayed(Timestamp(soon.0 + 200_000));
+    queue.tick(Timestamp(soon.0 + 200_000));
     assert_eq!(join(&mut queue, &name, 5).len(), 5);
 }
 
@@ -185,9 +185,9 @@ fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancel
         if is_cancelled {
             queue.cancel(&name, false, NOW).expect("one is left");
         }
-        queue.give_up(&runs[2..], NOW);
+        queue.mark_lost(&runs[2..], NOW);
         assert_eq!(queue.take_kills(), runs[2..]);
-        queue.release_delayed(Timestamp(NOW.0 + 60_000));
+        queue.tick(Timestamp(NOW.0 + 60_000));
         let again: Vec<u32> = start(&mut queue, &name)
             .iter()
             .map(|run| run.attempt)
@@ -205,7 +205,7 @@ fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
     assert_eq!(queue.take_kills(), runs[..2]);
     let evicted = |run| ended(run, TaskPhase::Killed, Some(Code::Evicted), None);
     runs.iter().for_each(|run| queue.update(&evicted(run), NOW));
-    queue.release_delayed(Timestamp(NOW.0 + 60_000));
+    queue.tick(Timestamp(NOW.0 + 60_000));
     assert_eq!(join(&mut queue, &name, 3), [(0, 2), (1, 2), (2, 2)]);
 }
 
@@ -220,7 +220,7 @@ fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limi
     let name = queue.submit(spec, String::new(), NOW).expect("a job").name;
     for (wanted, kept) in [(4, Some(0)), (3, None)] {
         assert_eq!(queue.take_demand(), [(name.clone(), wanted)]);
-        let claim = crate::demand::written(queue.find(&name).expect("the job"), wanted);
+        let claim = crate::demand::wire_claim(queue.find(&name).expect("the job"), wanted);
         assert_eq!(claim.expected_runtime_ms, 60_000);
         assert_eq!(claim.terms.and_then(|it| it.reserve_after_ms), kept);
         let run = super::start(&mut queue, &name).expect("an element");

@@ -6,8 +6,8 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{RunId, TaskPhase};
 
 use super::{NOW, ended, spec};
-use crate::element::Present;
-use crate::queue::{Answer, Queue};
+use crate::element::Attempt;
+use crate::queue::{Queue, ReclaimAnswer};
 
 const LATER: Timestamp = Timestamp(NOW.0 + 60_000);
 
@@ -24,10 +24,10 @@ fn put(queue: &mut Queue, name: &str, change: impl FnOnce(&mut wire::JobSpec)) -
     queue.submit(spec, String::new(), NOW).expect("a job").name
 }
 
-fn on(agent: &str) -> Present {
-    Present {
+fn on(agent: &str) -> Attempt {
+    Attempt {
         agent: agent.to_owned(),
-        ..Present::default()
+        ..Attempt::default()
     }
 }
 
@@ -50,19 +50,19 @@ fn the_least_urgent_and_youngest_of_the_same_node_goes() {
     let now = Timestamp(LATER.0 + 1000);
     assert_eq!(
         queue.answer(std::slice::from_ref(&first), now),
-        Answer::Others(vec![old.clone()])
+        ReclaimAnswer::Others(vec![old.clone()])
     );
     assert_eq!(
         queue.answer(std::slice::from_ref(&old), now),
-        Answer::Nothing
+        ReclaimAnswer::Accept
     );
 
     let young = run(&mut queue, &usual, "n1", LATER);
     assert_eq!(
         queue.answer(std::slice::from_ref(&old), now),
-        Answer::Others(vec![young.clone()])
+        ReclaimAnswer::Others(vec![young.clone()])
     );
-    assert_eq!(queue.answer(&[old, young], now), Answer::Nothing);
+    assert_eq!(queue.answer(&[old, young], now), ReclaimAnswer::Accept);
 }
 
 #[test]
@@ -74,17 +74,20 @@ fn what_runs_together_is_kept_as_long_as_anything_else_can_go() {
     let asked = [members[0].run.clone()];
     assert_eq!(
         queue.answer(&asked, NOW),
-        Answer::RatherNot("2 gang members would have to restart".to_owned())
+        ReclaimAnswer::Decline("2 gang members would have to restart".to_owned())
     );
 
     run(&mut queue, &single, "n3", NOW);
     assert_eq!(
         queue.answer(&asked, NOW),
-        Answer::Elsewhere(vec!["n3".to_owned()])
+        ReclaimAnswer::Elsewhere(vec!["n3".to_owned()])
     );
 
     let beside = run(&mut queue, &single, "n1", NOW);
-    assert_eq!(queue.answer(&asked, NOW), Answer::Others(vec![beside]));
+    assert_eq!(
+        queue.answer(&asked, NOW),
+        ReclaimAnswer::Others(vec![beside])
+    );
 }
 
 #[test]
@@ -106,11 +109,14 @@ fn enough_is_given_up_and_nothing_of_other_roles() {
     run(&mut queue, &other, "n1", NOW);
     assert_eq!(
         queue.answer(std::slice::from_ref(&asked), NOW),
-        Answer::Nothing,
+        ReclaimAnswer::Accept,
         "one is too little"
     );
     let two = run(&mut queue, &small, "n1", NOW);
-    assert_eq!(queue.answer(&[asked], NOW), Answer::Others(vec![one, two]));
+    assert_eq!(
+        queue.answer(&[asked], NOW),
+        ReclaimAnswer::Others(vec![one, two])
+    );
 }
 
 /// A warm executor with nothing to do is the first to go, however long it has been there.
@@ -139,7 +145,7 @@ fn an_idle_executor_goes_before_one_at_work_and_before_a_young_element() {
     for executor in &executors {
         queue.attach(executor, None, NOW).expect("it is one");
     }
-    let orders = queue.feed(|_| false, NOW);
+    let orders = queue.dispatch(|_| false, NOW);
     let [(busy, _)] = orders.as_slice() else {
         panic!("one task: {orders:?}");
     };
@@ -149,6 +155,6 @@ fn an_idle_executor_goes_before_one_at_work_and_before_a_young_element() {
         .expect("one of two");
     for asked in [busy, &young] {
         let answer = queue.answer(std::slice::from_ref(asked), LATER);
-        assert_eq!(answer, Answer::Others(vec![idle.clone()]));
+        assert_eq!(answer, ReclaimAnswer::Others(vec![idle.clone()]));
     }
 }

@@ -9,9 +9,9 @@ use mete_sdk::{Code, Exit, RunId, TaskPhase};
 use super::{NOW, ended, finished, list_of, running, spec, start, store};
 use crate::element::State;
 use crate::input::Input;
-use crate::lines;
 use crate::queue::{Alteration, Order, Queue};
 use crate::records;
+use crate::task_records;
 
 fn session(settings: wire::Session) -> wire::JobSpec {
     wire::JobSpec {
@@ -49,13 +49,13 @@ fn executors(queue: &mut Queue, session: &str, count: usize) -> Vec<RunId> {
     runs
 }
 
-fn feed(queue: &mut Queue) -> Vec<(RunId, Order)> {
-    queue.feed(|_| false, NOW)
+fn dispatch(queue: &mut Queue) -> Vec<(RunId, Order)> {
+    queue.dispatch(|_| false, NOW)
 }
 
 /// The only task that an executor gets.
 fn given(queue: &mut Queue) -> (RunId, RunId) {
-    match feed(queue).as_slice() {
+    match dispatch(queue).as_slice() {
         [(executor, Order::Run(task, _, _))] => (executor.clone(), task.clone()),
         other => panic!("one task is given: {other:?}"),
     }
@@ -96,9 +96,9 @@ fn executors_come_with_tasks_and_each_has_one_at_a_time() {
     let job = submit(&mut queue, &session, 3, 0);
     assert_eq!(wanted(&mut queue, &session), 2);
     let executors = executors(&mut queue, &session, 2);
-    let orders = feed(&mut queue);
+    let orders = dispatch(&mut queue);
     assert_eq!(orders.len(), 2);
-    assert_eq!(feed(&mut queue), [], "both are at work");
+    assert_eq!(dispatch(&mut queue), [], "both are at work");
     for (executor, order) in orders {
         let Order::Run(task, input, _) = order else {
             panic!("a task");
@@ -114,7 +114,7 @@ fn executors_come_with_tasks_and_each_has_one_at_a_time() {
     let job = queue.find(&job).expect("it is there");
     assert_eq!((job.counts().completed, job.counts().failed), (2, 1));
     assert!(job.is_over());
-    assert_eq!(feed(&mut queue), []);
+    assert_eq!(dispatch(&mut queue), []);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_task_whose_executor_is_lost_is_tried_elsewhere_once_that_has_surely_ended()
 
     queue.update(&ended(&executor, TaskPhase::Lost, None, None), NOW);
     let later = Timestamp(NOW.0 + 60_000);
-    queue.release_delayed(later);
+    queue.tick(later);
     let (_, again) = given(&mut queue);
     assert_eq!((again.task, again.attempt), (task.task, 2));
     let job = queue.find(&job).expect("it is there");
@@ -166,7 +166,7 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
     let (mut queue, session) = queue(max(2));
     let job = submit(&mut queue, &session, 3, 0);
     let executors = executors(&mut queue, &session, 2);
-    let orders = feed(&mut queue);
+    let orders = dispatch(&mut queue);
     let tasks: Vec<RunId> = orders
         .into_iter()
         .filter_map(|(_, order)| match order {
@@ -180,9 +180,9 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
 
     let list: Vec<_> = stored.into_iter().collect();
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
-    let answers = list_of(&list, lines::ANSWERS);
+    let answers = list_of(&list, task_records::ANSWERS);
     let keys = answers.into_iter().map(|(key, _)| key).collect();
-    let useless = lines::read(&mut jobs, list_of(&list, lines::INPUT), keys);
+    let useless = task_records::read(&mut jobs, list_of(&list, task_records::INPUT), keys);
     assert_eq!(useless, Ok(Vec::new()));
     let mut queue = Queue::new();
     jobs.into_iter().for_each(|job| queue.insert(job));
@@ -190,7 +190,7 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
     assert_eq!(queue.recover(&runs, NOW), []);
 
     queue.attach(&executors[0], None, NOW).expect("it is back");
-    assert_eq!(feed(&mut queue), [], "the other one may be at any task");
+    assert_eq!(dispatch(&mut queue), [], "the other one may be at any task");
     let work = Some(tasks[1].clone());
     queue.attach(&executors[1], work, NOW).expect("it is back");
     let (executor, task) = given(&mut queue);
@@ -214,7 +214,7 @@ fn what_is_cancelled_is_told_to_the_executor_and_what_it_never_heard_is_given_an
         .expect("it runs");
     assert_eq!(queue.abandon(kills), [], "the broker has no such run");
     let abandoned = (executor.clone(), Order::Abandon(task.clone()));
-    assert_eq!(feed(&mut queue), [abandoned]);
+    assert_eq!(dispatch(&mut queue), [abandoned]);
     queue.result(&executor, &result(&task, wire::Outcome::Abandoned), NOW);
     let element = queue.find(&job).expect("it is there").elements.touched()[0].clone();
     assert_eq!(element.state, State::Cancelled);
@@ -223,7 +223,7 @@ fn what_is_cancelled_is_told_to_the_executor_and_what_it_never_heard_is_given_an
     // The stream broke before it was heard.
     queue.detach(&executor, NOW);
     queue.attach(&executors[0], None, NOW).expect("it is back");
-    queue.release_delayed(Timestamp(NOW.0 + 60_000));
+    queue.tick(Timestamp(NOW.0 + 60_000));
     assert_eq!(given(&mut queue).1, RunId::new(task.task, 2));
 }
 
@@ -238,14 +238,14 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
     assert_eq!(wanted(&mut queue, &session), 1);
     submit(&mut queue, &session, 3, 0);
     let executors = executors(&mut queue, &session, 3);
-    for (executor, order) in feed(&mut queue) {
+    for (executor, order) in dispatch(&mut queue) {
         let Order::Run(task, _, _) = order else {
             panic!("a task");
         };
         queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
     }
-    queue.release_delayed(Timestamp(NOW.0 + 1_000));
-    let gone = feed(&mut queue);
+    queue.tick(Timestamp(NOW.0 + 1_000));
+    let gone = dispatch(&mut queue);
     assert_eq!(gone.len(), 2, "one stays: {gone:?}");
     assert!(gone.iter().all(|(_, order)| *order == Order::Leave));
     for (executor, _) in &gone {
@@ -260,14 +260,14 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
     queue
         .alter(&session, &closing, false, NOW)
         .expect("it is open");
-    queue.release_delayed(Timestamp(NOW.0 + 1));
+    queue.tick(Timestamp(NOW.0 + 1));
     let last = executors
         .iter()
         .find(|run| gone.iter().all(|(gone, _)| gone != *run));
     let last = last.expect("one stays");
-    assert_eq!(feed(&mut queue), [(last.clone(), Order::Leave)]);
+    assert_eq!(dispatch(&mut queue), [(last.clone(), Order::Leave)]);
     queue.update(&finished(last), NOW);
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
     let row = queue.find(&session).expect("it is known").row();
     assert_eq!((row.state(), row.cancelled), (wire::JobState::Completed, 0));
 }
@@ -282,8 +282,8 @@ fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
         let exit = Some(Exit::Code(1));
         queue.update(&ended(&run, TaskPhase::Failed, failed, exit), NOW);
     }
-    queue.release_delayed(NOW);
-    queue.release_delayed(NOW);
+    queue.tick(NOW);
+    queue.tick(NOW);
     let job = queue.find(&job).expect("it is there");
     let present = job.elements.touched()[0].present.as_ref().expect("why");
     assert!(
@@ -307,7 +307,7 @@ fn a_session_that_bears_no_failure_ends_with_the_first_and_gives_nothing_out_any
         let executors = executors(&mut queue, &session, 1);
         let (executor, task) = given(&mut queue);
         queue.result(&executor, &result(&task, wire::Outcome::Failed), NOW);
-        assert_eq!(feed(&mut queue).is_empty(), aborts);
+        assert_eq!(dispatch(&mut queue).is_empty(), aborts);
         let ended = if aborts { executors } else { Vec::new() };
         assert_eq!(queue.take_kills(), ended);
     }
@@ -322,7 +322,7 @@ fn only_executors_that_were_launched_are_listed() {
     });
     executors(&mut queue, &session, 2);
     let job = queue.find(&session).expect("it is open");
-    assert_eq!((0..100).filter(|at| job.lists(*at)).count(), 2);
+    assert_eq!((0..100).filter(|at| job.is_listed(*at)).count(), 2);
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn tasks_that_end_their_executors_end_no_session() {
         queue.result(&executor, &result(&task, wire::Outcome::Crashed), NOW);
         let (failed, exit) = (Some(Code::ExitCode), Some(Exit::Code(1)));
         queue.update(&ended(&executor, TaskPhase::Failed, failed, exit), NOW);
-        queue.release_delayed(NOW);
+        queue.tick(NOW);
     }
     submit(&mut queue, &session, 1, 0);
 }

@@ -41,9 +41,9 @@ fn the_policy_applies_whether_or_not_the_node_reports_the_stop() {
             let stopped = ended(&run, TaskPhase::Killed, Some(Code::OutOfContact), None);
             queue.update(&stopped, NOW);
         } else {
-            queue.give_up(&[run], NOW);
+            queue.mark_lost(&[run], NOW);
         }
-        queue.release_delayed(LATER);
+        queue.tick(LATER);
 
         let again = start(&mut queue, &name).map(|run| run.attempt);
         let row = queue.find(&name).expect("the job").row();

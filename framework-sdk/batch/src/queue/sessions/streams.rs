@@ -7,14 +7,14 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
 
-use super::super::reuse::steers;
+use super::super::reuse::configures_executor;
 use super::super::select::run_of;
 use super::super::{Queue, Refused, Start};
-use super::{Executor, LONGEST_ANSWER, MOST_ANSWERS, Order, refused};
-use crate::element::{Present, State};
+use super::{Executor, MAX_ANSWER_BYTES, MAX_JOB_ANSWER_BYTES, Order, refused};
+use crate::element::{Attempt, State};
 use crate::job::Job;
-use crate::plan::Plan;
-use crate::spec::TIME_LIMIT;
+use crate::launch::LaunchTemplate;
+use crate::task_spec::TIME_LIMIT;
 
 impl Queue {
     /// Registers the executors that survived a restart; each must report its work.
@@ -95,13 +95,16 @@ impl Queue {
         // The order was lost with the previous stream.
         if let Some(given) = given.filter(|given| Some(given) != work.as_ref()) {
             let text = "the task never reached its executor".to_owned();
-            self.update(&unended(&given, TaskPhase::Lost, None, text, now), now);
+            self.update(
+                &framework_status(&given, TaskPhase::Lost, None, text, now),
+                now,
+            );
         }
         Ok(())
     }
 
     /// Adopts a task that an executor reports as running. Returns whether it should continue.
-    fn is_wanted_on(&mut self, work: &RunId, place: Present, now: Timestamp) -> bool {
+    fn is_wanted_on(&mut self, work: &RunId, place: Attempt, now: Timestamp) -> bool {
         let found = self.locate(work).filter(|(number, _)| {
             let job = self.jobs.get(number);
             job.is_some_and(Job::is_in_session)
@@ -142,7 +145,8 @@ impl Queue {
     /// Applies the result of a task.
     pub fn result(&mut self, executor: &RunId, result: &wire::TaskResult, now: Timestamp) {
         let work = result.work.as_ref();
-        let Some(run) = work.and_then(|work| crate::executors::run_of(&work.task, work.attempt))
+        let Some(run) =
+            work.and_then(|work| crate::executor_service::run_of(&work.task, work.attempt))
         else {
             return;
         };
@@ -178,7 +182,7 @@ impl Queue {
             end.message = why;
         }
         self.update(&end, now);
-        self.mind_abort(number, at, now);
+        self.abort_if_failed(number, at, now);
     }
 
     fn keep_answer(
@@ -188,14 +192,15 @@ impl Queue {
         output: &str,
     ) -> Result<(), String> {
         let advice = "write it to a file and return the file name";
-        if output.len() > LONGEST_ANSWER {
+        if output.len() > MAX_ANSWER_BYTES {
             let bytes = output.len();
             return Err(format!("an answer of {bytes} bytes is too long: {advice}"));
         }
         if let Some(job) = self.jobs.get_mut(&number) {
             let answered = job.answered.saturating_add(output.len());
-            if answered > MOST_ANSWERS {
-                let detail = format!("the job's answers take more than {MOST_ANSWERS} bytes");
+            if answered > MAX_JOB_ANSWER_BYTES {
+                let detail =
+                    format!("the job's answers take more than {MAX_JOB_ANSWER_BYTES} bytes");
                 return Err(format!("{detail}: {advice}"));
             }
             job.answered = answered;
@@ -211,7 +216,7 @@ impl Queue {
     }
 
     /// Stops a session with `abort_on_failure` if this task has failed.
-    fn mind_abort(&mut self, number: u64, at: usize, now: Timestamp) {
+    fn abort_if_failed(&mut self, number: u64, at: usize, now: Timestamp) {
         let job = self.jobs.get(&number);
         let element = job.and_then(|job| job.elements.get(at));
         let has_failed = |state: State| {
@@ -258,7 +263,10 @@ impl Queue {
             (false, None) => TaskPhase::Lost,
         };
         let text = format!("its executor {} has ended", end.task);
-        self.update(&unended(&work, phase, end.reason, text, end.at), end.at);
+        self.update(
+            &framework_status(&work, phase, end.reason, text, end.at),
+            end.at,
+        );
     }
 
     /// Tells executors to stop those of the runs that are their tasks. Returns the other runs,
@@ -293,7 +301,7 @@ impl Queue {
     }
 
     /// Tells the executors among these preempted runs to exit after their current task.
-    pub fn feed_no_more(&mut self, runs: &[RunId]) {
+    pub fn drain_executors(&mut self, runs: &[RunId]) {
         for run in runs {
             if let Some((_, _, executor)) = self.executor(run)
                 && !std::mem::replace(&mut executor.leaves, true)
@@ -305,7 +313,7 @@ impl Queue {
 
     /// Assigns tasks to idle executors and returns all pending orders. Skips jobs for which `waits`
     /// is true, because they are not stored yet.
-    pub fn feed(&mut self, waits: impl Fn(u64) -> bool, now: Timestamp) -> Vec<(RunId, Order)> {
+    pub fn dispatch(&mut self, waits: impl Fn(u64) -> bool, now: Timestamp) -> Vec<(RunId, Order)> {
         let sessions: Vec<u64> = self.sessions.open.keys().copied().collect();
         for session in sessions {
             while let Some((executor, place)) = self.idle_executor(session) {
@@ -342,13 +350,17 @@ impl Queue {
             let limit = self.jobs.get(&session)?.spec.session?.task_timeout_ms;
             return Some((job.input.line(start.rank)?.to_owned(), limit));
         }
-        let mut own = Plan::of(job)
+        let mut own = LaunchTemplate::of(job)
             .launch(start, node, Timestamp::default())
             .environment;
         own.insert("METE_JOB".to_owned(), job.name.clone());
         let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
         own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
-        let kept_back = job.spec.environment.iter().filter(|(name, _)| steers(name));
+        let kept_back = job
+            .spec
+            .environment
+            .iter()
+            .filter(|(name, _)| configures_executor(name));
         for (name, value) in kept_back {
             own.entry(name.clone()).or_insert_with(|| value.clone());
         }
@@ -356,7 +368,7 @@ impl Queue {
     }
 
     /// An idle, connected executor; `None` while any executor has yet to report its work.
-    fn idle_executor(&self, session: u64) -> Option<(RunId, Present)> {
+    fn idle_executor(&self, session: u64) -> Option<(RunId, Attempt)> {
         let job = self.jobs.get(&session)?;
         let executors = &self.sessions.open.get(&session)?.executors;
         if executors.values().any(|executor| executor.unheard) {
@@ -387,15 +399,15 @@ impl Queue {
 }
 
 /// The attempt of a task that starts in an executor.
-fn at_work(place: Present, attempt: u32, now: Timestamp) -> Present {
-    Present {
+fn at_work(place: Attempt, attempt: u32, now: Timestamp) -> Attempt {
+    Attempt {
         attempt,
         node: place.node,
         agent: place.agent,
         node_address: place.node_address,
         started: now,
         running: true,
-        ..Present::default()
+        ..Attempt::default()
     }
 }
 
@@ -435,12 +447,12 @@ fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     };
     TaskUpdate {
         exit,
-        ..unended(run, phase, reason, message, Timestamp(result.ended_ms))
+        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms))
     }
 }
 
 /// A terminal status for a task, made by the framework itself.
-fn unended(
+fn framework_status(
     run: &RunId,
     phase: TaskPhase,
     reason: Option<Code>,

@@ -7,21 +7,21 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::Band;
 use mete_sdk::{Claim, Error, Result};
 
-use super::{AGAIN, Shell};
+use super::{EventLoop, RETRY_INTERVAL};
 use crate::demand;
 use crate::job::Job;
 use crate::queue::Queue;
 
 /// Retry delay after the broker rejects a claim. It is long because only an outside change helps.
-const WRONG_DEMAND_AGAIN: Duration = Duration::from_secs(30);
+const REJECTED_CLAIM_RETRY: Duration = Duration::from_secs(30);
 
 /// A claim's count is cumulative. After this many launches the claim is recreated.
-const MOST_COUNT: u32 = 90_000;
+const RECREATE_AFTER: u32 = 90_000;
 
 /// The largest count of one claim. Further elements wait until the claim is recreated.
-const MOST_CLAIMED: u32 = 100_000;
+const MAX_CLAIMED: u32 = 100_000;
 
-impl Shell {
+impl EventLoop {
     pub(super) fn ask_again_in(&mut self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let at = Timestamp((self.now)().0.saturating_add(millis));
@@ -29,11 +29,11 @@ impl Shell {
     }
 
     /// Updates the claims of the jobs whose demand has changed.
-    pub(super) async fn ask_for_more(&mut self) -> Result<()> {
+    pub(super) async fn update_claims(&mut self) -> Result<()> {
         if self.demand_again.is_some_and(|at| at <= (self.now)()) {
             self.demand_again = None;
         }
-        let restated = self.shared.change(Queue::take_restated);
+        let restated = self.shared.change(Queue::take_changed_specs);
         restated
             .iter()
             .for_each(|name| drop(self.plans.remove(name)));
@@ -46,7 +46,7 @@ impl Shell {
                 .read(|queue| queue.find(&name).map(|job| job.number));
             if number.is_ok_and(|number| self.unstored.contains(&number)) {
                 self.shared.change(|queue| queue.touch_demand(&name));
-                self.ask_again_in(AGAIN);
+                self.ask_again_in(RETRY_INTERVAL);
                 continue;
             }
             let flying = self.in_flight.get(&name).copied().unwrap_or(0);
@@ -55,7 +55,7 @@ impl Shell {
             let over = self
                 .shared
                 .read(|queue| queue.find(&name).map_or(true, Job::is_over));
-            if over || (launched > MOST_COUNT && flying == 0) {
+            if over || (launched > RECREATE_AFTER && flying == 0) {
                 self.plans.remove(&name);
                 if known.is_some() {
                     remove.push(name.clone());
@@ -72,7 +72,7 @@ impl Shell {
             let count = base
                 .saturating_add(flying)
                 .saturating_add(wanted)
-                .min(MOST_CLAIMED);
+                .min(MAX_CLAIMED);
             if count == 0 {
                 // Withdraw the claim, or the broker would keep sending offers for it.
                 if known.is_some() && remove.last() != Some(&name) {
@@ -145,7 +145,7 @@ impl Shell {
                 queue.touch_demand(name);
             }
         });
-        self.ask_again_in(WRONG_DEMAND_AGAIN);
+        self.ask_again_in(REJECTED_CLAIM_RETRY);
     }
 
     /// Whether the broker accepted a change of demand. Only the end of the session is an error.

@@ -11,8 +11,8 @@ use mete_sdk::{Launch, Slot};
 
 use crate::job::Job;
 use crate::launcher;
-use crate::queue::{LAUNCHED, LIMIT, Start};
-use crate::spec::{TIME_LIMIT, task_spec};
+use crate::queue::{LAUNCHED_LABEL, Start, TIME_LIMIT_LABEL};
+use crate::task_spec::{TIME_LIMIT, task_spec};
 
 /// Slurm's variables that describe the nodes of a job. A gang does not get them, and must not see
 /// those of the job that submitted it.
@@ -28,7 +28,7 @@ const NODE_VARIABLES: [&str; 7] = [
 
 /// The part of a launch that all elements of a job share.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct LaunchTemplate {
     pub(crate) spec: Arc<TaskSpec>,
     /// In a job with a launcher, the spec of every rank but the first.
     idle: Option<Arc<TaskSpec>>,
@@ -50,7 +50,7 @@ pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
     u64::try_from(slot.longest?.as_millis()).ok()
 }
 
-impl Plan {
+impl LaunchTemplate {
     pub(crate) fn of(job: &Job) -> Self {
         let (first, last) = (job.indices.first(), job.indices.last());
         let first = first.copied().unwrap_or(0);
@@ -92,11 +92,11 @@ impl Plan {
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
         if self.dated {
-            labels.insert(LAUNCHED.to_owned(), now.0.to_string());
+            labels.insert(LAUNCHED_LABEL.to_owned(), now.0.to_string());
             labels.extend(
                 self.spec
                     .time_limit
-                    .map(|limit| (LIMIT.to_owned(), limit.0.to_string())),
+                    .map(|limit| (TIME_LIMIT_LABEL.to_owned(), limit.0.to_string())),
             );
         }
         let mut set = |name: &str, value: String| {
@@ -126,7 +126,9 @@ impl Plan {
             spec.time_limit = Some(Span(limit));
             spec.environment
                 .insert(TIME_LIMIT.to_owned(), (limit / 1000).to_string());
-            launch.labels.insert(LIMIT.to_owned(), limit.to_string());
+            launch
+                .labels
+                .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
         }
         launch
     }
@@ -212,7 +214,7 @@ mod tests {
     use mete_proto::batch::v1::JobSpec;
 
     use super::*;
-    use crate::element::Present;
+    use crate::element::Attempt;
     use crate::queue::Queue;
 
     fn launched(spec: JobSpec) -> Vec<BTreeMap<String, String>> {
@@ -226,8 +228,8 @@ mod tests {
         let job = queue
             .submit(spec, String::new(), Timestamp(0))
             .expect("a job");
-        let plan = Plan::of(queue.find(&job.name).expect("it is there"));
-        let starts = std::iter::from_fn(|| queue.start_next(&job.name, Present::default()));
+        let plan = LaunchTemplate::of(queue.find(&job.name).expect("it is there"));
+        let starts = std::iter::from_fn(|| queue.start_next(&job.name, Attempt::default()));
         let launches = starts.map(|start| plan.launch(&start, "n7", Timestamp(5)));
         launches.map(|launch| launch.environment).collect()
     }

@@ -24,7 +24,7 @@ impl Queue {
         self.detail_bytes = self.detail_bytes.saturating_add(cost);
         self.detailed.insert(number);
         self.drop_details(number, |details| details.trim(kind));
-        while self.detail_bytes > details::MOST_BYTES {
+        while self.detail_bytes > details::MAX_BYTES {
             // Evict from the oldest job first.
             let Some(oldest) = self.detailed.first().copied() else {
                 return;

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use mete_proto::exec::LABEL;
 use mete_sdk::Offer;
 
-use super::Shell;
+use super::EventLoop;
+use crate::argv::needs_exec;
 use crate::queue::Queue;
-use crate::script::needs_exec;
 
-impl Shell {
+impl EventLoop {
     /// The jobs that were offered a node that cannot run them. From the first such offer on, the
     /// claims of all jobs like them exclude those nodes.
     pub(super) fn claims_on_old_agents(&mut self, offers: &[Offer]) -> BTreeSet<String> {
@@ -27,7 +27,7 @@ impl Shell {
                 "some agents need an upgrade: jobs with a script, output files, a launcher or \
                  executors run only on nodes with the label {LABEL}"
             );
-            self.shared.change(Queue::restate_all);
+            self.shared.change(Queue::resend_all_claims);
         }
         unusable
     }

@@ -15,26 +15,26 @@ use crate::service::Shared;
 const ELEMENTS: usize = 500;
 
 /// Elements scanned per hold of the queue's lock.
-const LOOKED_AT: usize = 20_000;
+const SCAN_LIMIT: usize = 20_000;
 
 /// The fingerprint of each element as last sent to one watcher.
 #[derive(Debug, Default)]
-struct Told {
-    marks: Vec<u64>,
+struct Watcher {
+    fingerprints: Vec<u64>,
     next: usize,
 }
 
 /// The result of one scan.
-struct Look {
+struct Scan {
     row: wire::JobRow,
     changed: Vec<wire::Element>,
     /// The scan stopped before the last element.
-    goes_on: bool,
+    has_more: bool,
     over: bool,
 }
 
 /// A fingerprint of an element's visible state; 0 if it was never launched.
-fn mark(element: &Element) -> u64 {
+fn fingerprint(element: &Element) -> u64 {
     let Some(present) = element.present.as_deref() else {
         // Its details were evicted, or it was never launched.
         return if element.attempts > 0 {
@@ -58,18 +58,19 @@ fn mark(element: &Element) -> u64 {
         | (element.state as u64 + 1)
 }
 
-impl Told {
+impl Watcher {
     /// Scans a bounded number of elements, continuing where the last scan stopped.
-    fn look(&mut self, job: &Job, framework: &str) -> Look {
-        self.marks.resize(job.elements.len(), 0);
+    fn scan(&mut self, job: &Job, framework: &str) -> Scan {
+        self.fingerprints.resize(job.elements.len(), 0);
         let mut changed = Vec::new();
-        let most = self.next.saturating_add(LOOKED_AT);
+        let most = self.next.saturating_add(SCAN_LIMIT);
         let mut at = self.next;
         while at < most
             && changed.len() < ELEMENTS
-            && let (Some(element), Some(told)) = (job.elements.get(at), self.marks.get_mut(at))
+            && let (Some(element), Some(told)) =
+                (job.elements.get(at), self.fingerprints.get_mut(at))
         {
-            let now = mark(element);
+            let now = fingerprint(element);
             if *told != now {
                 *told = now;
                 let element = job.element(at, framework);
@@ -77,12 +78,12 @@ impl Told {
             }
             at = at.saturating_add(1);
         }
-        let goes_on = at < job.elements.len();
-        self.next = if goes_on { at } else { 0 };
-        Look {
+        let has_more = at < job.elements.len();
+        self.next = if has_more { at } else { 0 };
+        Scan {
             row: job.row(),
             changed,
-            goes_on,
+            has_more,
             over: job.is_over(),
         }
     }
@@ -97,37 +98,37 @@ pub(crate) async fn watch_job(
 ) {
     let mut changes = shared.changed.subscribe();
     let mut last_row = None;
-    let mut told = Told::default();
+    let mut told = Watcher::default();
     loop {
         changes.mark_unchanged();
         // A round that begins when the job is over has seen the end of every element.
         let mut over = None;
         loop {
-            let look = shared.read(|queue| {
+            let scan = shared.read(|queue| {
                 let job = queue.find(&name).ok()?;
                 if with_elements {
-                    return Some(told.look(job, shared.framework()));
+                    return Some(told.scan(job, shared.framework()));
                 }
-                Some(Look {
+                Some(Scan {
                     row: job.row(),
                     changed: Vec::new(),
-                    goes_on: false,
+                    has_more: false,
                     over: job.is_over(),
                 })
             });
-            let Some(look) = look else { return };
-            over.get_or_insert(look.over);
-            if last_row.as_ref() != Some(&look.row) || !look.changed.is_empty() {
+            let Some(scan) = scan else { return };
+            over.get_or_insert(scan.over);
+            if last_row.as_ref() != Some(&scan.row) || !scan.changed.is_empty() {
                 let response = wire::WatchResponse {
-                    row: Some(look.row.clone()),
-                    elements: look.changed,
+                    row: Some(scan.row.clone()),
+                    elements: scan.changed,
                 };
                 if sender.send(Ok(response)).await.is_err() {
                     return;
                 }
-                last_row = Some(look.row);
+                last_row = Some(scan.row);
             }
-            if !look.goes_on {
+            if !scan.has_more {
                 break;
             }
         }
@@ -142,25 +143,25 @@ mod tests {
     use mete_sdk::model::Timestamp;
 
     use super::*;
-    use crate::element::{Present, State};
+    use crate::element::{Attempt, State};
 
     fn launched(element: &mut Element, at: u64) {
         element.state = State::Running;
-        element.present = Some(Box::new(Present {
+        element.present = Some(Box::new(Attempt {
             attempt: 1,
             node: "n1".to_owned(),
             started: Timestamp(at),
-            ..Present::default()
+            ..Attempt::default()
         }));
     }
 
     /// The scans of one full pass.
-    fn round(told: &mut Told, job: &Job) -> Vec<Vec<u32>> {
+    fn round(told: &mut Watcher, job: &Job) -> Vec<Vec<u32>> {
         let mut all = Vec::new();
         loop {
-            let look = told.look(job, "f");
-            all.push(look.changed.iter().map(|element| element.index).collect());
-            if !look.goes_on {
+            let scan = told.scan(job, "f");
+            all.push(scan.changed.iter().map(|element| element.index).collect());
+            if !scan.has_more {
                 return all;
             }
         }
@@ -170,7 +171,7 @@ mod tests {
     fn a_large_array_is_told_in_pieces_each_element_once_for_each_change() {
         let (queue, name) = crate::tests::queue_with("0-49999", 0);
         let mut job = queue.find(&name).expect("submitted").clone();
-        let mut told = Told::default();
+        let mut told = Watcher::default();
         assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());
 
         for at in 0..job.elements.len() {

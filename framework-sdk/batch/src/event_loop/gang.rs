@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use mete_sdk::{Offers, RunId};
 
-use super::{Shell, place_of};
+use super::{EventLoop, place_of};
 use crate::element::Element;
-use crate::plan::Plan;
+use crate::launch::LaunchTemplate;
 use crate::queue::Queue;
 
 /// The placement of a gang's ranks.
-struct Map {
+struct RankMap {
     job: String,
     /// The highest attempt of any rank; it increases with each restart.
     generation: u32,
@@ -36,7 +36,7 @@ fn port(job: u64, rank: usize) -> u16 {
     FIRST.saturating_add(u16::try_from(at).unwrap_or(0))
 }
 
-impl Map {
+impl RankMap {
     fn of(queue: &Queue, name: &str) -> Self {
         let ranks = queue.ranks(name);
         let number = queue.find(name).map_or(0, |job| job.number);
@@ -91,19 +91,24 @@ impl Map {
     }
 }
 
-impl Shell {
+impl EventLoop {
     /// Stops waiting for runs that the broker has declared replaceable.
-    pub(super) fn give_up(&self, runs: &[RunId]) {
+    pub(super) fn mark_lost(&self, runs: &[RunId]) {
         let now = (self.now)();
-        self.shared.change(|queue| queue.give_up(runs, now));
+        self.shared.change(|queue| queue.mark_lost(runs, now));
     }
 
     /// Launches a gang in one accept, or nothing if the offers are too few.
-    pub(super) fn fill_gang(&mut self, offers: &mut Offers, name: &str, plan: &Arc<Plan>) {
+    pub(super) fn fill_gang(
+        &mut self,
+        offers: &mut Offers,
+        name: &str,
+        plan: &Arc<LaunchTemplate>,
+    ) {
         let slots = offers.take_gang(name);
         let places = slots.iter().map(place_of).collect();
         let starts = self.shared.change(|queue| queue.start_gang(name, places));
-        let map = self.shared.read(|queue| Map::of(queue, name));
+        let map = self.shared.read(|queue| RankMap::of(queue, name));
         let launched = u32::try_from(starts.len()).unwrap_or(u32::MAX);
         let mut starts = starts.iter();
         for slot in slots {

@@ -19,16 +19,16 @@ use crate::queue::Refused;
 use crate::service::{self, Api, Command, Shared};
 
 /// A stream that is silent for this long is closed.
-const SILENCE: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Outgoing messages buffered per executor. One that stops reading is disconnected.
-const MOST_WORDS: usize = 64;
+const SEND_BUFFER: usize = 64;
 
 /// A message from an executor, or the end of its stream.
 #[derive(Debug)]
-pub(crate) enum Said {
+pub(crate) enum ExecutorEvent {
     /// It has connected or reconnected.
-    Here {
+    Attached {
         ready: wire::Ready,
         line: mpsc::Sender<wire::AttachResponse>,
         reply: oneshot::Sender<Result<(), Refused>>,
@@ -38,7 +38,7 @@ pub(crate) enum Said {
     /// Its program has started or finished loading.
     Loading(bool),
     /// The stream has ended.
-    Gone,
+    Detached,
 }
 
 /// Parses a run id received from an executor.
@@ -77,7 +77,7 @@ impl ExecutorService for Executors {
     ) -> Result<Response<Self::AttachStream>, Status> {
         self.api.loaded().await?;
         let mut words = request.into_inner();
-        let first = tokio::time::timeout(SILENCE, words.message()).await;
+        let first = tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await;
         let first =
             first.map_err(|_late| Status::deadline_exceeded("the executor sent no message"))??;
         let Some(What::Ready(ready)) = first.and_then(|first| first.what) else {
@@ -88,21 +88,23 @@ impl ExecutorService for Executors {
         let run = run_of(&ready.task, ready.attempt);
         let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-        let (line, told) = mpsc::channel(MOST_WORDS);
+        let (line, told) = mpsc::channel(SEND_BUFFER);
         let (reply, answer) = oneshot::channel();
         let mut loading = ready.loading;
-        let here = Said::Here { ready, line, reply };
+        let here = ExecutorEvent::Attached { ready, line, reply };
         self.say(&run, stream, here).await?;
         let answer = answer.await.map_err(|_closed| service::stopping())?;
         answer.map_err(|refused| service::status(&refused))?;
         let commands = self.shared.commands();
         tokio::spawn(async move {
-            while let Ok(Ok(Some(word))) = tokio::time::timeout(SILENCE, words.message()).await {
+            while let Ok(Ok(Some(word))) =
+                tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await
+            {
                 let said = match word.what {
-                    Some(What::Result(result)) => Said::Result(Box::new(result)),
+                    Some(What::Result(result)) => ExecutorEvent::Result(Box::new(result)),
                     Some(What::Heartbeat(beat)) if beat.loading != loading => {
                         loading = beat.loading;
-                        Said::Loading(loading)
+                        ExecutorEvent::Loading(loading)
                     }
                     Some(What::Heartbeat(_) | What::Ready(_)) | None => continue,
                 };
@@ -114,7 +116,7 @@ impl ExecutorService for Executors {
             // This fails only if the loop has ended.
             drop(
                 commands
-                    .send(Command::Executor(run, stream, Said::Gone))
+                    .send(Command::Executor(run, stream, ExecutorEvent::Detached))
                     .await,
             );
         });
@@ -124,7 +126,7 @@ impl ExecutorService for Executors {
 }
 
 impl Executors {
-    async fn say(&self, run: &RunId, stream: u64, said: Said) -> Result<(), Status> {
+    async fn say(&self, run: &RunId, stream: u64, said: ExecutorEvent) -> Result<(), Status> {
         let command = Command::Executor(run.clone(), stream, said);
         let sent = self.shared.commands().send(command).await;
         sent.map_err(|_closed| service::stopping())

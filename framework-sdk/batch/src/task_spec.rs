@@ -8,7 +8,7 @@ use mete_sdk::TaskSpec;
 use mete_sdk::model::TaskSpec as RawTaskSpec;
 
 use crate::job::Job;
-use crate::{launcher, script};
+use crate::{argv, launcher};
 
 /// How long a gang waits for a node that is unreachable.
 const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
@@ -18,12 +18,12 @@ pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
 
 /// Validates a job's task with the rules that the broker applies at launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
-    const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
+    const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 86_400);
     for (name, ms) in [
         ("time_limit_ms", job.spec.time_limit_ms),
         ("kill_grace_ms", job.spec.kill_grace_ms),
     ] {
-        if Duration::from_millis(ms) > LONGEST {
+        if Duration::from_millis(ms) > MAX_DURATION {
             return Err(format!("{name}: {ms} is more than 10 years"));
         }
     }
@@ -62,7 +62,7 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
 }
 
 pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
-    let mut spec = TaskSpec::command(&job.spec.name, script::command(job))
+    let mut spec = TaskSpec::command(&job.spec.name, argv::command(job))
         .working_directory(&job.spec.working_directory)
         .cpu_limit_milli(job.spec.cpu_limit_milli)
         .pids_limit(job.spec.pids_limit);

@@ -6,11 +6,11 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error, Reclaim, RunId, Session};
 use tokio::time::Instant;
 
-use super::{Leaving, Shell};
-use crate::queue::Answer;
+use super::{EventLoop, Victims};
+use crate::queue::ReclaimAnswer;
 
 /// A ticket for which the framework made a counter-proposal.
-pub(super) struct Chosen {
+pub(super) struct CounterProposal {
     until: Timestamp,
     /// The broker has not answered yet.
     is_open: bool,
@@ -20,10 +20,10 @@ pub(super) struct Chosen {
     because: String,
 }
 
-impl Shell {
+impl EventLoop {
     /// Answers a preemption notice. The victims run until the deadline, since many finish before
     /// it.
-    pub(super) fn make_room(&mut self, notice: Reclaim) {
+    pub(super) fn on_reclaim(&mut self, notice: Reclaim) {
         if !self.loaded || notice.runs.is_empty() {
             return;
         }
@@ -42,15 +42,18 @@ impl Shell {
             return;
         }
         let answer = if self.chosen.contains_key(&notice.ticket) {
-            Answer::Nothing
+            ReclaimAnswer::Accept
         } else {
             self.shared.read(|queue| queue.answer(&notice.runs, now))
         };
-        let is_open = matches!(answer, Answer::Others(_) | Answer::Elsewhere(_));
+        let is_open = matches!(
+            answer,
+            ReclaimAnswer::Others(_) | ReclaimAnswer::Elsewhere(_)
+        );
         if is_open {
             self.chosen.insert(
                 notice.ticket,
-                Chosen {
+                CounterProposal {
                     until: deadline,
                     is_open,
                     spared: notice.runs.iter().cloned().collect(),
@@ -67,7 +70,7 @@ impl Shell {
                 Ok(runs) => runs,
                 Err(error) if error.is_final() || error.code() == Some(Code::NotFound) => return,
                 Err(error) => {
-                    tracing::info!(ticket = %notice.ticket, %error, "cannot answer a preemption notice");
+                    tracing::info!(ticket = %notice.ticket, %error, "preemption answer failed");
                     notice.runs
                 }
             };
@@ -78,7 +81,7 @@ impl Shell {
     }
 
     /// Handles the broker's answer to a counter-proposal.
-    pub(super) fn answered(&mut self, (ticket, runs, deadline): Leaving) {
+    pub(super) fn answered(&mut self, (ticket, runs, deadline): Victims) {
         self.chosen
             .entry(ticket)
             .and_modify(|it| it.is_open = false);
@@ -90,22 +93,26 @@ impl Shell {
     fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.shared.change(|queue| {
             queue.evicted_at(runs, deadline, because);
-            queue.feed_no_more(runs);
+            queue.drain_executors(runs);
         });
     }
 }
 
 /// Sends the answer and returns the resulting victims.
-async fn say(session: &Session, notice: &Reclaim, answer: Answer) -> Result<Vec<RunId>, Error> {
+async fn say(
+    session: &Session,
+    notice: &Reclaim,
+    answer: ReclaimAnswer,
+) -> Result<Vec<RunId>, Error> {
     let ticket = notice.ticket;
     match answer {
-        Answer::Nothing => Ok(notice.runs.clone()),
-        Answer::Others(runs) => session.answer_reclaim(ticket, &runs).await,
-        Answer::Elsewhere(agents) => {
+        ReclaimAnswer::Accept => Ok(notice.runs.clone()),
+        ReclaimAnswer::Others(runs) => session.answer_reclaim(ticket, &runs).await,
+        ReclaimAnswer::Elsewhere(agents) => {
             let agents = agents.iter().filter_map(|agent| agent.parse().ok());
             let agents: Vec<_> = agents.collect();
             session.counter_reclaim(ticket, &agents).await
         }
-        Answer::RatherNot(why) => session.decline_reclaim(ticket, &why).await,
+        ReclaimAnswer::Decline(why) => session.decline_reclaim(ticket, &why).await,
     }
 }

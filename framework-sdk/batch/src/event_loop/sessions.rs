@@ -9,15 +9,15 @@ use mete_proto::batch::v1::attach_response::What;
 use mete_sdk::RunId;
 use tokio::sync::mpsc;
 
-use super::Shell;
-use crate::executors::{Said, run_of};
+use super::EventLoop;
+use crate::executor_service::{ExecutorEvent, run_of};
 use crate::queue::Order;
 
 /// Group commit does not wait for a task that has already run longer than this.
-const SHORT: Duration = Duration::from_millis(100);
+const SHORT_TASK: Duration = Duration::from_millis(100);
 
 /// An open stream to an executor.
-struct Line {
+struct ExecutorStream {
     stream: u64,
     words: mpsc::Sender<wire::AttachResponse>,
     /// The number of the last result received; `told` is the last one acknowledged.
@@ -29,15 +29,19 @@ struct Line {
 
 /// The open streams, by executor.
 #[derive(Default)]
-pub(super) struct Lines(HashMap<RunId, Line>);
+pub(super) struct ExecutorStreams(HashMap<RunId, ExecutorStream>);
 
-impl Lines {
+impl ExecutorStreams {
     /// Whether results wait to be stored and even more are expected soon.
     pub(super) fn expect_more(&self) -> bool {
         let waiting = self.0.values().filter(|it| it.told < it.heard).count();
         let now = Instant::now();
         let fed = self.0.values().filter_map(|it| it.fed);
-        waiting > 0 && fed.filter(|at| now.duration_since(*at) < SHORT).count() > waiting
+        waiting > 0
+            && fed
+                .filter(|at| now.duration_since(*at) < SHORT_TASK)
+                .count()
+                > waiting
     }
 }
 
@@ -66,12 +70,12 @@ fn word(order: &Order) -> What {
     }
 }
 
-impl Shell {
+impl EventLoop {
     /// Applies an executor's event to the queue.
-    pub(super) fn hear(&mut self, run: RunId, stream: u64, said: Said) {
+    pub(super) fn on_executor_event(&mut self, run: RunId, stream: u64, said: ExecutorEvent) {
         let now = (self.now)();
         match said {
-            Said::Here { ready, line, reply } => {
+            ExecutorEvent::Attached { ready, line, reply } => {
                 let work = ready.work.as_ref();
                 let work = work.and_then(|work| run_of(&work.task, work.attempt));
                 let heard = ready.results.iter().map(|result| result.number).max();
@@ -86,33 +90,38 @@ impl Shell {
                     attached.map(|()| queue.loads(&run, ready.loading, now))
                 });
                 if answer.is_ok() {
-                    let line = Line {
+                    let line = ExecutorStream {
                         stream,
                         words: line,
                         heard: heard.unwrap_or(0),
                         told: 0,
                         fed: None,
                     };
-                    self.lines.0.insert(run, line);
+                    self.streams.0.insert(run, line);
                 }
                 let _caller_gone = reply.send(answer);
             }
-            Said::Result(result) => {
-                let line = self.lines.0.get_mut(&run);
+            ExecutorEvent::Result(result) => {
+                let line = self.streams.0.get_mut(&run);
                 if let Some(line) = line.filter(|line| line.stream == stream) {
                     line.heard = line.heard.max(result.number);
                     line.fed = None;
                     self.shared.change(|queue| queue.result(&run, &result, now));
                 }
             }
-            Said::Loading(loads) => {
-                if self.lines.0.get(&run).is_some_and(|it| it.stream == stream) {
+            ExecutorEvent::Loading(loads) => {
+                if self
+                    .streams
+                    .0
+                    .get(&run)
+                    .is_some_and(|it| it.stream == stream)
+                {
                     self.shared.change(|queue| queue.loads(&run, loads, now));
                 }
             }
-            Said::Gone => {
+            ExecutorEvent::Detached => {
                 if self
-                    .lines
+                    .streams
                     .0
                     .get(&run)
                     .is_some_and(|line| line.stream == stream)
@@ -124,31 +133,31 @@ impl Shell {
     }
 
     fn cut(&mut self, run: &RunId) {
-        self.lines.0.remove(run);
+        self.streams.0.remove(run);
         let now = (self.now)();
         self.shared.change(|queue| queue.detach(run, now));
     }
 
     /// Acknowledges stored results and sends orders. An executor whose buffer is full is
     /// disconnected, and reports its work when it reconnects.
-    pub(super) fn feed(&mut self) {
-        if self.lines.0.is_empty() {
+    pub(super) fn dispatch(&mut self) {
+        if self.streams.0.is_empty() {
             return;
         }
         let now = (self.now)();
         let unstored = &self.unstored;
         let orders = self
             .shared
-            .change(|queue| queue.feed(|number| unstored.contains(&number), now));
+            .change(|queue| queue.dispatch(|number| unstored.contains(&number), now));
         let mut deaf = Vec::new();
         for (run, order) in orders {
-            if let Some(line) = self.lines.0.get_mut(&run)
+            if let Some(line) = self.streams.0.get_mut(&run)
                 && !line.say(Some(word(&order)))
             {
                 deaf.push(run);
             }
         }
-        for (run, line) in &mut self.lines.0 {
+        for (run, line) in &mut self.streams.0 {
             if line.told < line.heard && !line.say(None) {
                 deaf.push(run.clone());
             }
@@ -157,7 +166,7 @@ impl Shell {
     }
 }
 
-impl Line {
+impl ExecutorStream {
     fn say(&mut self, what: Option<What>) -> bool {
         self.told = self.heard;
         if matches!(what, Some(What::Run(_))) {

@@ -9,22 +9,22 @@ use mete_sdk::{Code, Exit, TaskPhase};
 use super::Refused;
 use crate::element::State;
 use crate::job::{self, Job};
-use crate::retry::{self, End, Next, Tries};
+use crate::retry::{self, AttemptHistory, End, Next};
 
-const MOST_RULES: usize = 300;
+const MAX_RULES: usize = 300;
 
 /// Earlier attempts kept per job.
-const MOST_PAST: usize = 40;
+const MAX_PAST: usize = 40;
 
 /// Their messages are truncated to this many bytes.
-const MOST_PAST_MESSAGE: usize = 100;
+const MAX_PAST_MESSAGE: usize = 100;
 
 /// Decides whether an element ends or is retried.
 pub(super) fn judge(
     spec: &wire::JobSpec,
     end: End,
     cancelling: bool,
-    tries: Tries,
+    tries: AttemptHistory,
     now: Timestamp,
 ) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
@@ -64,7 +64,7 @@ pub(super) fn judge(
     } else {
         0
     };
-    let next = retry::judge(end, cancelling, Tries { retries, ..tries });
+    let next = retry::judge(end, cancelling, AttemptHistory { retries, ..tries });
     if next == (Next::Again { free: true }) && ends.no_requeue {
         return Next::Final(past_state(end));
     }
@@ -87,10 +87,10 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let spec = &job.spec;
     let bad = |field: &'static str, detail: String| Err(Refused::field(field, detail));
     if let Some(ends) = &spec.ends {
-        if ends.retry_on.len().saturating_add(ends.success_codes.len()) > MOST_RULES {
+        if ends.retry_on.len().saturating_add(ends.success_codes.len()) > MAX_RULES {
             return bad(
                 "spec.ends",
-                format!("at most {MOST_RULES} rules are allowed"),
+                format!("at most {MAX_RULES} rules are allowed"),
             );
         }
         if !ends.retry_on.is_empty() && spec.retries == 0 {
@@ -171,7 +171,7 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
         return;
     };
     let mut message = present.message.clone();
-    message.truncate(message.floor_char_boundary(MOST_PAST_MESSAGE));
+    message.truncate(message.floor_char_boundary(MAX_PAST_MESSAGE));
     let past = wire::PastAttempt {
         index: job.indices.get(at).copied().unwrap_or(0),
         attempt: present.attempt,
@@ -184,7 +184,7 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
         exit: element.exit.map(job::wire_exit),
         usage: present.usage.map(job::wire_usage),
     };
-    if job.past.len() >= MOST_PAST {
+    if job.past.len() >= MAX_PAST {
         job.past.remove(0);
     }
     job.past.push(past);

@@ -17,13 +17,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
 
-use crate::element::Present;
-use crate::lines;
-use crate::plan::{Plan, limit_of};
-use crate::queue::{FAIR, LostNodes, Queue};
+use crate::element::Attempt;
+use crate::launch::{LaunchTemplate, limit_of};
+use crate::queue::{FAIR_SHARE_KEY, LostNodes, Queue};
 use crate::records::{self, Writes};
 use crate::service::{Command, Shared};
 use crate::signals;
+use crate::task_records;
 
 mod claims;
 mod gang;
@@ -33,39 +33,39 @@ mod sessions;
 mod unreachable;
 
 /// Maximum number of statuses per iteration.
-const MOST_UPDATES: usize = 4096;
+const MAX_UPDATES: usize = 4096;
 
 /// Maximum size of one write; the store's limit is 512 KiB.
-const MOST_WRITE: usize = 400 << 10;
+const MAX_WRITE_BYTES: usize = 400 << 10;
 
 /// How long one write to the store may take. A user waits for it.
-const STORE_WITHIN: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an iteration waits for any other broker call.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before a rejected or unanswered broker call is repeated.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Group commit: executor results wait up to this long after the last iteration, because a store
 /// write costs more than a short task.
-const TOGETHER: Duration = Duration::from_millis(10);
+const GROUP_COMMIT_WINDOW: Duration = Duration::from_millis(10);
 
 /// The verdicts of one accept.
 type Verdicts = Vec<LaunchVerdict>;
 
 /// The victims of a ticket as the broker confirmed them, and their deadline.
-type Leaving = (TicketId, Vec<RunId>, Timestamp);
+type Victims = (TicketId, Vec<RunId>, Timestamp);
 
-pub(crate) struct Shell {
+pub(crate) struct EventLoop {
     session: Session,
     shared: Arc<Shared>,
     /// Launches without a verdict yet, by job.
     in_flight: HashMap<String, u32>,
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
-    chosen: HashMap<TicketId, reclaim::Chosen>,
-    leaving: (mpsc::Sender<Leaving>, mpsc::Receiver<Leaving>),
-    plans: HashMap<String, Arc<Plan>>,
+    chosen: HashMap<TicketId, reclaim::CounterProposal>,
+    leaving: (mpsc::Sender<Victims>, mpsc::Receiver<Victims>),
+    plans: HashMap<String, Arc<LaunchTemplate>>,
     loaded: bool,
     /// Changes that the store has not accepted yet.
     unwritten: Writes,
@@ -74,14 +74,14 @@ pub(crate) struct Shell {
     /// Jobs that are not known to be stored. They are not launched.
     unstored: BTreeSet<u64>,
     /// Those of them whose write had an unknown outcome. They stay in the queue.
-    doubtful: BTreeSet<u64>,
+    maybe_stored: BTreeSet<u64>,
     /// Kills that the broker has not confirmed.
     kills: BTreeSet<RunId>,
     killing: Option<Killing>,
     /// When to retry rejected demand.
     demand_again: Option<Timestamp>,
     /// The streams of connected executors.
-    lines: sessions::Lines,
+    streams: sessions::ExecutorStreams,
     /// An offer has come from an agent that cannot run every job.
     has_old_agents: bool,
     now: fn() -> Timestamp,
@@ -93,7 +93,7 @@ pub(crate) struct Shell {
 /// would never end.
 fn refusal(in_flight: &HashMap<String, u32>) -> Refuse {
     if in_flight.values().any(|count| *count > 0) {
-        Refuse::For(AGAIN)
+        Refuse::For(RETRY_INTERVAL)
     } else {
         Refuse::UntilDemandChanges
     }
@@ -106,24 +106,24 @@ struct Killing {
 }
 
 /// Answers a user, given the error if the change was not stored.
-type Tell = Box<dyn FnOnce(Option<&Error>) + Send>;
+type Respond = Box<dyn FnOnce(Option<&Error>) + Send>;
 
 /// A response that waits for the outcome of the store write.
 struct Reply {
     /// The job whose record must be stored; if `None`, all pending writes must be.
     job: Option<u64>,
-    tell: Tell,
+    respond: Respond,
 }
 
 /// What an iteration must do after its changes are stored.
 #[derive(Default)]
-struct Turn {
+struct Iteration {
     updates: Vec<(RunId, u64)>,
     kills: Vec<RunId>,
     replies: Vec<Reply>,
 }
 
-impl Shell {
+impl EventLoop {
     pub(crate) fn new(
         session: Session,
         shared: Arc<Shared>,
@@ -142,11 +142,11 @@ impl Shell {
             unwritten: Writes::default(),
             unacknowledged: Vec::new(),
             unstored: BTreeSet::new(),
-            doubtful: BTreeSet::new(),
+            maybe_stored: BTreeSet::new(),
             kills: BTreeSet::new(),
             killing: None,
             demand_again: None,
-            lines: sessions::Lines::default(),
+            streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
             now,
             lost_nodes,
@@ -156,7 +156,11 @@ impl Shell {
     /// How long the loop may sleep when nothing comes.
     fn longest_sleep(&self, due: Option<Timestamp>) -> Duration {
         let owes = !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
-        let longest = if owes { AGAIN } else { Duration::from_secs(60) };
+        let longest = if owes {
+            RETRY_INTERVAL
+        } else {
+            Duration::from_secs(60)
+        };
         let due = due.into_iter().chain(self.demand_again).min();
         due.map_or(longest, |at| {
             Duration::from_millis(at.since((self.now)()).0.max(1)).min(longest)
@@ -169,11 +173,11 @@ impl Shell {
         mut commands: mpsc::Receiver<Command>,
     ) -> Result<()> {
         loop {
-            let mut turn = Turn::default();
+            let mut turn = Iteration::default();
             let now = (self.now)();
-            let next = self.shared.change(|queue| queue.release_delayed(now));
+            let next = self.shared.change(|queue| queue.tick(now));
             let wait = self.longest_sleep(next);
-            let together = tokio::time::Instant::now() + TOGETHER;
+            let together = tokio::time::Instant::now() + GROUP_COMMIT_WINDOW;
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(Error::Closed) };
@@ -187,7 +191,7 @@ impl Shell {
                         self.command(command, &mut turn);
                     }
                     while turn.replies.is_empty()
-                        && self.lines.expect_more()
+                        && self.streams.expect_more()
                         && let Ok(Some(command)) = timeout_at(together, commands.recv()).await
                     {
                         self.command(command, &mut turn);
@@ -199,7 +203,12 @@ impl Shell {
         }
     }
 
-    async fn event(&mut self, event: Event, events: &mut Events, turn: &mut Turn) -> Result<()> {
+    async fn event(
+        &mut self,
+        event: Event,
+        events: &mut Events,
+        turn: &mut Iteration,
+    ) -> Result<()> {
         match event {
             Event::Connected(connected) => {
                 let away = connected
@@ -210,18 +219,18 @@ impl Shell {
                 let away: Vec<RunId> = away.map(|it| it.run.clone()).collect();
                 self.connected(connected, turn).await?;
                 self.mark_unreachable(None);
-                self.give_up(&away);
+                self.mark_lost(&away);
             }
-            Event::Replaceable(away) => self.give_up(&away.runs),
+            Event::Replaceable(away) => self.mark_lost(&away.runs),
             Event::Offers(offers) => self.offers(offers).await?,
             Event::Update(update) => {
                 let mut updates = vec![update];
-                updates.extend(events.ready_updates(MOST_UPDATES));
+                updates.extend(events.ready_updates(MAX_UPDATES));
                 self.updates(&updates, turn);
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
-            Event::Reclaim(notice) => self.make_room(notice),
+            Event::Reclaim(notice) => self.on_reclaim(notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
             Event::Rescinded(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
@@ -231,7 +240,7 @@ impl Shell {
     }
 
     /// On the first connection, loads the queue from the store and reconciles it with the runs.
-    async fn connected(&mut self, connected: Connected, turn: &mut Turn) -> Result<()> {
+    async fn connected(&mut self, connected: Connected, turn: &mut Iteration) -> Result<()> {
         if self.loaded {
             return Ok(());
         }
@@ -242,12 +251,16 @@ impl Shell {
             tracing::warn!(%name, why, "deleting an unusable record of element details");
             self.unwritten.deletes.push(key);
         }
-        let input = self.stored(lines::INPUT).await?;
-        let answers = self.session.store().list_keys(lines::ANSWERS).await?;
+        let input = self.stored(task_records::INPUT).await?;
+        let answers = self
+            .session
+            .store()
+            .list_keys(task_records::ANSWERS)
+            .await?;
         let answers = answers.into_iter().map(|record| record.key).collect();
-        let useless = lines::read(&mut jobs, input, answers).map_err(Error::handler)?;
+        let useless = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(useless);
-        let fair = self.stored(FAIR).await?.pop();
+        let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
         let count = jobs.len();
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
@@ -279,7 +292,7 @@ impl Shell {
         Ok(records.map(|record| (record.key, record.value)).collect())
     }
 
-    fn updates(&mut self, updates: &[TaskUpdate], turn: &mut Turn) {
+    fn updates(&mut self, updates: &[TaskUpdate], turn: &mut Iteration) {
         let now = (self.now)();
         self.shared.change(|queue| {
             for update in updates {
@@ -301,7 +314,7 @@ impl Shell {
         if unusable.is_empty() {
             offers.decline("the job has no pending element", refusal(&self.in_flight));
         } else {
-            offers.decline("the job needs a newer agent", Refuse::For(AGAIN));
+            offers.decline("the job needs a newer agent", Refuse::For(RETRY_INTERVAL));
         }
         let submitted = offers.submit().await?;
         self.settle(&submitted.unsent);
@@ -339,13 +352,13 @@ impl Shell {
     }
 
     /// The job's cached launch template.
-    fn plan(&mut self, name: &str) -> Option<Arc<Plan>> {
+    fn plan(&mut self, name: &str) -> Option<Arc<LaunchTemplate>> {
         if let Some(plan) = self.plans.get(name) {
             return Some(Arc::clone(plan));
         }
         let plan = self
             .shared
-            .read(|queue| queue.find(name).ok().map(Plan::of))?;
+            .read(|queue| queue.find(name).ok().map(LaunchTemplate::of))?;
         let plan = Arc::new(self.fenced(plan));
         self.plans.insert(name.to_owned(), Arc::clone(&plan));
         Some(plan)
@@ -375,10 +388,10 @@ impl Shell {
         self.in_flight.retain(|_, count| *count > 0);
     }
 
-    fn command(&mut self, command: Command, turn: &mut Turn) {
+    fn command(&mut self, command: Command, turn: &mut Iteration) {
         let now = (self.now)();
         match command {
-            Command::Executor(run, stream, said) => self.hear(run, stream, said),
+            Command::Executor(run, stream, said) => self.on_executor_event(run, stream, said),
             Command::TimeLimit(runs, limit_ms) => {
                 self.shared
                     .change(|queue| queue.time_limit_changed(&runs, limit_ms));
@@ -396,14 +409,14 @@ impl Shell {
                             self.unstored.insert(submitted.number);
                         }
                         let job = Some(submitted.number);
-                        let tell = Box::new(move |failed: Option<&Error>| {
+                        let respond = Box::new(move |failed: Option<&Error>| {
                             let answer = match failed {
                                 None => Ok((submitted.name, submitted.elements)),
                                 Some(error) => Err(crate::service::not_stored(error)),
                             };
                             let _caller_gone = reply.send(answer);
                         });
-                        turn.replies.push(Reply { job, tell });
+                        turn.replies.push(Reply { job, respond });
                     }
                     Err(refused) => drop(reply.send(Err(refused))),
                 }
@@ -424,7 +437,7 @@ impl Shell {
                     jobs.iter().map(one).collect::<Vec<_>>()
                 });
                 turn.kills.extend(kills);
-                let tell = Box::new(move |failed: Option<&Error>| {
+                let respond = Box::new(move |failed: Option<&Error>| {
                     let answer = match failed {
                         None => answers,
                         Some(error) => answers
@@ -434,20 +447,20 @@ impl Shell {
                     };
                     let _caller_gone = reply.send(answer);
                 });
-                turn.replies.push(Reply { job: None, tell });
+                turn.replies.push(Reply { job: None, respond });
             }
         }
     }
 
     /// Stores the changes, then answers, acknowledges, kills and updates claims. Every broker call
     /// has a timeout; unfinished work carries over to a later iteration.
-    async fn finish(&mut self, turn: Turn) -> Result<()> {
+    async fn finish(&mut self, turn: Iteration) -> Result<()> {
         if !self.loaded {
             return Ok(());
         }
         // Also here, so that timers that expired during the wait take effect in this iteration.
         let now = (self.now)();
-        self.shared.change(|queue| queue.release_delayed(now));
+        self.shared.change(|queue| queue.tick(now));
         let of_runs = self.shared.change(|queue| {
             let kills = queue.take_kills().into_iter().chain(turn.kills).collect();
             queue.abandon(kills)
@@ -468,14 +481,14 @@ impl Shell {
         let unwritten = &self.unwritten;
         self.unstored.retain(|number| unwritten.has_job(*number));
         self.answer(turn.replies, failed.as_ref());
-        self.shared.tell();
+        self.shared.notify_watchers();
         match failed {
             None => {
-                self.doubtful.clear();
+                self.maybe_stored.clear();
                 let updates = std::mem::take(&mut self.unacknowledged);
                 self.session.acknowledge_all(updates);
-                self.feed();
-                self.shared.tell();
+                self.dispatch();
+                self.shared.notify_watchers();
             }
             // The master is unavailable, so other calls would fail too.
             Some(Error::Unavailable(_)) => return Ok(()),
@@ -486,10 +499,10 @@ impl Shell {
         }
         self.warn();
         self.kill().await?;
-        let asked = tokio::time::timeout(ANSWER_WITHIN, self.ask_for_more()).await;
+        let asked = tokio::time::timeout(ANSWER_TIMEOUT, self.update_claims()).await;
         asked.unwrap_or_else(|_late| {
             self.shared.change(Queue::touch_all_demand);
-            self.ask_again_in(AGAIN);
+            self.ask_again_in(RETRY_INTERVAL);
             Ok(())
         })
     }
@@ -507,17 +520,17 @@ impl Shell {
                 (Some(_), Some(_)) | (None, _) => failed,
             };
             let Some(number) = unstored.filter(|_| failed.is_some()) else {
-                (reply.tell)(failed);
+                (reply.respond)(failed);
                 continue;
             };
             if is_unknown {
-                self.doubtful.insert(number);
+                self.maybe_stored.insert(number);
             }
-            if self.doubtful.contains(&number) {
-                (reply.tell)(failed.filter(|_| is_unknown).or(Some(&unknown)));
+            if self.maybe_stored.contains(&number) {
+                (reply.respond)(failed.filter(|_| is_unknown).or(Some(&unknown)));
             } else {
                 gone.insert(number);
-                (reply.tell)(failed);
+                (reply.respond)(failed);
             }
         }
         for number in gone {
@@ -531,8 +544,8 @@ impl Shell {
     async fn store(&mut self) -> Result<()> {
         let store = self.session.store();
         while !self.unwritten.is_empty() {
-            let (part, write) = self.unwritten.part(MOST_WRITE);
-            store.write_within(write, STORE_WITHIN).await?;
+            let (part, write) = self.unwritten.part(MAX_WRITE_BYTES);
+            store.write_within(write, STORE_TIMEOUT).await?;
             self.unwritten.written(part);
         }
         Ok(())
@@ -564,7 +577,7 @@ impl Shell {
         let Some(killing) = &mut self.killing else {
             return Ok(());
         };
-        let answered = tokio::time::timeout(ANSWER_WITHIN, &mut killing.verdicts).await;
+        let answered = tokio::time::timeout(ANSWER_TIMEOUT, &mut killing.verdicts).await;
         let Ok(answered) = answered else {
             return Ok(());
         };
@@ -585,13 +598,13 @@ impl Shell {
     }
 }
 
-fn place_of(slot: &Slot) -> Present {
-    Present {
+fn place_of(slot: &Slot) -> Attempt {
+    Attempt {
         node: slot.node.clone(),
         agent: slot.agent.to_string(),
         node_address: slot.node_address.clone(),
         limit_ms: limit_of(slot).unwrap_or(0),
-        ..Present::default()
+        ..Attempt::default()
     }
 }
 
@@ -604,6 +617,6 @@ mod tests {
         let mut in_flight = HashMap::from([("a-1".to_owned(), 0)]);
         assert_eq!(refusal(&in_flight), Refuse::UntilDemandChanges);
         in_flight.insert("b-2".to_owned(), 1);
-        assert_eq!(refusal(&in_flight), Refuse::For(AGAIN));
+        assert_eq!(refusal(&in_flight), Refuse::For(RETRY_INTERVAL));
     }
 }

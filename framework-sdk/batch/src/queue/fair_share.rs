@@ -1,8 +1,8 @@
 //! Fair-share priority among the users of a role, based on decayed CPU usage as in Slurm.
 //!
 //! Usage has a half-life of one day. The recorded user with the least usage in a role keeps its
-//! priority; the others lose up to [`FARTHEST`] points. A point is worth ten minutes of waiting, so
-//! no job starves.
+//! priority; the others lose up to [`MAX_PENALTY`] points. A point is worth ten minutes of waiting,
+//! so no job starves.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,28 @@ use super::Queue;
 use crate::job::Job;
 
 /// The largest penalty, equal to six hours of waiting.
-const FARTHEST: u64 = 36;
+const MAX_PENALTY: u64 = 36;
 
 /// How often penalties are recomputed, in milliseconds.
-const EVERY: u64 = 60_000;
+const UPDATE_INTERVAL: u64 = 60_000;
 
 /// The half-life of usage, in milliseconds.
-const HALF: u64 = 86_400_000;
+const HALF_LIFE: u64 = 86_400_000;
 
 /// Beyond this many users, those with the least usage are forgotten.
-const MOST_USERS: usize = 1_000;
+const MAX_USERS: usize = 1_000;
 
 /// The store key of the usage record.
 pub const KEY: &str = "fair";
 
 /// Usage by role and user, in milli-CPU seconds.
 #[derive(Debug, Default)]
-pub(super) struct Fair {
+pub(super) struct FairShare {
     used: BTreeMap<(String, String), u64>,
     /// The priority penalty of each user.
-    back: BTreeMap<(String, String), i32>,
+    penalty: BTreeMap<(String, String), i32>,
     /// When penalties were last computed; `None` if there is no usage.
-    looked: Option<Timestamp>,
+    updated: Option<Timestamp>,
     changed: bool,
 }
 
@@ -43,7 +43,7 @@ fn who(spec: &JobSpec) -> (String, String) {
     (spec.role.clone(), spec.user.clone())
 }
 
-impl Fair {
+impl FairShare {
     /// Charges an attempt that ran for `ran` milliseconds.
     pub(super) fn charge(&mut self, spec: &JobSpec, ran: u64, now: Timestamp) {
         let shape = spec.shape.as_ref();
@@ -59,29 +59,29 @@ impl Fair {
         let used = self.used.entry(who(spec)).or_default();
         *used = used.saturating_add(more);
         // Stored at the next update, so a crash may lose up to a minute of usage.
-        self.looked.get_or_insert(now);
+        self.updated.get_or_insert(now);
     }
 
     /// The penalty of a job's user.
-    pub(super) fn back(&self, job: &Job) -> i32 {
-        if self.back.is_empty() {
+    pub(super) fn penalty(&self, job: &Job) -> i32 {
+        if self.penalty.is_empty() {
             return 0;
         }
-        self.back.get(&who(&job.spec)).copied().unwrap_or(0)
+        self.penalty.get(&who(&job.spec)).copied().unwrap_or(0)
     }
 
     /// Decays all usage by `passed` milliseconds.
-    fn fade(&mut self, passed: u64) {
+    fn decay(&mut self, passed: u64) {
         // Linear interpolation between half-lives is close enough.
-        let halves = u32::try_from(passed / HALF).unwrap_or(u32::MAX);
-        let rest = passed % HALF;
+        let halves = u32::try_from(passed / HALF_LIFE).unwrap_or(u32::MAX);
+        let rest = passed % HALF_LIFE;
         for used in self.used.values_mut() {
             let whole = used.checked_shr(halves).unwrap_or(0);
-            let lost = u128::from(whole).saturating_mul(rest.into()) / u128::from(2 * HALF);
+            let lost = u128::from(whole).saturating_mul(rest.into()) / u128::from(2 * HALF_LIFE);
             *used = whole.saturating_sub(u64::try_from(lost).unwrap_or(0));
         }
         self.used.retain(|_, used| *used > 0);
-        while self.used.len() > MOST_USERS {
+        while self.used.len() > MAX_USERS {
             let least = self.used.iter().min_by_key(|(_, used)| **used);
             let Some(least) = least.map(|(who, _)| who.clone()) else {
                 return;
@@ -99,7 +99,7 @@ impl Fair {
             *least = (*least).min(*used);
             *users = users.saturating_add(1);
         }
-        let back = self.used.iter().filter_map(|((role, user), used)| {
+        let penalty = self.used.iter().filter_map(|((role, user), used)| {
             let (sum, least, users) = roles.get(role.as_str())?;
             let above = if *users > 1 {
                 used.saturating_sub(*least)
@@ -107,32 +107,32 @@ impl Fair {
                 0
             };
             let points =
-                u128::from(above).saturating_mul(FARTHEST.into()) / u128::from(*sum).max(1);
+                u128::from(above).saturating_mul(MAX_PENALTY.into()) / u128::from(*sum).max(1);
             let points = i32::try_from(points).ok().filter(|points| *points > 0)?;
             Some(((role.clone(), user.clone()), points))
         });
-        back.collect()
+        penalty.collect()
     }
 }
 
 impl Queue {
     /// Recomputes the penalties once a minute. Returns the next timer.
-    pub(super) fn share_fairly(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let looked = self.fair.looked?;
-        let next = Timestamp(looked.0.saturating_add(EVERY));
+    pub(super) fn update_fair_share(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let updated = self.fair.updated?;
+        let next = Timestamp(updated.0.saturating_add(UPDATE_INTERVAL));
         if now < next {
             return Some(next);
         }
-        self.fair.fade(now.since(looked).0);
-        let back = self.fair.shares();
-        self.fair.looked = (!self.fair.used.is_empty()).then_some(now);
+        self.fair.decay(now.since(updated).0);
+        let penalty = self.fair.shares();
+        self.fair.updated = (!self.fair.used.is_empty()).then_some(now);
         self.fair.changed = true;
-        if back != self.fair.back {
-            let old = std::mem::replace(&mut self.fair.back, back);
+        if penalty != self.fair.penalty {
+            let old = std::mem::replace(&mut self.fair.penalty, penalty);
             let waiting = self.jobs.values().filter(|job| job.counts().pending > 0);
             let moved = waiting.filter(|job| {
                 let before = old.get(&who(&job.spec)).copied().unwrap_or(0);
-                before != self.fair.back(job)
+                before != self.fair.penalty(job)
             });
             for job in moved {
                 self.restated.insert(job.name.clone());
@@ -140,14 +140,14 @@ impl Queue {
             }
         }
         self.fair
-            .looked
-            .map(|at| Timestamp(at.0.saturating_add(EVERY)))
+            .updated
+            .map(|at| Timestamp(at.0.saturating_add(UPDATE_INTERVAL)))
     }
 
     /// A job's priority after the fair-share penalty.
     #[must_use]
     pub fn priority(&self, job: &Job) -> i32 {
-        job.spec.priority.saturating_sub(self.fair.back(job))
+        job.spec.priority.saturating_sub(self.fair.penalty(job))
     }
 
     /// The usage record, if it has changed.
@@ -162,7 +162,7 @@ impl Queue {
         });
         let record = FairRecord {
             users: users.collect(),
-            looked_ms: self.fair.looked.map_or(0, |at| at.0),
+            looked_ms: self.fair.updated.map_or(0, |at| at.0),
         };
         Some((KEY.as_bytes().to_vec(), record.encode_to_vec()))
     }
@@ -172,6 +172,6 @@ impl Queue {
         let record = FairRecord::decode(record).unwrap_or_default();
         let users = record.users.into_iter();
         self.fair.used = users.map(|it| ((it.role, it.user), it.used)).collect();
-        self.fair.looked = (!self.fair.used.is_empty()).then_some(Timestamp(record.looked_ms));
+        self.fair.updated = (!self.fair.used.is_empty()).then_some(Timestamp(record.looked_ms));
     }
 }

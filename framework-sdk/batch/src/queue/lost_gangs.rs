@@ -6,13 +6,13 @@
 use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
-use super::{Queue, verdict};
+use super::{Queue, end_rules};
 use crate::element::State;
-use crate::retry::{End, MOST_REQUEUES};
+use crate::retry::{End, MAX_REQUEUES};
 
 impl Queue {
     /// Treats runs on an unreachable node as lost. They are killed when the node returns.
-    pub fn give_up(&mut self, runs: &[RunId], now: Timestamp) {
+    pub fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
         for run in runs {
             let lost = TaskUpdate {
                 task: run.task.clone(),
@@ -35,7 +35,7 @@ impl Queue {
     }
 
     /// Undoes a gang's failure if this member, which was being killed because of it, is lost.
-    pub(super) fn excuse_gang(
+    pub(super) fn undo_gang_failure(
         &mut self,
         (number, at): (u64, usize),
         update: &TaskUpdate,
@@ -50,7 +50,7 @@ impl Queue {
         let was_being_ended = job.elements.get(at).is_some_and(|it| {
             it.state == State::Cancelling
                 && it.attempt() == update.attempt
-                && it.requeues < MOST_REQUEUES
+                && it.requeues < MAX_REQUEUES
         });
         let may_repeat = job.spec.ends.as_ref().is_none_or(|ends| !ends.no_requeue)
             && !self.lost_nodes.forbids_requeue(update.reason);
@@ -69,7 +69,7 @@ impl Queue {
                 job.set(at, State::Running);
             } else if let Some(element) = job.elements.get_mut(at) {
                 element.requeues = element.requeues.saturating_add(1).min(element.attempts);
-                verdict::note_past(job, at, lost);
+                end_rules::note_past(job, at, lost);
             }
         }
         for (at, state) in states.into_iter().enumerate() {

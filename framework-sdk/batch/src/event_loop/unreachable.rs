@@ -5,10 +5,10 @@ use std::sync::Arc;
 use mete_sdk::AgentCondition;
 use mete_sdk::model::AgentId;
 
-use super::Shell;
-use crate::plan::Plan;
+use super::EventLoop;
+use crate::launch::LaunchTemplate;
 
-impl Shell {
+impl EventLoop {
     /// Marks or unmarks the runs of one agent, or of all agents.
     pub(super) fn mark_unreachable(&self, agent: Option<AgentId>) {
         let mut runs = Vec::new();
@@ -26,7 +26,7 @@ impl Shell {
     }
 
     /// Makes a plan's runs stop themselves, and become replaceable, after the timeout.
-    pub(super) fn fenced(&self, mut plan: Plan) -> Plan {
+    pub(super) fn fenced(&self, mut plan: LaunchTemplate) -> LaunchTemplate {
         if let Some(timeout) = self.lost_nodes.timeout {
             let partition = &mut Arc::make_mut(&mut plan.spec).partition;
             partition.stop_if_silent = Some(timeout);
