@@ -1,23 +1,23 @@
-//! Array syntax: `0-99`, `0-99:2`, `1,3,7`, with a throttle `%8` behind it.
+//! Parses Slurm-style array specs: `0-99`, `0-99:2` or `1,3,7`, with an optional `%8` throttle.
 
 use std::fmt;
 
-/// Elements of one array at the most.
-pub const MOST_ELEMENTS: usize = 1_000_000;
+/// Maximum number of elements in one array.
+pub const MAX_ELEMENTS: usize = 1_000_000;
 
-/// Largest index.
-pub const LARGEST_INDEX: u32 = 9_999_999;
+/// The largest array index.
+pub const MAX_INDEX: u32 = 9_999_999;
 
-/// The indices of an array, rising, each once, and how many may run at a time.
+/// A parsed array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Array {
-    /// Rising, each once, at least one.
+    /// Sorted, unique and not empty.
     pub indices: Vec<u32>,
-    /// 0 = no throttle.
+    /// Maximum number of elements that run at a time; 0 for no limit.
     pub throttle: u32,
 }
 
-/// Why a text is no array.
+/// An invalid array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadArray(String);
 
@@ -25,7 +25,7 @@ impl fmt::Display for BadArray {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}; use ranges such as 0-99, 0-99:2 or 1,3,7, with %8 behind them to run 8 at a time",
+            "{}; use ranges such as 0-99, 0-99:2 or 1,3,7, and append %8 to run 8 at a time",
             self.0
         )
     }
@@ -44,7 +44,7 @@ impl std::str::FromStr for Array {
         let throttle = match throttle {
             Some(throttle) => match throttle.parse() {
                 Ok(throttle) if throttle > 0 => throttle,
-                _ => return Err(BadArray(format!("'%{throttle}' is no throttle from 1"))),
+                _ => return Err(BadArray(format!("invalid throttle '%{throttle}'"))),
             },
             None => 0,
         };
@@ -55,10 +55,10 @@ impl std::str::FromStr for Array {
     }
 }
 
-/// The indices of `0-3,7`, rising, each once.
+/// Expands a list of ranges such as `0-3,7` into sorted, unique indices.
 ///
 /// # Errors
-/// What is wrong, and what is permitted.
+/// The text is malformed or has too many elements.
 pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
     let mut indices = Vec::new();
     for part in text.split(',') {
@@ -74,11 +74,11 @@ pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
             }
         };
         if last < first || step == 0 {
-            return Err(BadArray(format!("'{part}' is no rising range")));
+            return Err(BadArray(format!("'{part}' is not an ascending range")));
         }
         let more = usize::try_from((last - first) / step).unwrap_or(usize::MAX);
-        if indices.len().saturating_add(more) >= MOST_ELEMENTS {
-            let most = MOST_ELEMENTS;
+        if indices.len().saturating_add(more) >= MAX_ELEMENTS {
+            let most = MAX_ELEMENTS;
             return Err(BadArray(format!("'{text}' has more than {most} elements")));
         }
         let step = usize::try_from(step).unwrap_or(usize::MAX);
@@ -92,13 +92,11 @@ pub fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
 fn number(text: &str, part: &str) -> Result<u32, BadArray> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let number = if digits { text.parse().ok() } else { None };
-    number
-        .filter(|number| *number <= LARGEST_INDEX)
-        .ok_or_else(|| {
-            BadArray(format!(
-                "'{part}' is no index or range up to {LARGEST_INDEX}"
-            ))
-        })
+    number.filter(|number| *number <= MAX_INDEX).ok_or_else(|| {
+        BadArray(format!(
+            "'{part}' is not an index or range between 0 and {MAX_INDEX}"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
-//! The input of a session's tasks: a line for each, kept as it came.
+//! The input of a session job: one line per task, kept verbatim.
 
 use std::ops::Range;
 
-/// Bytes of all lines of a job.
-pub const MOST_BYTES: usize = 16 << 20;
+/// Maximum size of a job's input.
+pub const MAX_BYTES: usize = 16 << 20;
 
-/// Bytes of one line.
-pub const LONGEST: usize = 4 << 10;
+/// Maximum size of one line.
+pub const MAX_LINE_BYTES: usize = 4 << 10;
 
-/// Bytes of one record of it.
+/// Size of one store record.
 const PIECE: usize = 200 << 10;
 
 /// A line for each task.
@@ -20,34 +20,37 @@ pub struct Input {
 }
 
 impl Input {
-    /// Takes lines apart; empty ones mean nothing.
+    /// Splits the input into lines and skips empty ones.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The input is not UTF-8, or it or one of its lines is too long.
     pub fn read(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.len() > MOST_BYTES {
-            let detail = format!("{} bytes, at most {MOST_BYTES}", bytes.len());
-            return Err(detail + "; name files in the lines for what is large");
+        if bytes.len() > MAX_BYTES {
+            let detail = format!("{} bytes exceed the limit of {MAX_BYTES}", bytes.len());
+            return Err(detail + "; put large data in files and pass their names");
         }
-        let text = std::str::from_utf8(bytes).map_err(|error| format!("no UTF-8: {error}"))?;
+        let text = std::str::from_utf8(bytes).map_err(|error| format!("invalid UTF-8: {error}"))?;
         let mut input = Self::default();
         for (at, line) in text.lines().enumerate() {
             if line.trim().is_empty() {
                 continue;
             }
-            if line.len() > LONGEST {
+            if line.len() > MAX_LINE_BYTES {
                 let number = at.saturating_add(1);
-                let detail = format!("line {number} has {} bytes, at most {LONGEST}", line.len());
-                return Err(detail + "; name a file in it for what is large");
+                let detail = format!(
+                    "line {number} has {} bytes, but the limit is {MAX_LINE_BYTES}",
+                    line.len()
+                );
+                return Err(detail + "; put large data in a file and pass its name");
             }
             input.text.push_str(line);
             input.text.push('\n');
             input.ends.push(input.text.len());
         }
-        // As it is stored, and read again: each line has an end.
-        if input.text.len() > MOST_BYTES {
+        // The stored form, in which every line has a newline, must pass this check when it is read.
+        if input.text.len() > MAX_BYTES {
             return Err(format!(
-                "more than {MOST_BYTES} bytes with the ends of all lines"
+                "the input exceeds {MAX_BYTES} bytes, including newlines"
             ));
         }
         Ok(input)
@@ -59,13 +62,13 @@ impl Input {
         self.ends.len()
     }
 
-    /// There is none.
+    /// Whether there is no line.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// One of them, from 0.
+    /// The line at a zero-based position.
     #[must_use]
     pub fn line(&self, at: usize) -> Option<&str> {
         let from = match at.checked_sub(1) {
@@ -75,13 +78,13 @@ impl Input {
         self.text.get(from..*self.ends.get(at)?).map(str::trim_end)
     }
 
-    /// How many records it takes.
+    /// How many store records the input takes.
     #[must_use]
     pub fn pieces(&self) -> usize {
         self.text.len().div_ceil(PIECE)
     }
 
-    /// What stands in one of them.
+    /// The content of one store record.
     #[must_use]
     pub fn piece(&self, piece: usize) -> &[u8] {
         let from = piece.saturating_mul(PIECE);
@@ -106,7 +109,7 @@ mod tests {
         let pieces = (0..input.pieces()).flat_map(|piece| input.piece(piece).to_vec());
         let whole: Vec<u8> = pieces.collect();
         assert_eq!(Input::read(&whole), Ok(input));
-        assert!(Input::read(&vec![b'1'; LONGEST + 1]).is_err());
+        assert!(Input::read(&vec![b'1'; MAX_LINE_BYTES + 1]).is_err());
         assert!(Input::read(&[0xff]).is_err());
     }
 }

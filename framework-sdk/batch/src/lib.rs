@@ -1,9 +1,10 @@
-//! The batch framework: jobs and arrays, on the public SDK only.
+//! The batch framework: a Slurm-like scheduler for jobs, arrays, gangs and sessions, built on the
+//! public SDK.
 //!
-//! [`queue`] is pure and holds every rule; this shell talks. Its queue lives in the broker's store
-//! for frameworks, so it keeps no disk and may be killed at any moment: started again anywhere, it
-//! reads the store, compares with the snapshot of its runs, and goes on. It holds no offers beyond
-//! the moment it takes to fill them.
+//! [`queue`] is a pure state machine that holds all the rules, and an event loop does its I/O. The
+//! queue is persisted in the broker's framework store, so the process needs no disk and may be
+//! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
+//! of its runs. It answers offers immediately and never holds them.
 
 pub mod array;
 pub mod dependency;
@@ -15,20 +16,20 @@ pub mod queue;
 pub mod records;
 pub mod retry;
 
+mod argv;
 mod demand;
-mod executors;
+mod event_loop;
+mod executor_service;
+mod launch;
 mod launcher;
-mod lines;
-mod plan;
-mod script;
 mod service;
-mod shell;
 mod signals;
-mod spec;
+mod task_records;
+mod task_spec;
 #[cfg(test)]
 mod tests;
 mod time_limit;
-mod watching;
+mod watch;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -44,23 +45,23 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::server::Connected;
 
-use crate::executors::Executors;
+use crate::event_loop::EventLoop;
+use crate::executor_service::Executors;
 use crate::service::{Api, Shared};
-use crate::shell::Shell;
 
-/// What the framework needs to know.
+/// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How it presents itself; its service address is set from the listener when empty.
+    /// The SDK session's settings. An empty service address is filled in from the listener.
     pub session: SessionConfig,
-    /// The clock of pauses and of what users are told.
+    /// The clock for backoff, deadlines and reported times.
     pub clock: fn() -> Timestamp,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: queue::LostNodes,
 }
 
 impl Config {
-    /// The usual settings: name `batch`, these masters and roles, the machine's clock.
+    /// The defaults: the name `batch` and the system clock.
     #[must_use]
     pub fn new(masters: Vec<String>, roles: Vec<String>) -> Self {
         let first = roles.first().cloned().unwrap_or_else(|| "batch".to_owned());
@@ -86,7 +87,7 @@ fn wall_clock() -> Timestamp {
 /// Runs the framework until `shutdown`; its tasks are left alone.
 ///
 /// # Errors
-/// Why the session is over, or why the store cannot be read.
+/// The session ended, or the store cannot be read.
 pub async fn run(
     config: Config,
     listener: TcpListener,
@@ -125,11 +126,11 @@ async fn run_until(
     }
 }
 
-/// The session of a framework that runs as long as the future beside it is awaited; users come from
-/// `incoming`. Must be called within a tokio runtime.
+/// Opens the session and returns it with the future that runs the framework, serving the
+/// connections from `incoming`. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// [`Error::Invalid`] as [`Session::open`]; the future gives why the session is over, or why the
+/// [`Error::Invalid`], as for [`Session::open`]. The future fails when the session ends or the
 /// store cannot be read.
 pub fn open<I, C, E>(
     config: Config,
@@ -145,8 +146,8 @@ where
     let (session, events) = Session::open(config.session)?;
     let (shared, commands) = Shared::new(session.clone(), roles, config.clock);
     let api = BatchServiceServer::new(Api::new(shared.clone()))
-        .max_decoding_message_size(service::MOST_BYTES.saturating_add(input::MOST_BYTES))
-        .max_encoding_message_size(service::MOST_BYTES);
+        .max_decoding_message_size(service::MAX_BYTES.saturating_add(input::MAX_BYTES))
+        .max_encoding_message_size(service::MAX_BYTES);
     let mut routes = tonic::service::Routes::builder();
     let executors = ExecutorServiceServer::new(Executors::new(shared.clone()));
     routes.add_service(api).add_service(executors);
@@ -155,19 +156,19 @@ where
         "mete.batch.v1.ExecutorService",
     ];
     if let Err(error) = mete_proto::standard::add(&mut routes, &served) {
-        tracing::error!(%error, "no reflection: the descriptors cannot be read");
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
     let serving = tonic::transport::Server::builder()
         .add_routes(routes.routes())
         .serve_with_incoming(incoming);
-    let shell = Shell::new(session.clone(), shared, config.clock, config.lost_nodes);
+    let shell = EventLoop::new(session.clone(), shared, config.clock, config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let ended = tokio::select! {
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
         };
-        // A framework that has ended by itself leaves no stream behind on which nobody listens.
+        // Close the stream to the master, because nothing reads it any more.
         session.sever();
         ended
     };

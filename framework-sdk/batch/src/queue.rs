@@ -1,16 +1,18 @@
-//! All jobs. Pure: changes go in, what is to be stored, wanted, launched and killed comes out.
+//! The job queue: a pure state machine. It consumes commands, statuses and the time, and produces
+//! store writes, demand, launches and kills.
 //!
-//! The shell does the talking. Its order is the promise: what [`Queue::take_writes`] gives is in
-//! the store before a submit is answered or a status is acknowledged. A crash between the two
-//! delivers the status again, and applying it again changes nothing.
+//! The caller must store what [`Queue::take_writes`] returns before it answers a submit or
+//! acknowledges a status. After a crash between the two, the status is delivered again, and
+//! applying it twice changes nothing.
 
 mod alter;
 mod conditions;
+mod detail_budget;
+mod end_rules;
 mod ends;
-mod fair;
+mod fair_share;
 mod gang;
-mod keep;
-mod lost;
+mod lost_gangs;
 mod ready;
 mod reclaim;
 mod recover;
@@ -19,7 +21,6 @@ mod select;
 mod sessions;
 mod time_limit;
 mod unreachable;
-mod verdict;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,33 +30,33 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId, TaskId, TaskPhase, TaskUpdate};
 
 use crate::details::PageId;
-use crate::element::{Present, State};
+use crate::element::{Attempt, State};
 use crate::input::Input;
 use crate::job::Job;
-use crate::lines;
 use crate::records;
-use crate::retry::{End, Next, Tries, wait};
+use crate::retry::{AttemptHistory, End, Next, wait};
+use crate::task_records;
 pub use alter::Alteration;
 use ends::{given_up, note_end, note_unprepared};
-pub use fair::KEY as FAIR;
+pub use fair_share::KEY as FAIR_SHARE_KEY;
 use ready::Ready;
-pub use reclaim::Answer;
+pub use reclaim::ReclaimAnswer;
 pub use sessions::Order;
 pub use unreachable::LostNodes;
 pub use warnings::Signal;
-pub(crate) use warnings::{LAUNCHED, LIMIT};
+pub(crate) use warnings::{LAUNCHED_LABEL, TIME_LIMIT_LABEL};
 
-/// Jobs in the queue at the most, ended ones included.
-pub const MOST_JOBS: usize = 10_000;
+/// Maximum number of jobs, including ended ones.
+pub const MAX_JOBS: usize = 10_000;
 
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
-const MOST_NAME_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 const MAX_FULL_NAME_BYTES: usize = 1024;
-/// With the attempts lost to machines it still fits in an element's count of attempts.
-const MOST_RETRIES: u32 = 100;
+/// Retries and requeues together must fit in an element's one-byte attempt count.
+const MAX_RETRIES: u32 = 100;
 
-/// Why something asked of the queue was refused.
+/// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// Stable code.
@@ -84,7 +85,7 @@ impl Refused {
     }
 }
 
-/// A job that was taken in.
+/// An accepted job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submitted {
     /// Its number.
@@ -93,7 +94,7 @@ pub struct Submitted {
     pub name: String,
     /// How many elements it has.
     pub elements: usize,
-    /// It was not there before.
+    /// False if the idempotency key matched an existing job.
     pub fresh: bool,
 }
 
@@ -108,7 +109,7 @@ impl Submitted {
     }
 }
 
-/// A launch to be made.
+/// An element that was chosen for a launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
     /// The run.
@@ -117,9 +118,9 @@ pub struct Start {
     pub index: u32,
     /// Its job is an array.
     pub array: bool,
-    /// It starts together with others.
+    /// Its job is a gang.
     pub together: bool,
-    /// The element's place among all of its job, from 0.
+    /// The element's position in its job, from 0.
     pub rank: usize,
 }
 
@@ -132,40 +133,40 @@ pub struct Queue {
     next_number: u64,
     /// Pending elements that may be launched, by job.
     ready: BTreeMap<u64, Ready>,
-    /// Pending elements that wait for a moment.
+    /// Pending elements that wait for their backoff to expire.
     delayed: BTreeSet<(Timestamp, u64, usize)>,
     dirty_jobs: BTreeSet<u64>,
-    /// Jobs of which nothing was ever given out to be stored.
+    /// Jobs whose input has not been handed out for storing.
     fresh: BTreeSet<u64>,
     dirty_pieces: BTreeSet<(u64, usize)>,
     /// Pages of details that differ from what is stored.
     dirty_details: BTreeSet<(u64, PageId)>,
-    /// Keys that are to go from the store.
+    /// Keys to delete from the store.
     deleted: Vec<Vec<u8>>,
-    /// Jobs of which details are kept.
+    /// Jobs that have details.
     detailed: BTreeSet<u64>,
-    /// What all details count for.
+    /// The total cost of all details.
     detail_bytes: usize,
-    /// Runs to be ended because of others of their gang.
+    /// Runs to kill.
     kills: Vec<RunId>,
-    /// Gangs with too few elements, and when they are given up.
+    /// Elastic gangs below their minimum, and when they are restarted.
     repairs: BTreeSet<(Timestamp, u64)>,
-    /// Gangs that are being ended so that they start anew.
+    /// Elastic gangs that are being stopped for a restart.
     stopping: BTreeSet<u64>,
     /// Jobs whose demand may differ from what the broker has.
     dirty_demand: BTreeSet<u64>,
     /// What jobs wait for.
-    conditions: conditions::Watch,
+    conditions: conditions::Conditions,
     /// Who has used how much.
-    fair: fair::Fair,
+    fair: fair_share::FairShare,
     /// When running elements are to be warned.
     warnings: warnings::Warnings,
     /// Executors and their tasks.
     sessions: sessions::Sessions,
-    /// Jobs whose claim or task is not what it was.
+    /// Jobs whose claim or task spec has changed.
     restated: BTreeSet<String>,
     lost_nodes: LostNodes,
-    /// Rises with each change, for those who watch.
+    /// Increases with each change that watchers can see.
     revision: u64,
 }
 
@@ -179,7 +180,7 @@ impl Queue {
         }
     }
 
-    /// Rises with each change.
+    /// Increases with each change that watchers can see.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -190,7 +191,7 @@ impl Queue {
         self.jobs.values()
     }
 
-    /// Puts a job in. The same key gives the same job again.
+    /// Adds a job. Repeating an idempotency key returns the same job.
     ///
     /// # Errors
     /// `INVALID` with the field, or `BUSY` when the queue is full.
@@ -203,10 +204,10 @@ impl Queue {
         self.submit_with(spec, Input::default(), key, now)
     }
 
-    /// The same with input for the tasks of a session.
+    /// Like [`Queue::submit`], with input for the tasks of a session.
     ///
     /// # Errors
-    /// As [`Queue::submit`]; `ALREADY_TERMINAL` when the session takes no more.
+    /// As [`Queue::submit`]; `ALREADY_TERMINAL` if the session has ended or is draining.
     pub fn submit_with(
         &mut self,
         mut spec: wire::JobSpec,
@@ -221,10 +222,10 @@ impl Queue {
             return Ok(Submitted::of(job, false));
         }
         self.prune(now);
-        if self.jobs.len() >= MOST_JOBS {
+        if self.jobs.len() >= MAX_JOBS {
             return Err(Refused::new(
                 Code::Busy,
-                format!("the queue holds {MOST_JOBS} jobs; wait until some have ended"),
+                format!("the queue is full ({MAX_JOBS} jobs); wait until some have ended"),
             ));
         }
         self.join_session(&mut spec, &input)?;
@@ -236,7 +237,7 @@ impl Queue {
         }
         let number = job.number;
         self.next_number = self.next_number.saturating_add(1);
-        // Its record alone, in one step: elements that are not stored wait.
+        // Only the job record is written: elements without a record are pending.
         self.dirty_jobs.insert(number);
         self.fresh.insert(number);
         let submitted = Submitted::of(&job, true);
@@ -244,7 +245,7 @@ impl Queue {
         Ok(submitted)
     }
 
-    /// Checks a spec without keeping anything.
+    /// Validates a spec and builds its job without adding it.
     ///
     /// # Errors
     /// `INVALID` with the field.
@@ -257,13 +258,13 @@ impl Queue {
         spec.script_is_file = !spec.script.is_empty();
         let name = &spec.name;
         let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-        let fits = (1..=MOST_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
+        let fits = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
         if !fits || name.starts_with(['-', '.']) {
-            // Shortened: an answer that repeats a name of any length may not fit its own message.
-            let shown: String = name.chars().take(MOST_NAME_BYTES).collect();
+            // Truncated, so that the error fits in a response.
+            let shown: String = name.chars().take(MAX_NAME_BYTES).collect();
             let detail = format!(
-                "'{shown}' is no job name: 1 to {MOST_NAME_BYTES} of letters, digits, '-', '_' and \
-                 '.', not '-' or '.' first"
+                "invalid job name '{shown}': use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' \
+                 or '.', and do not start with '-' or '.'"
             );
             return Err(Refused::field("spec.name", detail));
         }
@@ -273,31 +274,31 @@ impl Queue {
             );
             return Err(Refused::field("spec.full_name", detail));
         }
-        if spec.retries > MOST_RETRIES {
-            let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);
+        if spec.retries > MAX_RETRIES {
+            let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("spec.retries", detail));
         }
         if spec.command.is_empty() && spec.containers.is_none() {
-            return Err(Refused::field("spec.command", "a command is needed"));
+            return Err(Refused::field("spec.command", "the job has no command"));
         }
         if key.len() > 128 {
-            return Err(Refused::field("key", "at most 128 bytes"));
+            return Err(Refused::field("key", "must be at most 128 bytes"));
         }
         let job =
             Job::new(number, spec, key, now).map_err(|bad| Refused::field(bad.field, bad.fault))?;
         gang::check(&job)?;
         sessions::check(&job)?;
-        verdict::check(&job)?;
+        end_rules::check(&job)?;
         let bytes = records::job_bytes(&job);
-        if bytes > records::MOST_JOB_BYTES {
-            let most = records::MOST_JOB_BYTES;
-            let detail = format!("the job takes {bytes} bytes, {most} are permitted");
+        if bytes > records::MAX_JOB_BYTES {
+            let most = records::MAX_JOB_BYTES;
+            let detail = format!("the job takes {bytes} bytes, but the limit is {most}");
             return Err(Refused::field("spec", detail));
         }
         Ok(job)
     }
 
-    /// Takes a job in that was stored or just made.
+    /// Adds a job that is new or was read from the store.
     pub(crate) fn insert(&mut self, job: Job) {
         let number = job.number;
         self.next_number = self.next_number.max(number.saturating_add(1));
@@ -320,7 +321,7 @@ impl Queue {
 
     /// Forgets jobs that ended long ago, and the oldest ended ones when there are too many.
     fn prune(&mut self, now: Timestamp) {
-        let full = self.jobs.len() >= MOST_JOBS;
+        let full = self.jobs.len() >= MAX_JOBS;
         let old: Vec<u64> = self
             .jobs
             .values()
@@ -328,12 +329,12 @@ impl Queue {
             .filter(|(ended, _)| full || now.since(*ended).0 > KEEP_ENDED)
             .filter(|(_, number)| !self.conditions.is_awaited(*number))
             .map(|(_, number)| number)
-            .take(MOST_JOBS / 10)
+            .take(MAX_JOBS / 10)
             .collect();
         self.forget(old);
     }
 
-    /// Forgets the quarter of the ended jobs that ended first: the store has no room for more.
+    /// Forgets the oldest quarter of the ended jobs, to make space in a full store.
     pub fn forget_oldest(&mut self) {
         let mut ended: Vec<(Timestamp, u64)> = self
             .jobs
@@ -360,7 +361,7 @@ impl Queue {
             self.dirty_pieces.retain(|(job, _)| *job != number);
             let pieces = records::pieces(job.elements.len());
             self.deleted.extend(records::keys(number, pieces));
-            self.deleted.extend(lines::keys(&job));
+            self.deleted.extend(task_records::keys(&job));
             let pages = job.details.ids();
             self.deleted
                 .extend(pages.map(|page| records::ended_key(number, page)));
@@ -370,7 +371,7 @@ impl Queue {
         }
     }
 
-    /// How many tasks a job wants launched now, delays and throttle heeded.
+    /// How many elements of a job can be launched, given backoff and throttle.
     fn wanted(&self, job: &Job) -> u32 {
         let ready = self.ready.get(&job.number).map_or(0, Ready::len);
         if job.blocked.is_some() || job.is_in_session() {
@@ -386,7 +387,7 @@ impl Queue {
         job.wanted().min(u32::try_from(ready).unwrap_or(u32::MAX))
     }
 
-    /// Jobs whose demand may have changed, each with what it wants now.
+    /// The jobs whose demand may have changed, each with the number of launches that it wants.
     pub fn take_demand(&mut self) -> Vec<(String, u32)> {
         let dirty = std::mem::take(&mut self.dirty_demand);
         dirty
@@ -396,7 +397,7 @@ impl Queue {
             .collect()
     }
 
-    /// Says that a job's demand has to be looked at again.
+    /// Marks a job's demand for recomputation.
     pub fn touch_demand(&mut self, name: &str) {
         if let Some(number) = self.by_name.get(name) {
             self.dirty_demand.insert(*number);
@@ -404,7 +405,7 @@ impl Queue {
     }
 
     /// Takes the next element of a job for a launch. It counts as running from here on.
-    pub fn start_next(&mut self, name: &str, place: Present) -> Option<Start> {
+    pub fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
         let number = *self.by_name.get(name)?;
         let wanted = self.wanted(self.jobs.get(&number)?);
         if wanted == 0 {
@@ -413,8 +414,8 @@ impl Queue {
         self.start(number, place)
     }
 
-    /// Takes the next element that is ready.
-    fn start(&mut self, number: u64, place: Present) -> Option<Start> {
+    /// Marks the job's first ready element as running.
+    fn start(&mut self, number: u64, place: Attempt) -> Option<Start> {
         let at = self.ready.get_mut(&number)?.pop_first()?;
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
@@ -423,7 +424,7 @@ impl Queue {
         let (array, together) = (job.is_array(), job.spec.gang);
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
-        element.present = Some(Box::new(Present { attempt, ..place }));
+        element.present = Some(Box::new(Attempt { attempt, ..place }));
         self.revision = self.revision.saturating_add(1);
         Some(Start {
             run: RunId::new(TaskId::new(&task).ok()?, attempt),
@@ -434,7 +435,7 @@ impl Queue {
         })
     }
 
-    /// A launch was committed: the job has begun.
+    /// Records that a launch was committed.
     pub fn launched(&mut self, run: &RunId, now: Timestamp) {
         if let Some((number, _)) = self.locate(run)
             && let Some(job) = self.jobs.get_mut(&number)
@@ -446,7 +447,7 @@ impl Queue {
         }
     }
 
-    /// A launch was refused: nothing ran, the element waits again.
+    /// Records that a launch was refused; the element becomes pending again.
     pub fn refused(&mut self, run: &RunId, now: Timestamp) {
         let Some((number, at)) = self.locate(run) else {
             return;
@@ -464,7 +465,7 @@ impl Queue {
             State::Running => {
                 element.present = None;
                 job.set(at, State::Pending);
-                // Not at once: whatever made the commit refuse may still be so.
+                // Back off briefly, because the cause of the refusal may persist.
                 self.delayed
                     .insert((Timestamp(now.0.saturating_add(100)), number, at));
             }
@@ -483,7 +484,7 @@ impl Queue {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Which element a run belongs to.
+    /// The job number and position of a run's element.
     fn locate(&self, run: &RunId) -> Option<(u64, usize)> {
         let task = run.task.as_str();
         let (name, index) = match task.split_once('/') {
@@ -495,13 +496,13 @@ impl Queue {
         Some((number, job.position(index)?))
     }
 
-    /// Takes in a status. Statuses of older attempts, or of jobs that are gone, mean nothing.
+    /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         let Some((number, at)) = self.locate(&update.run()) else {
             return;
         };
-        self.excuse_gang((number, at), update, now);
+        self.undo_gang_failure((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
@@ -515,12 +516,12 @@ impl Queue {
         present.attempt = update.attempt;
         if (update.phase == TaskPhase::Running || update.is_terminal()) && !present.running {
             present.running = true;
-            // The first that is heard of it may be its end: it began as long before as it ran.
+            // If the first status is already terminal, derive the start from the run time.
             let ran = update.usage.filter(|_| update.phase.is_terminal());
             let ran = ran.map_or(0, |usage| usage.wall_ms);
             present.started = Timestamp(update.at.0.saturating_sub(ran));
             self.warnings.add(&job.spec, (number, at), present);
-            // An earlier process may have launched it and not lived to note that.
+            // An earlier process may have launched it and crashed before storing that.
             if job.started.is_none() {
                 job.started = Some(present.started);
                 self.dirty_jobs.insert(number);
@@ -548,7 +549,7 @@ impl Queue {
         }
         let node = present.node.clone();
         let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
-        let tries = Tries {
+        let tries = AttemptHistory {
             failures: element.attempts.saturating_sub(element.requeues),
             requeues: element.requeues,
             unprepared,
@@ -556,7 +557,7 @@ impl Queue {
             retries: job.spec.retries,
         };
         self.fair.charge(&job.spec, ran, now);
-        let next = verdict::judge(&job.spec, end, cancelling, tries, now);
+        let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         if matches!(next, Next::Final(_))
             && let Some(unprepared) = element.unprepared.take()
@@ -583,11 +584,11 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
-        // One that never ran, or of which nobody knows when, ends by what is done now.
+        // An element that never ran, or whose end time is unknown, ends now.
         let mut ended = now;
         if let Some(element) = job.elements.get_mut(at)
             && let Some(present) = &element.present
-            // One that waits for its next attempt still shows the one before.
+            // An element that waits for a retry still holds the previous attempt.
             && present.attempt == element.attempt()
         {
             if present.ended > Timestamp::default() {
@@ -613,7 +614,7 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
-        verdict::note_past(job, at, end);
+        end_rules::note_past(job, at, end);
         job.set(at, State::Pending);
         let Some(element) = job.elements.get_mut(at) else {
             return;
@@ -637,15 +638,15 @@ impl Queue {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Lets elements go whose moment has come, and gives up gangs that nothing has made whole
-    /// again; gives the next moment.
-    pub fn release_delayed(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let looked = self.look_around(now);
-        let repaired = self.give_up_gangs(now);
+    /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals, fair share
+    /// and sessions. Returns the time of the next timer.
+    pub fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let looked = self.evaluate_conditions(now);
+        let repaired = self.expire_gangs(now);
         let released = self.release(now);
         let warned = self.warn(now);
-        let shared = self.share_fairly(now);
-        let minded = self.mind_sessions(now);
+        let shared = self.update_fair_share(now);
+        let minded = self.maintain_sessions(now);
         let moments = [looked, repaired, released, warned, shared, minded];
         moments.into_iter().flatten().min()
     }
@@ -662,12 +663,12 @@ impl Queue {
         None
     }
 
-    /// Says that every job's demand has to be looked at again.
+    /// Marks every job's demand for recomputation.
     pub fn touch_all_demand(&mut self) {
         self.dirty_demand.extend(self.jobs.keys().copied());
     }
 
-    /// Takes a job out that could not be stored: it was never promised to anybody.
+    /// Removes a job that could not be stored and was therefore never acknowledged.
     pub fn withdraw(&mut self, number: u64) {
         if let Some(job) = self.jobs.remove(&number) {
             self.by_name.remove(&job.name);
@@ -679,16 +680,16 @@ impl Queue {
             self.dirty_details.retain(|(job, _)| *job != number);
             self.detail_bytes = self.detail_bytes.saturating_sub(job.details.bytes());
             self.detailed.remove(&number);
-            self.deleted.extend(lines::keys(&job));
+            self.deleted.extend(task_records::keys(&job));
             self.delayed.retain(|(_, job, _)| *job != number);
             self.conditions.remove(number, &job.depends);
         }
     }
 
-    /// Everything that has changed since it was last stored, as records to write and to delete.
+    /// The records to write and delete since the last call.
     ///
-    /// Details of ended elements come first: once an element is stored as ended, its last status is
-    /// not heard again.
+    /// Details come first, because an element's last status is not redelivered once the element is
+    /// stored as ended.
     pub fn take_writes(&mut self) -> records::Writes {
         let mut writes = records::Writes::default();
         for (number, page) in std::mem::take(&mut self.dirty_details) {
@@ -701,7 +702,7 @@ impl Queue {
         for number in std::mem::take(&mut self.dirty_jobs) {
             if let Some(job) = self.jobs.get(&number) {
                 if self.fresh.remove(&number) {
-                    writes.puts.extend(lines::input(job));
+                    writes.puts.extend(task_records::input(job));
                 }
                 writes.puts.push(records::job(job));
             }

@@ -1,4 +1,5 @@
-//! `mete.batch.v1`: what users call. Reads come from the queue, changes go through the loop.
+//! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
+//! the event loop and answered once they are stored.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -17,34 +18,34 @@ use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::demand;
-use crate::executors::Said;
+use crate::executor_service::ExecutorEvent;
 use crate::input::Input;
 use crate::job::Job;
-use crate::lines;
 use crate::queue::{Alteration, Queue, Refused};
 use crate::signals;
+use crate::task_records;
 use crate::time_limit;
-use crate::watching;
+use crate::watch::watch_job;
 
-/// Largest message.
-pub(crate) const MOST_BYTES: usize = 4 << 20;
+/// Maximum size of a gRPC message.
+pub(crate) const MAX_BYTES: usize = 4 << 20;
 
-/// How long a call waits for the loop. A turn of it takes less, unless many calls wait.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// How long a call waits for the event loop.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Calls that wait for the loop at the most.
-const MOST_CALLS: usize = 1024;
+/// Capacity of the event loop's command channel.
+const MAX_CALLS: usize = 1024;
 
-/// Bytes of answers in one page, beside a last record.
+/// Size limit of a page of answers, which always has at least one record.
 const ANSWERS: u32 = 2 << 20;
 
 /// Records of answers in one page.
-const MOST_RECORDS: usize = 1_024;
+const MAX_RECORDS: usize = 1_024;
 
-/// Rows of a page when the caller does not say, and at the most.
+/// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
 
-/// A change asked for.
+/// A request to the event loop.
 pub(crate) enum Command {
     Submit {
         spec: Box<wire::JobSpec>,
@@ -58,13 +59,13 @@ pub(crate) enum Command {
         dry_run: bool,
         reply: oneshot::Sender<Vec<Result<(), Refused>>>,
     },
-    /// An executor says something on one of its streams.
-    Executor(RunId, u64, Said),
+    /// An event on the numbered stream of an executor.
+    Executor(RunId, u64, ExecutorEvent),
     /// The agents of these runs enforce this time limit now, in milliseconds.
     TimeLimit(Vec<RunId>, u64),
 }
 
-/// What loop and calls share.
+/// The state that the event loop shares with the gRPC services.
 #[derive(Debug)]
 pub(crate) struct Shared {
     queue: RwLock<Queue>,
@@ -96,7 +97,7 @@ impl Shared {
         roles: Vec<String>,
         clock: fn() -> Timestamp,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
-        let (commands, receiver) = mpsc::channel(MOST_CALLS);
+        let (commands, receiver) = mpsc::channel(MAX_CALLS);
         let shared = Self {
             queue: RwLock::new(Queue::new()),
             commands,
@@ -125,14 +126,14 @@ impl Shared {
         self.ready.send_replace(true);
     }
 
-    /// Tells those who watch that something has changed.
-    pub(crate) fn tell(&self) {
+    /// Wakes the watchers if the queue has changed.
+    pub(crate) fn notify_watchers(&self) {
         let revision = self.read(Queue::revision);
         self.changed
             .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
     }
 
-    /// The way to the loop.
+    /// A sender of commands to the event loop.
     pub(crate) fn commands(&self) -> mpsc::Sender<Command> {
         self.commands.clone()
     }
@@ -142,7 +143,7 @@ impl Shared {
     }
 }
 
-/// The answer when the broker's store did not take a change.
+/// The error for a change that the broker's store did not accept.
 pub(crate) fn not_stored(error: &Error) -> Refused {
     let (code, detail) = match error {
         Error::Unavailable(reason) | Error::Refused(reason) => {
@@ -167,18 +168,18 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
     };
     let detail = if code == Code::Unknown {
         format!(
-            "nobody can tell yet whether this was taken: {why}; a submit with the same key is the \
-             same job, and `mete batch list` shows whether it is there"
+            "it is unknown whether the request was stored: {why}; check with `mete batch list`, \
+             or repeat a submit with the same idempotency key"
         )
     } else if code == Code::DiskFull {
-        format!("nothing was taken, the queue cannot be stored: {why}, then submit again")
+        format!("request rejected because the queue cannot be stored: {why}, then submit again")
     } else if code == Code::StoreFull {
         format!(
-            "nothing was taken, the queue has no room: {why}; the records of ended jobs make room \
-             by themselves, else wait for jobs to end or cancel some"
+            "request rejected because the queue's store is full: {why}; ended jobs are removed \
+             automatically, otherwise wait for jobs to end or cancel some"
         )
     } else {
-        format!("nothing was taken, the queue could not be stored: {why}")
+        format!("request rejected because the queue could not be stored: {why}")
     };
     Refused {
         code,
@@ -187,14 +188,14 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
     }
 }
 
-/// Waits for the loop, not for ever.
+/// Waits for the event loop, with a timeout.
 async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
-    tokio::time::timeout(ANSWER_WITHIN, what)
+    tokio::time::timeout(ANSWER_TIMEOUT, what)
         .await
         .map_err(|_late| {
             let detail = format!(
-                "the batch framework has not dealt with this within {ANSWER_WITHIN:?} and may do \
-                 so later; a submit with the same key is the same job"
+                "the batch framework did not process the request within {ANSWER_TIMEOUT:?} but may \
+                 still do so; a submit can be repeated with the same idempotency key"
             );
             let code = Code::Unknown;
             let field = "";
@@ -206,8 +207,8 @@ async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
         })
 }
 
-/// Bytes of a refusal's text.
-const LONGEST_TEXT: usize = 1_000;
+/// Maximum length of an error message, in bytes.
+const MAX_ERROR_BYTES: usize = 1_000;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -245,10 +246,10 @@ pub(crate) fn status(refused: &Refused) -> Status {
     Status::with_error_details(grpc, detail, details)
 }
 
-/// A refusal travels in headers, and clients take none that are large: a name that is quoted in it
-/// may be of any length.
+/// Truncates an error message. It travels in headers, which clients limit, and may quote a name of
+/// any length.
 fn cut(text: &str) -> &str {
-    text.get(..text.floor_char_boundary(LONGEST_TEXT))
+    text.get(..text.floor_char_boundary(MAX_ERROR_BYTES))
         .unwrap_or(text)
 }
 
@@ -259,7 +260,7 @@ pub(crate) fn stopping() -> Status {
         "mete",
         std::collections::HashMap::new(),
     );
-    let detail = "the batch framework is stopping; ask again";
+    let detail = "the batch framework is stopping; try again";
     Status::with_error_details(tonic::Code::Unavailable, detail, details)
 }
 
@@ -268,7 +269,7 @@ impl Api {
         Self { shared }
     }
 
-    /// Waits, not for ever, until the queue has been read from the store.
+    /// Waits, with a timeout, until the queue has been read from the store.
     pub(crate) async fn loaded(&self) -> Result<(), Status> {
         let mut ready = self.shared.ready.subscribe();
         let loaded = tokio::time::timeout(Duration::from_secs(5), ready.wait_for(|is| *is)).await;
@@ -279,7 +280,7 @@ impl Api {
                 let refused = Refused {
                     code: Code::Busy,
                     detail: format!(
-                        "the batch framework has no session with a master yet ({:?})",
+                        "the batch framework is not connected to a master yet ({:?})",
                         *self.shared.session.connection().borrow()
                     ),
                     field: "",
@@ -289,7 +290,7 @@ impl Api {
         }
     }
 
-    /// Has the loop change jobs; one verdict for each.
+    /// Sends a change to the event loop and returns one verdict per job.
     async fn alter(
         &self,
         jobs: Vec<String>,
@@ -311,12 +312,13 @@ impl Api {
         Ok(answers.into_iter().map(verdict).collect())
     }
 
-    /// Fills what is not said and checks what only this framework knows.
+    /// Fills in defaults and validates the spec against this framework's roles and the launch
+    /// rules.
     fn complete(&self, mut spec: wire::JobSpec, input: &Input) -> Result<wire::JobSpec, Refused> {
         self.shared
             .read(|queue| queue.join_session(&mut spec, input))?;
         if !spec.in_session.is_empty() {
-            // Nothing of it is ever asked of the broker.
+            // A session's tasks make no claim.
             return Ok(spec);
         }
         if spec.role.is_empty() {
@@ -340,9 +342,9 @@ impl Api {
                 field: "spec.shape",
             }
         })?;
-        // What the broker would refuse at the launch must not be taken in: it would never run.
+        // Reject now what the broker would reject at launch.
         let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
-        crate::spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
+        crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
         demand::claim(&job, 1, 0, false)
             .map_err(|faults| Refused::field("spec", faults.to_string()))?;
         Ok(spec)
@@ -385,7 +387,7 @@ impl BatchService for Api {
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
                 elements,
-                claim: (!job.is_in_session()).then(|| demand::written(&job, grants)),
+                claim: (!job.is_in_session()).then(|| demand::wire_claim(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),
             }));
         }
@@ -447,12 +449,12 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0))
-            .map_err(|_| status(&Refused::field("page_token", "not one of ours")))?;
+            .map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let most = page(request.page_size);
         let response = self.shared.read(|queue| {
             let (name, index) = queue.split(&request.job);
             let job = queue.find(name)?;
-            let mut listed = (from..job.elements.len()).filter(|at| job.lists(*at));
+            let mut listed = (from..job.elements.len()).filter(|at| job.is_listed(*at));
             let positions: Vec<usize> = match index {
                 Some(index) => {
                     let index = index.parse().ok().and_then(|index| job.position(index));
@@ -501,7 +503,7 @@ impl BatchService for Api {
             .read(|queue| queue.find(&request.job).map(|job| job.name.clone()));
         let name = name.map_err(|refused| status(&refused))?;
         let (sender, receiver) = mpsc::channel(8);
-        tokio::spawn(watching::watch_job(
+        tokio::spawn(watch_job(
             Arc::clone(&self.shared),
             name,
             request.elements,
@@ -522,7 +524,7 @@ impl BatchService for Api {
             for (verdict, job) in verdicts.iter_mut().zip(&jobs) {
                 if let Some(node) = queue.unreachable_node(job).filter(|_| verdict.code == "OK") {
                     verdict.detail =
-                        format!("node {node} is unreachable, so it may still run there");
+                        format!("node {node} is unreachable, so the job may still run there");
                 }
             }
         });
@@ -548,7 +550,7 @@ impl BatchService for Api {
             dry_run,
         } = request.into_inner();
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
-        let nothing = || status(&Refused::field("changes", "nothing is to be changed"));
+        let nothing = || status(&Refused::field("changes", "no change given"));
         let changes = changes.ok_or_else(nothing)?;
         let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
         let what = Alteration::Change(changes);
@@ -572,7 +574,7 @@ impl BatchService for Api {
         check_jobs(&request.jobs)?;
         let number = u8::try_from(request.signal).unwrap_or(0);
         if !(1..=64).contains(&number) {
-            let fault = format!("{} is no signal", request.signal);
+            let fault = format!("{} is not a valid signal", request.signal);
             return Err(status(&Refused::field("signal", fault)));
         }
         let mut jobs = Vec::new();
@@ -595,11 +597,11 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = usize::try_from(read_token(&request.page_token)?.unwrap_or(0));
-        let from = from.map_err(|_| status(&Refused::field("page_token", "not one of ours")))?;
+        let from = from.map_err(|_| status(&Refused::field("page_token", "invalid token")))?;
         let found = self.shared.read(|queue| {
             let job = queue.find(&request.job)?;
-            let mut keys = lines::answers_from(job, from, ANSWERS);
-            keys.truncate(MOST_RECORDS);
+            let mut keys = task_records::answers_from(job, from, ANSWERS);
+            keys.truncate(MAX_RECORDS);
             let all = from.saturating_add(keys.len()) >= job.answers.len();
             let last = all && job.is_over() && queue.has_all_answers(job);
             Ok((keys, last))
@@ -608,7 +610,7 @@ impl BatchService for Api {
         let asked = keys.len();
         let records = self.shared.session.store().get_all(keys).await;
         let records = records.map_err(|error| status(&not_read(&error)))?;
-        // The last ones may be on their way to the store.
+        // The last records may not have been written yet.
         let records: Vec<_> = records.into_iter().map_while(|record| record).collect();
         let (next, last) = (
             from.saturating_add(records.len()),
@@ -631,7 +633,7 @@ impl BatchService for Api {
 fn not_read(error: &Error) -> Refused {
     Refused {
         code: error.code().unwrap_or(Code::Internal),
-        detail: format!("the broker's store was not read: {error}"),
+        detail: format!("cannot read the broker's store: {error}"),
         field: "",
     }
 }
@@ -640,7 +642,7 @@ fn check_jobs(jobs: &[String]) -> Result<(), Status> {
     if (1..=10_000).contains(&jobs.len()) {
         return Ok(());
     }
-    let fault = "1 to 10000 jobs or elements";
+    let fault = "give 1 to 10000 jobs or elements";
     Err(status(&Refused::field("jobs", fault)))
 }
 
@@ -656,7 +658,7 @@ fn verdict(answer: Result<(), Refused>) -> Verdict {
     }
 }
 
-/// Earlier attempts: of all elements with the first page, or of the only one that was asked for.
+/// Earlier attempts: of all elements on the first page, or of the one requested element.
 fn past(job: &Job, from: usize, only: Option<&usize>) -> Vec<wire::PastAttempt> {
     let only = only.and_then(|at| job.indices.get(*at));
     let past = job.past.iter().filter(|_| from == 0);
@@ -677,7 +679,7 @@ fn read_token(token: &str) -> Result<Option<u64>, Status> {
     if token.is_empty() {
         return Ok(None);
     }
-    let bad = |_| status(&Refused::field("page_token", "not one of ours"));
+    let bad = |_| status(&Refused::field("page_token", "invalid token"));
     token.parse().map(Some).map_err(bad)
 }
 
@@ -694,9 +696,9 @@ mod tests {
             detail: format!("no role {name}"),
         };
         let status = status(&refused);
-        assert!(status.message().len() <= LONGEST_TEXT);
-        // Once as the sentence, once at the field, and what is around them.
-        assert!(status.details().len() <= 3 * LONGEST_TEXT);
+        assert!(status.message().len() <= MAX_ERROR_BYTES);
+        // The text appears in the message and in the field violation, plus framing.
+        assert!(status.details().len() <= 3 * MAX_ERROR_BYTES);
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
     }
 }

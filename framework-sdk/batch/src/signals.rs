@@ -1,4 +1,4 @@
-//! Signals on their way to running elements, through the agents of their nodes.
+//! Delivers signals to running elements through their agents' node API.
 
 use std::time::Duration;
 
@@ -7,26 +7,26 @@ use tokio::task::JoinSet;
 
 use crate::queue::{Refused, Signal};
 
-/// Sent at the same time at the most.
-const AT_ONCE: usize = 32;
+/// Maximum number of concurrent deliveries.
+const MAX_CONCURRENT: usize = 32;
 
 /// How long a node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The way to a task stays open for so long: one that closes at once may take the signal with it.
+/// How long the stream stays open after sending, because closing it at once may drop the signal.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Sends them all; they are on their way when this returns.
+/// Sends all signals.
 ///
 /// # Errors
-/// The first one that could not be sent, with how many there were.
+/// The first failure, with the number of failures.
 pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), Refused> {
     let all = signals.len();
     let mut refused: Vec<Refused> = Vec::new();
     let mut sending: JoinSet<Result<(), Refused>> = JoinSet::new();
     let mut left = signals.into_iter();
     loop {
-        while sending.len() < AT_ONCE
+        while sending.len() < MAX_CONCURRENT
             && let Some(signal) = left.next()
         {
             let session = session.clone();
@@ -49,7 +49,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
     };
     if all > 1 {
         first.detail = format!(
-            "{failed} of {all} did not get it; the first: {}",
+            "{failed} of {all} elements did not receive the signal; first error: {}",
             first.detail
         );
     }
@@ -70,9 +70,9 @@ async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
         }
         first
     };
-    let sent = tokio::time::timeout(ANSWER_WITHIN, attempts).await;
+    let sent = tokio::time::timeout(ANSWER_TIMEOUT, attempts).await;
     let sent = sent.unwrap_or_else(|_late| {
-        let detail = format!("its node has not answered within {ANSWER_WITHIN:?}");
+        let detail = format!("its node has not answered within {ANSWER_TIMEOUT:?}");
         Err(Error::Unavailable(mete_sdk::Reason::new(
             Code::Unreachable,
             detail,

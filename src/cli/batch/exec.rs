@@ -1,4 +1,4 @@
-//! `mete batch exec`: a command beside an element of a job.
+//! `mete batch exec`: runs a command inside a running element of a job.
 
 use mete_broker::admin::find::abbreviates;
 use mete_model::Code;
@@ -12,26 +12,26 @@ use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
 
-/// Elements that are named at the most.
-const MOST_NAMED: usize = 8;
+/// Maximum number of elements listed in an error.
+const MAX_LISTED_ELEMENTS: usize = 8;
 
-/// Runs it.
+/// Runs the command and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when the command did not run for our reasons.
+/// Exit code 125 if mete could not start the command.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
     let place = place(client, &flags.job).await;
     let place = place.map_err(CliError::of_ours)?;
     sessions::exec::exec(client, &place, flags.beside, flags.command).await
 }
 
-/// The one element that is meant: of several none is picked at random.
+/// Finds the one running element that `job` names. Several matches are an error.
 async fn place(client: &Client, job: &str) -> Outcome<Source> {
     let (row, spec, elements) = show::get(client, job).await?;
     let given = job.split_once('/').map_or(job, |(name, _)| name);
     if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
         let sentence = format!(
-            "no job is called '{given}'; if you mean {}, give its whole id",
+            "no job is named '{given}'; if you mean {}, give its full id",
             row.job
         );
         return Err(CliError::new(Code::Ambiguous, sentence));
@@ -40,7 +40,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
         return Err(error.next(
             format!("mete batch exec {} -- …", row.in_session),
-            "at one of these",
+            "run the command in one of the executors",
         ));
     }
     let mut running = elements
@@ -54,31 +54,33 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         return source(&row, only, false);
     }
     let several = others.len() + 1;
-    let sentence = format!("{several} elements of {} run; say which", row.job);
+    let sentence = format!("{several} elements of {} are running; choose one", row.job);
     let mut error = CliError::new(Code::Ambiguous, sentence);
-    let named = std::iter::once(only).chain(others).take(MOST_NAMED);
+    let named = std::iter::once(only)
+        .chain(others)
+        .take(MAX_LISTED_ELEMENTS);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
     error = error.fact(format!("{}{more}", named.join(", ")));
     if let Some(first) = named.first() {
         let command = format!("mete batch exec {first} -- …");
-        error = error.next(command, "the same at the first of them");
+        error = error.next(command, "run the command in the first one");
     }
     Err(error)
 }
 
 fn none_runs(row: &JobRow) -> CliError {
     let sentence = format!(
-        "{} is {}: nothing of it runs",
+        "{} is {}: none of its elements is running",
         row.job,
-        list::shown(row.state())
+        list::state_name(row.state())
     );
     if row.ended_ms != 0 {
         return CliError::new(Code::AlreadyTerminal, sentence)
-            .next(format!("mete logs {}", row.job), "see what it wrote");
+            .next(format!("mete logs {}", row.job), "read its output");
     }
     CliError::new(Code::NotReady, sentence).next(
         format!("mete batch wait {} --for running", row.job),
-        "wait for it",
+        "wait for it to start",
     )
 }

@@ -1,9 +1,10 @@
-//! `mete batch executor`: the program of a session, fed with tasks.
+//! `mete batch executor`: the worker process of a session. It receives tasks from the batch
+//! framework, runs them one at a time and reports the results.
 //!
-//! One half keeps the program: a task in, a result out. The other half, [`desk`], keeps the stream
-//! to the batch framework, and what was not heard there yet. A stream that is lost stops no task.
+//! This module supervises the user's program. The `connection` module owns the gRPC stream and
+//! buffers unacknowledged results, so a lost connection does not interrupt a task.
 
-mod desk;
+mod connection;
 mod oom;
 mod process;
 mod program;
@@ -15,7 +16,7 @@ use mete_proto::batch::v1::{Assigned, Outcome as Ended, RunTask, TaskResult};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use self::desk::{Desk, Order};
+use self::connection::{Connection, Order};
 use self::program::{Answer, Program};
 use crate::args::batch::Executor;
 use crate::cli::support::client::Client;
@@ -24,48 +25,50 @@ use crate::cli::support::print::note;
 use crate::cli::support::words;
 use crate::daemon::stop_signal;
 
-/// Starts of the program in a row without a task done, before the executor is given up.
-const MOST_STARTS: u32 = 3;
+/// Consecutive starts of the program without a completed task before the executor gives up.
+const MAX_FAILED_STARTS: u32 = 3;
 
-/// Before the program is started once more.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// What a shell says of a process that SIGTERM has ended.
+/// The shell's exit code for a process killed by SIGTERM.
 const TERMINATED: u8 = 143;
 
-/// Why a task is over.
-struct End {
+/// The result of a task and its effect on the executor.
+struct TaskEnd {
     result: TaskResult,
-    /// The program goes on.
+    /// The program is still usable.
     lives: bool,
-    /// Nothing more is to be done.
+    /// The executor was told to exit.
     leaves: bool,
 }
 
-/// Runs tasks until nothing more comes.
+/// Runs tasks until the framework tells the executor to exit.
 ///
 /// # Errors
-/// Exit 125 when this is no executor's place; exit 1 when the program fails again and again.
+/// Exit code 125 outside a session's task; 1 if the program fails repeatedly.
 pub async fn run(client: &Client, flags: Executor) -> Outcome<u8> {
     let own = own_run()?;
     let mut stop = std::pin::pin!(stop_signal());
     let mut work = Box::pin(async {
-        let mut keeper = Keeper {
+        let mut supervisor = Supervisor {
             program: None,
             done: 0,
             starts: 0,
             flags,
         };
-        // It is there while it loads: a framework that begins anew waits for all executors.
-        let (desk, mut orders) = Desk::open(client, own, !keeper.flags.spawn);
-        let given_up = if keeper.flags.spawn {
-            let failed = spawn_each(&keeper.flags, &desk, &mut orders).await.err();
+        // Attach before the program is ready, because a restarted framework waits for all
+        // executors.
+        let (connection, mut orders) = Connection::open(client, own, !supervisor.flags.spawn);
+        let given_up = if supervisor.flags.spawn {
+            let failed = spawn_each(&supervisor.flags, &connection, &mut orders)
+                .await
+                .err();
             failed.as_ref().map(not_ended)
         } else {
-            keeper.work(&desk, &mut orders).await.err()
+            supervisor.work(&connection, &mut orders).await.err()
         };
-        desk.settle().await;
-        if let Some(program) = keeper.program.take() {
+        connection.flush().await;
+        if let Some(program) = supervisor.program.take() {
             program.leave().await;
         }
         given_up.map_or(Ok(0), Err)
@@ -85,21 +88,22 @@ fn own_run() -> Outcome<Assigned> {
     let attempt = variable("METE_ATTEMPT").and_then(|attempt| attempt.parse().ok());
     let own = variable("METE_TASK").zip(attempt);
     let (task, attempt) = own.ok_or_else(|| {
-        let text = "this runs as a task of a session; start one with mete batch session start";
+        let text =
+            "this command only runs inside a session; start one with mete batch session start";
         CliError::new(Code::Usage, text).of_ours()
     })?;
     Ok(Assigned { task, attempt })
 }
 
 fn not_ended(error: &std::io::Error) -> CliError {
-    let sentence = format!("cannot end the processes of a task: {error}");
+    let sentence = format!("cannot stop the processes of a task: {error}");
     CliError::new(Code::ExecFailed, sentence)
 }
 
-/// Has a process for each task.
+/// Runs each task in a new process.
 async fn spawn_each(
     flags: &Executor,
-    desk: &Desk,
+    connection: &Connection,
     orders: &mut mpsc::Receiver<Order>,
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
@@ -108,9 +112,9 @@ async fn spawn_each(
         if !end.lives {
             process::terminate(Duration::from_millis(flags.grace.0)).await?;
         }
-        // Its next try may begin as soon as the result is heard.
+        // Clean up first: the next attempt may start as soon as the result is reported.
         process::sweep().await?;
-        desk.result(end.result);
+        connection.result(end.result);
         if end.leaves {
             break;
         }
@@ -118,62 +122,62 @@ async fn spawn_each(
     Ok(())
 }
 
-/// The next task; `None` = it is to leave.
+/// The next task, or `None` if the executor must exit.
 async fn next_order(orders: &mut mpsc::Receiver<Order>) -> Option<RunTask> {
     loop {
         match orders.recv().await? {
             Order::Run(task) => return Some(task),
-            // It was over when that was said.
+            // These refer to a task that has already ended.
             Order::Abandon(_) | Order::SetTimeout(_) => {}
             Order::Leave => return None,
         }
     }
 }
 
-/// Keeps the program running.
-struct Keeper {
+/// Starts the program, and restarts it after a crash or after `--recycle` tasks.
+struct Supervisor {
     program: Option<Program>,
-    /// Tasks that this program has done.
+    /// Tasks completed since the program started.
     done: u32,
-    /// Starts in a row without a task done.
+    /// Consecutive starts without a completed task.
     starts: u32,
     flags: Executor,
 }
 
-impl Keeper {
-    async fn start(&mut self, desk: &Desk) -> Outcome {
+impl Supervisor {
+    async fn start(&mut self, connection: &Connection) -> Outcome {
         while self.program.is_none() {
-            if self.starts >= MOST_STARTS {
-                let sentence = format!("the program failed {MOST_STARTS} times in a row");
+            if self.starts >= MAX_FAILED_STARTS {
+                let sentence = format!("the program failed {MAX_FAILED_STARTS} times in a row");
                 return Err(CliError::new(Code::ExecFailed, sentence));
             }
             if self.starts > 0 {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RESTART_DELAY).await;
             }
             self.starts += 1;
             self.done = 0;
             match Program::start(&self.flags.command).await {
                 Ok(program) => {
                     self.program = Some(program);
-                    desk.loading(false);
+                    connection.loading(false);
                 }
-                Err(why) => note(&format!("the program is not ready: {why}")),
+                Err(why) => note(&format!("the program did not become ready: {why}")),
             }
         }
         Ok(())
     }
 
-    /// The next task, once the program is ready for it; `None` = there is none any more. A program
-    /// that still loads is not waited for then.
+    /// Waits for a task and for the program to be ready. Returns `None`, without waiting for the
+    /// program, if the executor must exit.
     async fn next_task(
         &mut self,
-        desk: &Desk,
+        connection: &Connection,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Outcome<Option<RunTask>> {
         let mut next = std::pin::pin!(next_order(orders));
         loop {
             let early = {
-                let mut start = std::pin::pin!(self.start(desk));
+                let mut start = std::pin::pin!(self.start(connection));
                 tokio::select! {
                     started = &mut start => started.map(|()| None)?,
                     task = &mut next => match task {
@@ -189,15 +193,19 @@ impl Keeper {
                 task = &mut next => return Ok(task),
                 why = program.ended() => why,
             };
-            note(&format!("the program ended with nothing to do: {why}"));
+            note(&format!("the program exited while idle: {why}"));
             self.program = None;
-            desk.loading(true);
+            connection.loading(true);
         }
     }
 
-    async fn work(&mut self, desk: &Desk, orders: &mut mpsc::Receiver<Order>) -> Outcome {
+    async fn work(
+        &mut self,
+        connection: &Connection,
+        orders: &mut mpsc::Receiver<Order>,
+    ) -> Outcome {
         loop {
-            let Some(task) = self.next_task(desk, orders).await? else {
+            let Some(task) = self.next_task(connection, orders).await? else {
                 return Ok(());
             };
             let Some(program) = &mut self.program else {
@@ -207,14 +215,14 @@ impl Keeper {
             if end.lives {
                 self.done += 1;
             }
-            // One that was ended at somebody's word has not failed.
+            // A program that was stopped on request has not failed.
             if end.lives || end.result.outcome() == Ended::Abandoned {
                 self.starts = 0;
             }
             let is_worn = self.flags.recycle > 0 && self.done >= self.flags.recycle;
             if !end.lives || is_worn {
                 let program = self.program.take();
-                desk.loading(true);
+                connection.loading(true);
                 if !end.lives {
                     let grace = Duration::from_millis(self.flags.grace.0);
                     process::stop_all(grace)
@@ -224,7 +232,7 @@ impl Keeper {
                     program.leave().await;
                 }
             }
-            desk.result(end.result);
+            connection.result(end.result);
             if end.leaves {
                 return Ok(());
             }
@@ -232,12 +240,12 @@ impl Keeper {
     }
 }
 
-/// One task. What it is answered ends it, or its time, or somebody's word.
+/// Waits until the task is answered, times out or is abandoned.
 async fn one(
     answer: impl Future<Output = Answer>,
     task: &RunTask,
     orders: &mut mpsc::Receiver<Order>,
-) -> End {
+) -> TaskEnd {
     let mut limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
     let started = Instant::now();
@@ -258,17 +266,17 @@ async fn one(
                 Answer::Lost(why) => (Ended::Crashed, why, false),
             },
             () = tokio::time::sleep_until(until) => {
-                (Ended::Timeout, format!("it took longer than {limit:?}"), false)
+                (Ended::Timeout, format!("the task exceeded its time limit of {limit:?}"), false)
             }
             order = orders.recv(), if !is_closed => match order {
                 Some(Order::Abandon(work)) if Some(&work) == task.work.as_ref() => {
-                    (Ended::Abandoned, "it was not to go on".to_owned(), false)
+                    (Ended::Abandoned, "the batch framework stopped the task".to_owned(), false)
                 }
                 Some(Order::SetTimeout(set)) if set.work == task.work => {
                     limit = Duration::from_millis(set.timeout_ms);
                     continue;
                 }
-                // Nobody gives a second task before the first is over.
+                // The framework never sends a second task while one is running.
                 Some(Order::Abandon(_) | Order::SetTimeout(_) | Order::Run(_)) => continue,
                 Some(Order::Leave) | None => {
                     (leaves, is_closed) = (true, order.is_none());
@@ -290,7 +298,7 @@ async fn one(
             out_of_memory: false,
         };
         oom::report(&mut result, oom_kills);
-        return End {
+        return TaskEnd {
             result,
             lives,
             leaves,

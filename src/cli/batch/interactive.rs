@@ -1,14 +1,14 @@
-//! `mete run -it`: a job of one element with the caller's terminal.
+//! `mete run -it`: connects the caller's terminal to a single-element job.
 //!
-//! What a terminal shows is no log: it has prompts without an end of line, and is drawn over. So it
-//! comes from the task itself, and only of a task that was over too soon from its log.
+//! Terminal output has prompts and redraws that a line-based log cannot carry, so this attaches to
+//! the task itself. It falls back to the log only if the task has already ended.
 
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec};
 
-use super::ending::{self, Ending};
-use super::following::Following;
+use super::exit_code::{self, JobExit};
 use super::logs::{launch_failure, source};
+use super::watch::JobWatch;
 use crate::args::batch::Reading;
 use crate::cli::sessions::attach::{Talked, converse};
 use crate::cli::support::client::Client;
@@ -17,33 +17,33 @@ use crate::cli::support::logs::{Copying, Source, copy};
 use crate::cli::support::print::note;
 use crate::cli::support::progress::Progress;
 
-/// How it was over.
-pub(super) enum Over {
-    /// The job is.
-    Job(Box<JobRow>, Ending),
-    /// The caller left, with this exit code; the job goes on.
+/// How an interactive run ended.
+pub(super) enum InteractiveEnd {
+    /// The job ended.
+    Job(Box<JobRow>, JobExit),
+    /// The user detached, with this exit code; the job continues.
     Left(u8),
 }
 
-/// Refuses a job that one terminal cannot be shared by.
+/// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {
     if (spec.stdin || spec.terminal) && !spec.array.is_empty() {
-        let sentence = "-i and -t are for a job of one task: there is one terminal here";
+        let sentence = "-i and -t cannot be used with an array or gang";
         return Err(CliError::new(Code::Usage, sentence).next(
             "mete batch exec JOB/INDEX -it -- …",
-            "a command beside one of several",
+            "open a terminal in one element",
         ));
     }
     Ok(())
 }
 
-/// Gives a job this terminal, each of its attempts in turn.
+/// Attaches this terminal to each attempt of the job in turn.
 ///
 /// # Errors
-/// The refusal.
-pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
-    let mut following = Following::new(client, job, true).submitted(true);
-    let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C leaves it");
+/// The request failed or was rejected.
+pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<InteractiveEnd> {
+    let mut following = JobWatch::new(client, job, true).submitted(true);
+    let mut progress = Progress::new(client.globals.progress, job, "Ctrl-C detaches");
     let mut last: Option<(JobRow, Option<Element>)> = None;
     let mut seen = 0;
     loop {
@@ -51,10 +51,10 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
             change = following.next() => change?,
             _ = tokio::signal::ctrl_c() => {
                 progress.clear();
-                note(&format!("-- left; {job} goes on --"));
-                note(&format!("  again:   mete task attach {job}"));
+                note(&format!("-- detached; {job} continues --"));
+                note(&format!("  attach:  mete task attach {job}"));
                 note(&format!("  cancel:  mete batch cancel {job}"));
-                return Ok(Over::Left(exit::SIGNAL_BASE.saturating_add(2)));
+                return Ok(InteractiveEnd::Left(exit::SIGNAL_BASE.saturating_add(2)));
             }
         };
         let Some(change) = change else { break };
@@ -71,7 +71,7 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
             if let Some(said) = launch_failure(&row.job, begun) {
                 note(&said);
             } else if let Some(code) = talk(client, source(&row, begun, false)?).await? {
-                return Ok(Over::Left(code));
+                return Ok(InteractiveEnd::Left(code));
             }
         }
         last = Some((row, element.or(before)));
@@ -80,11 +80,11 @@ pub(super) async fn converse_with(client: &Client, job: &str) -> Outcome<Over> {
     let (row, element) = last.ok_or_else(missing)?;
     let ending = element
         .as_ref()
-        .map_or_else(|| ending::of_row(&row), ending::of_element);
-    Ok(Over::Job(Box::new(row), ending))
+        .map_or_else(|| exit_code::of_row(&row), exit_code::of_element);
+    Ok(InteractiveEnd::Job(Box::new(row), ending))
 }
 
-/// The exit code with which the caller left, if they did.
+/// Attaches to one attempt. Returns an exit code if the user detached.
 async fn talk(client: &Client, place: Source) -> Outcome<Option<u8>> {
     match converse(client, &place, "", false).await {
         Ok(Talked::Left(code)) => Ok(Some(code)),

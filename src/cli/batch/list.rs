@@ -1,4 +1,4 @@
-//! `mete batch list`: jobs, newest first, and of each that waits the reason.
+//! `mete batch list`: lists jobs, newest first, with the reason why each pending job waits.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use crate::cli::support::print::{Listing, Row, nearest};
 use crate::cli::support::words;
 use crate::cli::why;
 
-/// The label of a claim that says which job it is of.
+/// The claim label that holds the job's id.
 const LABEL: &str = "job";
 
-/// States by the words that flags take.
+/// The states that `--state` accepts.
 const STATES: [JobState; 10] = [
     JobState::Pending,
     JobState::Running,
@@ -33,15 +33,15 @@ const STATES: [JobState; 10] = [
     JobState::Deadline,
 ];
 
-/// Lists them.
+/// Lists jobs.
 ///
 /// # Errors
-/// `USAGE` for an unknown state, or the refusal.
+/// `USAGE` for an unknown state, or the request failed.
 pub async fn list(client: &Client, flags: List) -> Outcome {
     show(client, flags, |_job| true).await
 }
 
-/// Lists those jobs that are meant.
+/// Lists the jobs that match both the flags and `which`.
 ///
 /// # Errors
 /// As [`list`].
@@ -76,7 +76,10 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         Ok(waits) => (waits, None),
         Err(error) => (
             Waits::new(),
-            Some(format!("no master says why jobs wait: {}", error.sentence)),
+            Some(format!(
+                "cannot get waiting reasons from the masters: {}",
+                error.sentence
+            )),
         ),
     };
     waits.extend(jobs.iter().filter_map(|job| {
@@ -91,7 +94,7 @@ pub async fn show(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
 /// Why jobs wait, by name: `(code, detail)`.
 pub type Waits = BTreeMap<String, (String, String)>;
 
-/// The leader's reason for every job of which nothing runs yet, with one question for all.
+/// Fetches the leader's waiting reason for every pending job in one request.
 async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let mut waiting = jobs.iter().filter(|job| job.state() == JobState::Pending);
     let mut filter = Filter {
@@ -108,9 +111,9 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
     let mut waits: Waits = claims.into_iter().filter_map(reason).collect();
     for job in jobs.iter().filter(|job| job.state() == JobState::Pending) {
-        // Submitted or put back this moment: its claim or its first decision is still to come.
+        // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
-            let detail = "its claim has not been looked at yet";
+            let detail = "the leader has not evaluated the job's claim yet";
             (Code::NotDecided.to_string(), detail.to_owned())
         });
         waits.insert(job.job.clone(), reason);
@@ -118,7 +121,7 @@ async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     Ok(waits)
 }
 
-/// The job that a claim is of, and why it waits.
+/// The job that a claim belongs to, and its waiting reason.
 fn reason(object: Object) -> Option<(String, (String, String))> {
     let Some(Content::Claim(row)) = object.object else {
         return None;
@@ -130,7 +133,7 @@ fn reason(object: Object) -> Option<(String, (String, String))> {
 fn state(word: &str) -> Outcome<i32> {
     let names: Vec<String> = STATES
         .iter()
-        .map(|state| shown(*state).to_lowercase())
+        .map(|state| state_name(*state).to_lowercase())
         .collect();
     let wanted = word.to_lowercase().replace('-', "_");
     if let Some(at) = names.iter().position(|name| *name == wanted)
@@ -141,16 +144,15 @@ fn state(word: &str) -> Outcome<i32> {
     let known: Vec<&str> = names.iter().map(String::as_str).collect();
     let near = nearest(&wanted, &known)
         .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-    Err(CliError::new(
-        Code::Usage,
-        format!("no state of a job is called '{word}'{near}"),
+    Err(
+        CliError::new(Code::Usage, format!("unknown job state '{word}'{near}"))
+            .fact(format!("valid states: {}", known.join(", "))),
     )
-    .fact(format!("states are {}", known.join(", "))))
 }
 
-/// A state as tables and programs have it.
+/// The name of a state in tables and JSON.
 #[must_use]
-pub fn shown(state: JobState) -> String {
+pub fn state_name(state: JobState) -> String {
     words::bare(state.as_str_name(), "JOB_STATE_")
 }
 
@@ -186,7 +188,7 @@ pub fn listing(jobs: &[JobRow], waits: &Waits) -> Listing {
     }
 }
 
-/// Says whether a command gave a code: not while it runs, nor when it never began.
+/// Whether the job has an exit code: it has ended, and its command ran.
 #[must_use]
 pub fn has_exit(row: &JobRow) -> bool {
     let some = row.exit_code != 0 || row.exit_signal != 0;
@@ -203,7 +205,7 @@ pub fn exit(row: &JobRow) -> String {
     }
 }
 
-/// How long it runs or ran.
+/// The job's run time so far.
 #[must_use]
 pub fn ran(row: &JobRow) -> String {
     match (row.started_ms, row.ended_ms) {
@@ -225,7 +227,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
         job.job.clone(),
         vec![
             job.job.clone(),
-            shown(job.state()),
+            state_name(job.state()),
             job.user.clone(),
             job.role.clone(),
             format!("{done}/{}", job.elements),
@@ -244,7 +246,7 @@ fn row(job: &JobRow, waits: Option<&(String, String)>) -> Row {
     .amiss(amiss(job.state(), reason))
 }
 
-/// Wanted is that it runs or has completed, or that somebody cancelled it.
+/// Describes an unhealthy state; empty if the job is running, completed or cancelled.
 #[must_use]
 pub fn amiss(state: JobState, reason: &str) -> String {
     use JobState::{Cancelled, Completed, Running};
@@ -253,18 +255,18 @@ pub fn amiss(state: JobState, reason: &str) -> String {
         return String::new();
     }
     match reason {
-        "" => format!("is {}", shown(state)),
-        reason => format!("is {} ({reason})", shown(state)),
+        "" => format!("is {}", state_name(state)),
+        reason => format!("is {} ({reason})", state_name(state)),
     }
 }
 
-/// A job's facts.
+/// The JSON form of a job.
 #[must_use]
 pub fn facts(job: &JobRow) -> serde_json::Value {
     json!({
         "job": job.job,
         "name": job.job,
-        "state": shown(job.state()),
+        "state": state_name(job.state()),
         "user": job.user,
         "role": job.role,
         "submitted": words::time(job.submitted_ms),

@@ -1,4 +1,4 @@
-//! `mete batch logs`: what a job writes, from the agents that ran it.
+//! `mete batch logs`: reads a job's output from the agents that ran its elements.
 
 use std::collections::VecDeque;
 
@@ -6,19 +6,21 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow};
 use tokio::task::JoinSet;
 
-use super::{ending, session, show, unreachable};
+use super::{exit_code, session, show, unreachable};
 use crate::args::batch::Logs;
 use crate::cli::support::client::{Client, Cluster};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::{Copying, Source, Target, copy, say_end};
 use crate::cli::support::print::note;
 
-/// Logs that are read at a time; those of further elements wait for their turn.
-pub const MOST_READ: usize = 128;
+/// Maximum number of logs read concurrently; the rest are queued.
+pub const MAX_CONCURRENT_LOGS: usize = 128;
 
 /// Elements that reuse grants write into the logs of their executors.
 async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> {
-    note(&format!("-- its elements share the logs of {job} --"));
+    note(&format!(
+        "-- the elements of this job write to the logs of {job} --"
+    ));
     Box::pin(logs(
         client,
         Logs {
@@ -32,13 +34,13 @@ async fn of_executors(client: &Client, flags: Logs, job: String) -> Outcome<u8> 
         return Ok(0);
     }
     let (row, _, _) = show::get(client, &flags.job).await?;
-    Ok(super::ending::of_row(&row).code)
+    Ok(super::exit_code::of_row(&row).code)
 }
 
-/// Shows them.
+/// Prints a job's logs.
 ///
 /// # Errors
-/// The refusal; `NOT_FOUND` when nothing of the job has run.
+/// The request failed; `NOT_FOUND` if no element has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     let (row, spec, elements) = show::get(client, &flags.job).await?;
     if spec.reuse > 0 {
@@ -50,11 +52,11 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     if let Some(files) = spec.files.filter(|files| !files.output.is_empty()) {
         let (file, place) = (files.output, spec.working_directory);
         note(&format!(
-            "-- its output goes to {file} in {place} on its node --"
+            "-- the job writes its output to {file} in {place} on its node --"
         ));
     }
     let mut missing = show::dropped(&elements).map(|dropped| {
-        let sentence = format!("no log can be found of some elements: {dropped}");
+        let sentence = format!("cannot locate the logs of some elements: {dropped}");
         CliError::new(Code::LogIncomplete, sentence)
     });
     if let Some(unknown) = unreachable::summary(&elements) {
@@ -97,7 +99,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
         target,
         progress: client.globals.progress,
     };
-    let mut copies = Copies::new(client.cluster.clone(), how, follow);
+    let mut copies = LogCopier::new(client.cluster.clone(), how, follow);
     for source in sources {
         copies.add(source);
     }
@@ -110,12 +112,12 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     missing.map_or(Ok(()), Err)?;
     if flags.exit_code {
         let (row, _, _) = show::get(client, &flags.job).await?;
-        return Ok(ending::of_row(&row).code);
+        return Ok(exit_code::of_row(&row).code);
     }
     Ok(0)
 }
 
-/// What people call an element: the job alone if it is no array.
+/// An element's display name: `JOB/INDEX` in an array, otherwise the job's id.
 #[must_use]
 pub fn label(row: &JobRow, element: &Element) -> String {
     if row.array {
@@ -125,10 +127,10 @@ pub fn label(row: &JobRow, element: &Element) -> String {
     }
 }
 
-/// The log of an element's present or last attempt, or of the one before.
+/// The log of an element's latest attempt, or of the one before.
 ///
 /// # Errors
-/// `NOT_FOUND` when there is no attempt before; as [`Source::new`].
+/// `NOT_FOUND` if there is no previous attempt; otherwise as [`Source::new`].
 pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
     let mut reference = element.run.clone();
     let label = label(row, element);
@@ -138,7 +140,7 @@ pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source
             .and_then(|reference| reference.run.as_mut())
     {
         if run.attempt <= 1 {
-            let sentence = format!("{label} has no attempt before its first");
+            let sentence = format!("{label} has no previous attempt");
             return Err(CliError::new(Code::NotFound, sentence));
         }
         run.attempt = run.attempt.saturating_sub(1);
@@ -146,7 +148,7 @@ pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source
     Source::new(&label, reference.as_ref(), &element.node_address)
 }
 
-/// Why an element never wrote anything, if that is so: it belongs into its log.
+/// A line to print in place of the log of an element that could not be started.
 #[must_use]
 pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
     let failed = ["EXEC_FAILED", "PREPARE_FAILED", "LAUNCH_TIMEOUT"];
@@ -156,27 +158,27 @@ pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
 }
 
 async fn nothing(client: &Client, row: &JobRow) -> CliError {
-    let state = super::list::shown(row.state());
+    let state = super::list::state_name(row.state());
     let mut error = CliError::new(
         Code::NotFound,
         format!("{} is {state}; it has no log", row.job),
     );
     if row.ended_ms != 0 {
         return error
-            .fact("it never ran, or only on simulated nodes, which write nothing")
+            .fact("the job never ran, or ran only on simulated nodes, which keep no logs")
             .next(format!("mete batch show {}", row.job), "see how it ended");
     }
     if let Some(reason) = show::waiting_reason(client, row).await {
         error = error.fact(reason);
     }
     error
-        .next(format!("mete logs -f {}", row.job), "wait for it")
+        .next(format!("mete logs -f {}", row.job), "wait for its output")
         .next(format!("mete why job {}", row.job), "see why it waits")
 }
 
-/// Logs that are copied side by side, so many at a time.
+/// Copies logs concurrently, at most [`MAX_CONCURRENT_LOGS`] at a time.
 #[derive(Debug)]
-pub struct Copies {
+pub struct LogCopier {
     cluster: Cluster,
     how: Copying,
     say_end: bool,
@@ -184,8 +186,8 @@ pub struct Copies {
     running: JoinSet<(Source, Outcome)>,
 }
 
-impl Copies {
-    /// None yet. With `say_end` each ends with a line on stderr that says why.
+impl LogCopier {
+    /// With `say_end`, prints to stderr why each log ended.
     #[must_use]
     pub fn new(cluster: Cluster, how: Copying, say_end: bool) -> Self {
         Self {
@@ -197,14 +199,14 @@ impl Copies {
         }
     }
 
-    /// One more; it begins when there is room.
+    /// Queues a log for copying.
     pub fn add(&mut self, source: Source) {
         self.waiting.push_back(source);
         self.fill();
     }
 
     fn fill(&mut self) {
-        while self.running.len() < MOST_READ {
+        while self.running.len() < MAX_CONCURRENT_LOGS {
             let Some(source) = self.waiting.pop_front() else {
                 return;
             };
@@ -219,8 +221,7 @@ impl Copies {
         }
     }
 
-    /// Waits for one to end, and returns whether all of it was delivered; `None` when there is
-    /// none. May be dropped while it waits.
+    /// Waits for one copy to finish and returns its result, or `None` if none is left. Cancel-safe.
     pub async fn step(&mut self) -> Option<(Source, Outcome)> {
         self.fill();
         let joined = self.running.join_next().await?;

@@ -1,22 +1,22 @@
-//! Jobs: a client of the batch framework, found through a master.
+//! The `mete batch` commands: a gRPC client of the batch framework, which it finds through a
+//! master.
 //!
-//! [`job`] and [`mod@file`] make a job of flags and files, [`ending`] an exit code of how it ended;
-//! the other rooms talk. What is submitted, cancelled or retried is decided by the framework.
+//! [`job`] and [`job_file`] build a job spec from flags and files, and [`exit_code`] derives exit
+//! codes. Most other modules implement one command. All scheduling decisions are the framework's.
 
 pub mod alter;
 pub mod cancel;
 pub mod dry_run;
-pub mod ending;
 pub mod exec;
 pub mod executor;
-pub mod file;
-pub mod following;
+pub mod exit_code;
 pub mod image;
 mod interactive;
 pub mod job;
+pub mod job_file;
 pub mod list;
 pub mod logs;
-mod missing;
+mod missing_output;
 pub mod preflight;
 pub mod remote;
 pub mod rules;
@@ -29,16 +29,17 @@ pub mod stats;
 pub mod submit;
 pub mod unreachable;
 pub mod wait;
+pub mod watch;
 
 use super::support::client::Client;
 use super::support::error::{CliError, Outcome};
 use crate::args::Globals;
 use crate::args::batch::Batch;
 
-/// Does what was asked. `batch start` is not here: it is no client.
+/// Dispatches a `mete batch` subcommand and returns its exit code.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
     let done = |()| 0;
     match command {
@@ -49,7 +50,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         }
         Batch::Submit(flags) => submit::submit(&Client::new(globals)?, flags).await,
         Batch::Run(flags) => {
-            // Nothing ran: that is ours, not the command's.
+            // Exit code 125: this is mete's failure, not the command's.
             let client = Client::new(globals).map_err(CliError::of_ours)?;
             Box::pin(run::run(&client, flags)).await
         }

@@ -1,5 +1,5 @@
-//! `mete batch remote`: what mpirun takes for ssh. The command runs at another element of the same
-//! job, in its groups and within its limits, and ends with it.
+//! `mete batch remote`: the ssh replacement that mpirun uses. It runs a command in another element
+//! of the same job, inside that element's cgroup. The command ends with the element.
 
 use mete_model::Code;
 use mete_proto::batch::v1::JobState;
@@ -11,22 +11,22 @@ use crate::cli::sessions;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Options of ssh that a value follows.
+/// The ssh options that take a value.
 const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
 
 /// Daemons of Open MPI clear their host's session directory when they start. Where elements share
 /// a node's `/tmp` they would do that to each other, so each gets its element's own directory.
-const APART: &str = r#"d=${METE_GRANT_FILE%/*}
+const SEPARATE_TMPDIR: &str = r#"d=${METE_GRANT_FILE%/*}
 [ -w "$d" ] && export OMPI_MCA_orte_tmpdir_base="$d" PRTE_MCA_prte_tmpdir_base="$d"
 "#;
 
-/// The rank that a name in the file of hosts stands for, as the batch framework writes it.
+/// The rank that a host name from `METE_HOSTFILE` refers to.
 fn rank(host: &str) -> Option<u32> {
     host.strip_prefix("mete-")?.parse().ok()
 }
 
-/// Host and command behind what was meant for ssh.
-fn apart(words: &[String]) -> Option<(&String, String)> {
+/// Skips ssh options and returns the host and the command.
+fn parse_ssh_args(words: &[String]) -> Option<(&String, String)> {
     let mut words = words.iter();
     let host = loop {
         let word = words.next()?;
@@ -41,36 +41,35 @@ fn apart(words: &[String]) -> Option<(&String, String)> {
     (!command.is_empty()).then(|| (host, command.join(" ")))
 }
 
-/// Runs it and gives its exit code.
+/// Runs the command and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when it did not run for our reasons.
+/// Exit code 125 if mete could not start the command.
 pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let usage = |text: String| CliError::new(Code::Usage, text).of_ours();
     let (host, command) =
-        apart(words).ok_or_else(|| usage("a host and a command are needed".to_owned()))?;
+        parse_ssh_args(words).ok_or_else(|| usage("missing HOST or CMD".to_owned()))?;
     let job = std::env::var("METE_JOB").map_err(|_| {
-        let text = "this runs at a place of a job, as mpirun starts it; from elsewhere use \
-                    mete batch exec";
+        let text = "this command only runs inside a job; from outside, use mete batch exec";
         usage(text.to_owned())
     })?;
     let rank = rank(host).ok_or_else(|| {
         usage(format!(
-            "'{host}' is no host of this job: METE_HOSTFILE has them"
+            "'{host}' is not a host of this job; see METE_HOSTFILE"
         ))
     })?;
-    // One element, and not all of a large job: each rank asks.
+    // Fetch only one element, because this runs once per rank of a possibly large job.
     let (row, _, elements) = show::get(client, &format!("{job}/{rank}"))
         .await
         .map_err(CliError::of_ours)?;
     let mut running = elements.iter();
     let place = running.find(|it| it.state() == JobState::Running && it.run.is_some());
     let Some(place) = place else {
-        let text = format!("rank {rank} of {job} does not run");
+        let text = format!("rank {rank} of {job} is not running");
         return Err(CliError::new(Code::NotReady, text).of_ours());
     };
     let place = source(&row, place, false).map_err(CliError::of_ours)?;
-    let command = format!("{APART}{command}");
+    let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
     sessions::exec::exec(client, &place, Beside::default(), shell).await
 }
@@ -86,9 +85,9 @@ mod tests {
             ("-x -l ada mete-0 a ; b", "mete-0", "a ; b"),
         ] {
             let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            let (found, told) = apart(&words).expect(text);
+            let (found, told) = parse_ssh_args(&words).expect(text);
             assert_eq!((found.as_str(), told.as_str()), (host, command));
         }
-        assert!(apart(&["mete-1".to_owned()]).is_none());
+        assert!(parse_ssh_args(&["mete-1".to_owned()]).is_none());
     }
 }

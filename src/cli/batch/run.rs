@@ -1,7 +1,7 @@
-//! `mete run`: submit, stream what the command writes, exit with its code.
+//! `mete run`: submits a job, streams its output and exits with its exit code.
 //!
-//! The client is a spectator: it may leave at any time (Ctrl-C) and the job goes on. Also the
-//! following half of `mete logs -f`, which may come back.
+//! The client only observes: after Ctrl-C the job keeps running. `mete logs -f` uses the same code
+//! to follow an unfinished job.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use mete_proto::batch::v1::{Element, JobRow, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::ending::{self, By, Ending};
-use super::following::Following;
-use super::logs::{Copies, label, launch_failure, source};
-use super::missing::MissingOutput;
+use super::exit_code::{self, ExitSource, JobExit};
+use super::logs::{LogCopier, label, launch_failure, source};
+use super::missing_output::MissingOutput;
+use super::watch::JobWatch;
 use super::{cancel, dry_run, interactive, job, show, submit, unreachable};
 use crate::args::batch::{Logs, Reading, Run};
 use crate::cli::sessions::attach::send_input;
@@ -22,34 +22,36 @@ use crate::cli::support::logs::{self, Copying, Source, Target};
 use crate::cli::support::print::{note, print_one};
 use crate::cli::support::progress::Progress;
 
-/// How long a job may wait before its reason is said, and between two of them.
-const SAY_WHY: Duration = Duration::from_secs(3);
+/// How often the waiting reason of a pending job is fetched.
+const REASON_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How often a line that says what is waited for is drawn again.
+/// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
 
 /// How long after the first Ctrl-C a second one still cancels.
-const SECOND_CHANCE: Duration = Duration::from_secs(2);
+const CANCEL_WINDOW: Duration = Duration::from_secs(2);
 
 /// Submits and follows.
 ///
 /// # Errors
-/// Exit 125 when the command did not run for our reasons or its output is missing, 2 for a job that
-/// was not well formed.
+/// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job::spec(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
-        let sentence = "elements that reuse a grant have no output of their own to follow";
-        return Err(CliError::new(mete_model::Code::Usage, sentence)
-            .next("mete submit --wait", "with --out for a file of each"));
+        let sentence =
+            "mete run does not support --reuse: the elements share their executors' logs";
+        return Err(CliError::new(mete_model::Code::Usage, sentence).next(
+            "mete submit --wait",
+            "add --out to write one file per element",
+        ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
     let ours = |error: CliError| error.exit(exit::OURS);
     let tried = client.globals.dry_run;
     let answer = submit::send(client, spec, tried).await.map_err(ours)?;
     if tried {
-        return dry_run::say(client, &answer).await;
+        return dry_run::print(client, &answer).await;
     }
     if client.globals.verbose > 0 {
         note(&format!("-- job {} --", answer.job));
@@ -67,27 +69,27 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let limit = client.globals.timeout.map(Duration::from);
     let client = client.clone().patient();
     if has_terminal {
-        return match Box::pin(interactive::converse_with(&client, &answer.job)).await? {
-            interactive::Over::Job(row, ending) => {
+        return match Box::pin(interactive::attach_terminal(&client, &answer.job)).await? {
+            interactive::InteractiveEnd::Job(row, ending) => {
                 say_ending(&row, ending);
                 Ok(ending.code)
             }
-            interactive::Over::Left(code) => Ok(code),
+            interactive::InteractiveEnd::Left(code) => Ok(code),
         };
     }
-    let mut spectator = Spectator::new(&client, &answer.job, how, false);
-    spectator.feeds = has_input;
-    let watching = spectator.watch(flags.kill_on_interrupt);
+    let mut follower = JobFollower::new(&client, &answer.job, how, false);
+    follower.feeds = has_input;
+    let watching = follower.watch(flags.kill_on_interrupt);
     let watched = match limit {
         Some(limit) => tokio::time::timeout(limit, watching).await,
         None => Ok(watching.await),
     };
     let watched = watched.unwrap_or_else(|_late| {
         let job = &answer.job;
-        let sentence = format!("{job} is not over yet; it goes on");
+        let sentence = format!("timed out waiting for {job}; the job continues");
         Err(CliError::new(mete_model::Code::TimedOut, sentence)
             .next(format!("mete logs -f {job}"), "follow it again")
-            .next(format!("mete batch cancel {job}"), "end it"))
+            .next(format!("mete batch cancel {job}"), "cancel it"))
     });
     let (row, ending) = match watched? {
         Watched::Over(row, ending) => (row, ending),
@@ -99,16 +101,16 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
             &client.style,
             "JobEnd",
             None,
-            ending::facts(&row, ending),
+            exit_code::facts(&row, ending),
             "",
         )?;
     }
     Ok(ending.code)
 }
 
-/// Ends that the command did not choose are said.
-fn say_ending(row: &JobRow, ending: Ending) {
-    if ending.by == By::Mete {
+/// Reports an end that mete caused or observed, as opposed to the command's own exit.
+fn say_ending(row: &JobRow, ending: JobExit) {
+    if ending.by == ExitSource::Mete {
         let reason = if row.reason.is_empty() {
             String::new()
         } else {
@@ -117,21 +119,21 @@ fn say_ending(row: &JobRow, ending: Ending) {
         note(&format!(
             "-- {} {}{reason} --",
             row.job,
-            super::list::shown(row.state())
+            super::list::state_name(row.state())
         ));
         if row.state() == mete_proto::batch::v1::JobState::Evicted {
             note(&format!(
-                "it was preempted; see by whom: mete batch show {}",
+                "the job was preempted; for details: mete batch show {}",
                 row.job
             ));
         }
     }
 }
 
-/// `mete logs -f` of a job that is not over: also elements that begin later.
+/// Implements `mete logs -f` for an unfinished job, including elements that start later.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) -> Outcome<u8> {
     let target = if client.style.format.is_machine() {
         Target::Json
@@ -144,10 +146,10 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
         progress: client.globals.progress,
     };
     let client = client.clone().patient();
-    let mut spectator = Spectator::new(&client, job, how, true);
-    spectator.only_leaves = true;
-    spectator.only = only;
-    match spectator.watch(false).await? {
+    let mut follower = JobFollower::new(&client, job, how, true);
+    follower.only_leaves = true;
+    follower.only = only;
+    match follower.watch(false).await? {
         Watched::Over(_, ending) if flags.exit_code => Ok(ending.code),
         Watched::Over(..) => Ok(0),
         Watched::Left => Ok(exit::SIGNAL_BASE.saturating_add(2)),
@@ -157,42 +159,42 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
 /// How watching ended.
 enum Watched {
     /// The job is over.
-    Over(Box<JobRow>, Ending),
-    /// The user has left, the job goes on.
+    Over(Box<JobRow>, JobExit),
+    /// The user detached; the job continues.
     Left,
 }
 
-struct Spectator<'a> {
+struct JobFollower<'a> {
     client: &'a Client,
     job: String,
-    copies: Copies,
+    copies: LogCopier,
     how: Copying,
-    /// Elements and attempts whose log is read or was.
+    /// The (index, attempt) pairs whose logs have been requested.
     seen: BTreeSet<(u32, u32)>,
     row: Option<JobRow>,
-    /// The last element that was heard of; the only one if the job is no array.
+    /// The most recently updated element.
     element: Option<Element>,
     progress: Progress,
     missing: MissingOutput,
-    /// A Ctrl-C only ends the watching: the job is not this call's.
+    /// Ctrl-C never cancels, because this process did not submit the job.
     only_leaves: bool,
     /// Only this element of the array.
     only: Option<u32>,
-    /// What is read here goes to the first attempt.
+    /// Forward stdin to the first attempt.
     feeds: bool,
 }
 
-impl<'a> Spectator<'a> {
+impl<'a> JobFollower<'a> {
     fn new(client: &'a Client, job: &str, how: Copying, say_end: bool) -> Self {
         Self {
             client,
             job: job.to_owned(),
-            copies: Copies::new(client.cluster.clone(), how.clone(), say_end),
+            copies: LogCopier::new(client.cluster.clone(), how.clone(), say_end),
             how,
             seen: BTreeSet::new(),
             row: None,
             element: None,
-            progress: Progress::new(client.globals.progress, job, "Ctrl-C leaves it"),
+            progress: Progress::new(client.globals.progress, job, "Ctrl-C detaches"),
             missing: MissingOutput::default(),
             only_leaves: false,
             only: None,
@@ -202,10 +204,10 @@ impl<'a> Spectator<'a> {
 
     async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Watched> {
         let mut following =
-            Following::new(self.client, &self.job, true).submitted(!self.only_leaves);
+            JobWatch::new(self.client, &self.job, true).submitted(!self.only_leaves);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut why = interval(SAY_WHY);
+        let mut why = interval(REASON_INTERVAL);
         why.set_missed_tick_behavior(MissedTickBehavior::Delay);
         why.reset();
         loop {
@@ -244,10 +246,10 @@ impl<'a> Spectator<'a> {
             CliError::new(mete_model::Code::NotFound, format!("no job '{}'", self.job))
         })?;
         let ending = match &self.element {
-            Some(element) if !row.array => ending::of_element(element),
-            Some(_) | None => ending::of_row(&row),
+            Some(element) if !row.array => exit_code::of_element(element),
+            Some(_) | None => exit_code::of_row(&row),
         };
-        let state = super::list::shown(row.state());
+        let state = super::list::state_name(row.state());
         let fact = format!("job {} is {state}", self.job);
         match self.missing.into_error() {
             Some(error) if self.only_leaves => Err(error.fact(fact)),
@@ -291,7 +293,7 @@ impl<'a> Spectator<'a> {
                     self.copies.add(place);
                 } else {
                     note(&format!(
-                        "-- {label} runs on a simulated node and writes nothing --"
+                        "-- {label} runs on a simulated node and produces no output --"
                     ));
                 }
             }
@@ -307,12 +309,12 @@ impl<'a> Spectator<'a> {
             if let Err(error) = send_input(&client, &place).await
                 && !error.is(mete_model::Code::AlreadyTerminal)
             {
-                note(&format!("-- the input is not sent: {} --", error.sentence));
+                note(&format!("-- cannot forward stdin: {} --", error.sentence));
             }
         });
     }
 
-    /// What the node does first for the task that is placed and does not run yet.
+    /// The node's preparation stage for an element that is placed but not yet running.
     async fn preparing(&self) -> Option<String> {
         let element = self.element.as_ref()?;
         let is_placed = !element.node_address.is_empty();
@@ -320,11 +322,11 @@ impl<'a> Spectator<'a> {
             return None;
         }
         let place = source(self.row.as_ref()?, element, false).ok()?;
-        let asked = tokio::time::timeout(SAY_WHY, logs::preparing(&place));
+        let asked = tokio::time::timeout(REASON_INTERVAL, logs::preparing(&place));
         asked.await.ok().flatten()
     }
 
-    /// Says why nothing runs yet, when the reason is new.
+    /// Shows on the progress line why the job has not started.
     async fn say_why(&mut self) {
         if let Some(stage) = self.preparing().await {
             self.progress.say(&stage);
@@ -334,23 +336,24 @@ impl<'a> Spectator<'a> {
             return;
         };
         let asked = show::waiting_reason(self.client, &row);
-        if let Ok(Some(reason)) = tokio::time::timeout(SAY_WHY, asked).await {
+        if let Ok(Some(reason)) = tokio::time::timeout(REASON_INTERVAL, asked).await {
             self.progress.say(&format!("waits: {reason}"));
         }
     }
 
-    /// The first Ctrl-C: says how to come back; `true` unless a second one cancels the job.
+    /// Handles the first Ctrl-C. Returns `true` to detach, or `false` if a second one cancelled the
+    /// job.
     async fn leave(&mut self) -> bool {
         self.progress.clear();
         let job = &self.job;
-        note(&format!("-- left; {job} goes on --"));
-        note(&format!("  again:   mete logs -f {job}"));
+        note(&format!("-- detached; {job} continues --"));
+        note(&format!("  follow:  mete logs -f {job}"));
         note(&format!("  cancel:  mete batch cancel {job}"));
         if self.only_leaves {
             return true;
         }
-        note("  (Ctrl-C once more within 2s cancels it)");
-        match tokio::time::timeout(SECOND_CHANCE, tokio::signal::ctrl_c()).await {
+        note("  (press Ctrl-C again within 2s to cancel the job)");
+        match tokio::time::timeout(CANCEL_WINDOW, tokio::signal::ctrl_c()).await {
             Err(_nothing_came) => true,
             Ok(_) => {
                 self.cancel().await;
@@ -367,7 +370,7 @@ impl<'a> Spectator<'a> {
     }
 }
 
-impl std::fmt::Debug for Spectator<'_> {
+impl std::fmt::Debug for JobFollower<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Spectator")
             .field("job", &self.job)

@@ -1,4 +1,5 @@
-//! `mete batch session`: programs that stay and take tasks; and what these are, and answer.
+//! `mete batch session`: starts, lists and stops sessions (pools of long-lived executors). Also
+//! reads the task file of `submit --session` and prints the tasks' answers.
 
 use std::io::Read;
 use std::path::Path;
@@ -8,22 +9,22 @@ use mete_model::Code;
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;
 
-use super::{alter, cancel, ending, job, list, rules, show, submit};
+use super::{alter, cancel, exit_code, job, list, rules, show, submit};
 use crate::args::batch::{JobFlags, Logs, Needs, Session, StartSession};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Format, note, out, print_one};
 
-/// Between two questions for further answers.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// How often `-f` polls for new answers.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Bytes of a file of tasks at the most, and what is read beyond to notice it.
-const MOST_BYTES: u64 = 16 << 20;
+/// Maximum size of a task file. One more byte is read, so that the framework detects an excess.
+const MAX_TASK_FILE_BYTES: u64 = 16 << 20;
 
-/// Does what was asked.
+/// Dispatches a `session` subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
     match command {
         Session::Start(flags) => start(client, *flags).await?,
@@ -48,7 +49,7 @@ async fn start(client: &Client, flags: StartSession) -> Outcome {
             print_one(&client.style, "Submitted", None, submit::facts(&answer), "")?;
         }
     }
-    note("its executors come with tasks; next:");
+    note("session started; executors start when tasks arrive; next:");
     note(&format!("  mete batch submit --session {name} TASKS.jsonl"));
     note(&format!("  mete batch session stop {name}"));
     Ok(())
@@ -74,40 +75,41 @@ fn spec(flags: StartSession) -> Outcome<JobSpec> {
     Ok(spec)
 }
 
-/// The tasks in a file, as a job for a session.
+/// Reads a task file and returns the job for a session, with its input.
 ///
 /// # Errors
-/// `FILE`, or `USAGE` with the line that is no JSON.
+/// `FILE` if it cannot be read; `USAGE` for an inapplicable flag or a line that is not JSON.
 pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, Vec<u8>)> {
     let others = Needs {
         priority: flags.needs.priority,
         ..Needs::default()
     };
     let of_jobs = [
-        ("what each element needs", flags.needs != others),
+        ("resource, role or environment flags", flags.needs != others),
         ("--array", flags.array.is_some()),
         ("--gang", flags.gang.is_some()),
         ("--reuse", flags.reuse.is_some()),
         (
-            "limits",
+            "--cpu-limit or --pids-limit",
             flags.cpu_limit.is_some() || flags.pids_limit.is_some(),
         ),
         ("--time", flags.time.is_some()),
         ("--image", flags.image.is_some()),
     ];
     if let Some((what, _)) = of_jobs.iter().find(|(_, is_given)| *is_given) {
-        let sentence = format!("tasks of a session are not told {what}: their executors are");
+        let sentence =
+            format!("cannot use {what} with --session: tasks run with the session's settings");
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete batch session start --help", "see what these are told"));
+            .next("mete batch session start --help", "see the session's flags"));
     }
     let mut text = String::new();
     let read = if path == Path::new("-") {
         std::io::stdin()
-            .take(MOST_BYTES + 1)
+            .take(MAX_TASK_FILE_BYTES + 1)
             .read_to_string(&mut text)
     } else {
         let file = std::fs::File::open(path);
-        file.and_then(|file| file.take(MOST_BYTES + 1).read_to_string(&mut text))
+        file.and_then(|file| file.take(MAX_TASK_FILE_BYTES + 1).read_to_string(&mut text))
     };
     read.map_err(|error| CliError::file("read", path, &error))?;
     let lines = text.lines().enumerate();
@@ -136,10 +138,10 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
     Ok((spec, text.into_bytes()))
 }
 
-/// Prints what tasks have answered, one on each line; with `-f` until the job is over.
+/// Prints the tasks' answers, one per line; with `-f`, until the job ends.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8> {
     let only = flags
         .job
@@ -165,7 +167,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
             break;
         }
         if page.next_page_token == page_token {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         page_token = page.next_page_token;
     }
@@ -178,7 +180,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
         ));
     }
     Ok(if flags.exit_code {
-        ending::of_row(&row).code
+        exit_code::of_row(&row).code
     } else {
         0
     })

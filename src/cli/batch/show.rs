@@ -14,24 +14,24 @@ use crate::cli::support::print::{Listing, Row, print_checked};
 use crate::cli::support::words;
 use crate::cli::why;
 
-/// Elements in the table for people; programs get all.
-const MOST_SHOWN: usize = 20;
+/// Maximum number of elements in text output; JSON has all.
+const MAX_SHOWN: usize = 20;
 
-/// Shows it.
+/// Prints a job.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn show(client: &Client, name: &str) -> Outcome {
-    let whole = whole(client, name).await?;
-    let (row, spec, elements) = (whole.row, whole.spec, whole.elements);
+    let details = details(client, name).await?;
+    let (row, spec, elements) = (details.row, details.spec, details.elements);
     let reason = waiting_reason(client, &row).await;
     let mut item = list::facts(&row);
     item["elements_list"] = elements.iter().map(element_facts).collect();
     item["spec"] = spec_facts(&spec);
     item["waits"] = json!(reason);
-    item["past"] = whole.past.iter().map(past_facts).collect();
+    item["past"] = details.past.iter().map(past_facts).collect();
     let mut text = text(client, &row, &spec, &elements, reason.as_deref())?;
-    text += &past_text(&whole.past);
+    text += &past_text(&details.past);
     print_checked(
         &client.style,
         "Job",
@@ -42,33 +42,33 @@ pub async fn show(client: &Client, name: &str) -> Outcome {
     )
 }
 
-/// A job with all that is known of it.
+/// A job with its elements and earlier attempts.
 #[derive(Clone, Debug)]
-pub struct Whole {
-    /// What adds up.
+pub struct JobDetails {
+    /// The summary.
     pub row: JobRow,
     /// As submitted.
     pub spec: JobSpec,
-    /// All of them.
+    /// All elements.
     pub elements: Vec<Element>,
-    /// Attempts after which there was another one.
+    /// Attempts that were followed by another.
     pub past: Vec<PastAttempt>,
 }
 
 /// A job and all its elements.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
-    let whole = whole(client, name).await?;
-    Ok((whole.row, whole.spec, whole.elements))
+    let details = details(client, name).await?;
+    Ok((details.row, details.spec, details.elements))
 }
 
-/// The same with its earlier attempts.
+/// Like [`get`], but includes earlier attempts.
 ///
 /// # Errors
-/// The refusal.
-pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
+/// The request failed or was rejected.
+pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
     let mut page_token = String::new();
     loop {
@@ -92,7 +92,7 @@ pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
         page_token = next_page_token;
         if page_token.is_empty() {
             let missing = || CliError::new(Code::NotFound, format!("no job '{name}'"));
-            return Ok(Whole {
+            return Ok(JobDetails {
                 row: row.ok_or_else(missing)?,
                 spec: spec.unwrap_or_default(),
                 elements,
@@ -102,8 +102,7 @@ pub async fn whole(client: &Client, name: &str) -> Outcome<Whole> {
     }
 }
 
-/// The dominant reason of a job that waits, as the leader tells it; `None` when it does not wait or
-/// nobody can say.
+/// The main reason why a job waits; `None` if it does not wait or the leader cannot be asked.
 pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     if row.pending == 0 || row.ended_ms != 0 {
         return None;
@@ -131,7 +130,7 @@ fn ceilings(spec: &JobSpec) -> String {
     cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
 }
 
-/// How many elements a job has; that a session is an array too is nothing to its user.
+/// The size line of a job: its array spec, or a session's range of executors.
 fn breadth(spec: &JobSpec) -> (&'static str, String) {
     let Some(session) = spec.session else {
         return ("array", spec.array.clone());
@@ -166,13 +165,13 @@ fn text(
         String::new()
     } else if spec.time_min_ms > 0 {
         let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(words::span);
-        format!("{limit}, {least} at the least")
+        format!("{limit}, at least {least}")
     } else {
         words::span(spec.time_limit_ms)
     };
     let sheet = words::sheet(&[
         ("job", row.job.clone()),
-        ("state", list::shown(row.state())),
+        ("state", list::state_name(row.state())),
         ("reason", row.reason.clone()),
         (
             "warning",
@@ -185,7 +184,7 @@ fn text(
         ("command", row.command.join(" ")),
         ("directory", spec.working_directory.clone()),
         if row.in_session.is_empty() {
-            ("each asks", job::shape_text(&spec.shape))
+            ("requests", job::shape_text(&spec.shape))
         } else {
             ("runs in", row.in_session.clone())
         },
@@ -209,7 +208,7 @@ fn text(
     let mut footers = Vec::new();
     if more > 0 {
         footers.push(format!(
-            "{more} more; all of them: mete batch show {} -o json",
+            "{more} more elements; to see all: mete batch show {} -o json",
             row.job
         ));
     }
@@ -221,20 +220,20 @@ fn text(
     ))
 }
 
-/// Says of how many ended elements only state, attempt and exit are left, if of any.
+/// A note on elements whose details have been discarded, if there are any.
 #[must_use]
 pub fn dropped(elements: &[Element]) -> Option<String> {
     let dropped = elements.iter().filter(|it| it.details_dropped).count();
     (dropped > 0).then(|| {
         format!(
-            "{dropped} ended too long ago: of these only state, attempt and exit are kept; node, \
-             times, reason and message are kept for the last 16384 elements of a job that failed \
-             and the last 16384 others"
+            "details of {dropped} elements were discarded, leaving only state, attempt and exit \
+             code; a job keeps details for its last 16384 failed elements and its last 16384 \
+             others"
         )
     })
 }
 
-/// Those that failed or run, before those that wait or are done.
+/// Selects the elements to show: failed first, then running, pending and finished.
 fn interesting(elements: &[Element]) -> Vec<Element> {
     use mete_proto::batch::v1::JobState;
     let rank = |element: &Element| match element.state() {
@@ -250,7 +249,7 @@ fn interesting(elements: &[Element]) -> Vec<Element> {
     };
     let mut sorted = elements.to_vec();
     sorted.sort_by_key(|element| (rank(element), element.index));
-    sorted.truncate(MOST_SHOWN);
+    sorted.truncate(MAX_SHOWN);
     sorted
 }
 
@@ -289,14 +288,14 @@ fn element_row(element: &Element) -> Row {
         element.index.to_string(),
         vec![
             element.index.to_string(),
-            list::shown(element.state()),
+            list::state_name(element.state()),
             element.attempt.to_string(),
             element.node.clone(),
             time,
             words::exit(&element.exit),
             element.reason.clone(),
             if element.details_dropped {
-                "details kept no longer".to_owned()
+                "details discarded".to_owned()
             } else {
                 element.message.clone()
             },
@@ -314,7 +313,7 @@ fn element_facts(element: &Element) -> Value {
     let (exit_code, exit_signal) = words::exit_facts(&element.exit);
     json!({
         "index": element.index,
-        "state": list::shown(element.state()),
+        "state": list::state_name(element.state()),
         "attempt": element.attempt,
         "node": words::known(&element.node),
         "agent_id": words::known(&element.agent_id),
@@ -336,7 +335,7 @@ pub(super) fn past_facts(past: &PastAttempt) -> Value {
     json!({
         "index": past.index,
         "attempt": past.attempt,
-        "state": list::shown(past.state()),
+        "state": list::state_name(past.state()),
         "node": words::known(&past.node),
         "reason": words::known(&past.reason),
         "message": words::known(&past.message),
@@ -348,16 +347,16 @@ pub(super) fn past_facts(past: &PastAttempt) -> Value {
     })
 }
 
-/// One line for each earlier attempt, the last ones.
+/// One line for each of the most recent earlier attempts.
 pub(super) fn past_text(past: &[PastAttempt]) -> String {
-    let last = past.iter().rev().take(MOST_SHOWN).rev();
+    let last = past.iter().rev().take(MAX_SHOWN).rev();
     let lines = last.map(|past| {
         let used = past.usage.map_or_else(String::new, |usage| {
             let (cpu, memory) = (
                 words::span(usage.cpu_ms),
                 mete_model::Bytes(usage.memory_peak_bytes),
             );
-            format!("  used {cpu} of cpu, {memory} at most")
+            format!("  used {cpu} of cpu, peak memory {memory}")
         });
         let message = match past.message.as_str() {
             "" => String::new(),
@@ -367,7 +366,7 @@ pub(super) fn past_text(past: &[PastAttempt]) -> String {
             "\n  element {} attempt {}  {}  {} on {}, {} ago  {}{used}{message}",
             past.index,
             past.attempt,
-            list::shown(past.state()),
+            list::state_name(past.state()),
             words::span(past.ended_ms.saturating_sub(past.started_ms)),
             past.node,
             words::ago(past.ended_ms),
@@ -442,8 +441,8 @@ mod tests {
         let style = crate::cli::support::print::Style::default();
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");
-        assert!(table.contains("details kept no longer"), "{table}");
+        assert!(table.contains("details discarded"), "{table}");
         let said = dropped(&[element]).expect("said");
-        assert!(said.starts_with("1 ended too long ago"), "{said}");
+        assert!(said.starts_with("details of 1 elements were"), "{said}");
     }
 }

@@ -1,13 +1,12 @@
-//! Lines `#SBATCH` of scripts for Slurm, as flags of ours.
+//! Translates the `#SBATCH` lines of a Slurm script into mete flags.
 //!
-//! Every option that Slurm knows is in [`TABLE`]: it becomes a flag, it is noted because nothing
-//! that runs depends on it, or it is refused with what to write instead. None is dropped in
-//! silence.
+//! Every `sbatch` option is in [`TABLE`]. It becomes a flag, is ignored with a note because it does
+//! not affect execution, or is rejected with an alternative.
 
 use std::collections::BTreeMap;
 
 use super::script::Directive;
-use layout::{Asked, Flags};
+use layout::{Flags, SbatchRequest};
 use table::{Rule, TABLE, Takes};
 
 mod layout;
@@ -16,24 +15,24 @@ mod table;
 mod tests;
 mod values;
 
-/// Roles by the names that partitions, accounts and qualities of service have at Slurm.
+/// Maps Slurm partition, account and QOS names to roles.
 pub type Roles = BTreeMap<String, String>;
 
-/// What the lines of a script come to.
+/// The result of translating a script.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Translated {
-    /// Flags of ours, each with its values.
+    /// mete flags, each with its values.
     pub flags: Vec<Vec<String>>,
     /// Variables that Slurm would set from these lines.
     pub environment: BTreeMap<String, String>,
-    /// What does nothing here, or something else, by its line.
+    /// Notes on lines that are ignored or behave differently.
     pub notes: Vec<String>,
-    /// What cannot be done, by its line, with what to write instead.
+    /// Unsupported lines, each with an alternative.
     pub refused: Vec<String>,
 }
 
 impl Translated {
-    /// The flags one after another.
+    /// The flags as one argument list.
     pub fn words(&self) -> impl Iterator<Item = String> {
         self.flags.iter().flatten().cloned()
     }
@@ -43,13 +42,13 @@ impl Translated {
 #[must_use]
 pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Translated {
     let mut done = Translated::default();
-    let mut asked = Asked::default();
+    let mut asked = SbatchRequest::default();
     for directive in directives {
         let line = directive.line;
         if directive.late {
             let said = format!(
-                "line {line}: Slurm reads no #SBATCH behind the first command or behind blanks, \
-                 and neither does mete; move it if it was meant"
+                "line {line}: #SBATCH is ignored when it is indented or follows the first \
+                 command, as in Slurm; move it to the top if it should apply"
             );
             done.notes.push(said);
             continue;
@@ -71,11 +70,11 @@ pub fn translate(text: &str, directives: &[Directive], roles: &Roles) -> Transla
     done
 }
 
-/// One option with its value; `next` gives the word behind it.
+/// Translates one option; `next` yields the following word.
 fn option<'a>(
     word: &'a str,
     next: impl FnOnce() -> Option<&'a str>,
-    asked: &mut Asked,
+    asked: &mut SbatchRequest,
     notes: &mut Vec<String>,
     line: usize,
 ) -> Result<(), String> {
@@ -95,33 +94,33 @@ fn option<'a>(
         )
     } else {
         return Err(format!(
-            "'{word}' is no option; put a # in front of a comment, or it hides what follows"
+            "'{word}' is not an option; if it is a comment, put # before it"
         ));
     };
     let known = known.ok_or_else(|| format!("sbatch has no option {shown}"))?;
     let value = match known.takes {
         Takes::Nothing => String::new(),
-        Takes::Perhaps => attached.unwrap_or_default().to_owned(),
+        Takes::OptionalValue => attached.unwrap_or_default().to_owned(),
         Takes::Value => attached
             .or_else(next)
             .ok_or_else(|| format!("{shown} needs a value"))?
             .to_owned(),
     };
     match known.rule {
-        Rule::Becomes(read) => {
+        Rule::Translate(read) => {
             read(asked, &value).map_err(|fault| format!("{shown} {value}: {fault}"))
         }
-        Rule::Same => Ok(()),
+        Rule::Implied => Ok(()),
         Rule::Noted(what) => {
-            notes.push(format!("line {line}: {shown} does nothing here: {what}"));
+            notes.push(format!("line {line}: {shown} is ignored: {what}"));
             Ok(())
         }
-        Rule::Refused(what) => Err(format!("{shown} is not done here: {what}")),
+        Rule::Refused(what) => Err(format!("{shown} is not supported: {what}")),
     }
 }
 
-/// An option by its name or the only one that begins so.
-fn by_name(name: &str) -> Option<&'static table::Known> {
+/// Finds an option by its name or a unique prefix.
+fn by_name(name: &str) -> Option<&'static table::SbatchOption> {
     let exact = TABLE.iter().find(|known| known.long == name);
     exact.or_else(|| {
         let mut near = TABLE.iter().filter(|known| known.long.starts_with(name));
@@ -130,14 +129,14 @@ fn by_name(name: &str) -> Option<&'static table::Known> {
     })
 }
 
-/// Commands of Slurm's own in the script: there is nobody who would answer them.
+/// Reports calls of Slurm commands in the script, which would fail under mete.
 fn steps(text: &str) -> Vec<String> {
     const COMMANDS: [(&str, &str); 5] = [
         (
             "srun",
-            "write the command alone, or mpirun in front of a program that uses MPI",
+            "run the command directly, or with mpirun if it uses MPI",
         ),
-        ("sbcast", "copy the file, or mete task cp from outside"),
+        ("sbcast", "use cp, or mete task cp from outside the job"),
         ("sbatch", "write mete submit"),
         ("scancel", "write mete batch cancel"),
         ("scontrol", "write mete batch show, set or requeue"),
@@ -151,7 +150,7 @@ fn steps(text: &str) -> Vec<String> {
         if code.starts_with('#') {
             continue;
         }
-        // Where a command can stand: first, or behind what ends or opens another one.
+        // Split wherever a new command can start.
         let parts = code.split(['|', ';', '&', '(', '`']);
         let first = parts.filter_map(|part| {
             let assigns = |word: &&str| word.contains('=') || BEFORE.contains(word);
@@ -162,7 +161,7 @@ fn steps(text: &str) -> Vec<String> {
             if let Some((command, instead)) = known {
                 let line = at.saturating_add(1);
                 said.push(format!(
-                    "line {line}: there is no {command} here: {instead}"
+                    "line {line}: {command} is not available: {instead}"
                 ));
             }
         }

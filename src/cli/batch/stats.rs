@@ -1,4 +1,5 @@
-//! `mete batch stats`: what a job used beside what it asked for, and what to ask for next time.
+//! `mete batch stats`: compares a job's resource usage with its request and suggests smaller
+//! requests, like Slurm's `seff`.
 
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
@@ -11,13 +12,13 @@ use crate::cli::support::error::Outcome;
 use crate::cli::support::print::print_one;
 use crate::cli::support::words;
 
-/// What a job uses less of than this part of what it asked for is worth a word, in percent.
-const WORTH_A_WORD: u64 = 50;
+/// Suggest a smaller request when peak usage is below this percentage of it.
+const UNDERUSE_PERCENT: u64 = 50;
 
-/// Memory is asked for in steps of this.
-const STEP: u64 = 64 << 20;
+/// Suggested memory sizes are multiples of this.
+const MEMORY_STEP: u64 = 64 << 20;
 
-/// One amount: what was asked of each element, the most that one used, and the mean.
+/// The per-element request, peak and mean of one resource.
 struct Stat {
     what: &'static str,
     asked: u64,
@@ -27,17 +28,17 @@ struct Stat {
     show: fn(u64) -> String,
 }
 
-/// Shows it.
+/// Prints a job's statistics.
 ///
 /// # Errors
-/// The refusal.
+/// The request failed or was rejected.
 pub async fn stats(client: &Client, name: &str) -> Outcome {
-    let show::Whole {
+    let show::JobDetails {
         row,
         spec,
         elements,
         past,
-    } = show::whole(client, name).await?;
+    } = show::details(client, name).await?;
     let measured = elements.iter().filter(|element| element.usage.is_some());
     let measured = measured.count();
     let stats = measure(&spec, &elements);
@@ -62,12 +63,12 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
     });
     let text = if !row.in_session.is_empty() {
         format!(
-            "its executors are measured: mete batch stats {}",
+            "usage is measured per executor: mete batch stats {}",
             row.in_session
         )
     } else if measured == 0 {
         format!(
-            "{}: nothing of it has ended yet, so nothing is measured",
+            "{}: no usage is recorded yet, because no element has ended",
             row.job
         )
     } else {
@@ -88,7 +89,7 @@ fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     ]
 }
 
-/// The most of an amount that one element used, and the mean of all.
+/// The maximum and the mean over all elements.
 fn peak_and_mean(usages: &[Usage], read: fn(&Usage) -> u64) -> (u64, u64) {
     let count = u64::try_from(usages.len()).unwrap_or(u64::MAX).max(1);
     let sum = usages.iter().map(read).fold(0, u64::saturating_add);
@@ -96,7 +97,7 @@ fn peak_and_mean(usages: &[Usage], read: fn(&Usage) -> u64) -> (u64, u64) {
 }
 
 fn is_wasted(asked: u64, peak: u64) -> bool {
-    peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(WORTH_A_WORD)
+    peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(UNDERUSE_PERCENT)
 }
 
 fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
@@ -126,10 +127,10 @@ fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
 fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
     let asked = shape.memory_bytes;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.memory_peak_bytes);
-    let advice = if is_wasted(asked, peak) && asked > STEP {
+    let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
-        let enough = peak.saturating_add(peak / 3).div_ceil(STEP);
-        let enough = words::typed(enough.saturating_mul(STEP));
+        let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
+        let enough = words::typed(enough.saturating_mul(MEMORY_STEP));
         format!("try --memory {enough}")
     } else {
         String::new()
@@ -148,7 +149,7 @@ fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
     let asked = spec.time_limit_ms;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.wall_ms);
     let advice = if spec.time_min_ms == 0 && is_wasted(asked, peak) {
-        "a shorter --time starts sooner".to_owned()
+        "a shorter --time may start sooner".to_owned()
     } else {
         String::new()
     };
@@ -184,7 +185,7 @@ fn text(stats: &[Stat], measured: usize, elements: usize) -> String {
     }
     if elements > 1 {
         lines.push(format!(
-            "of each element; {measured} of {elements} are measured"
+            "values are per element; {measured} of {elements} are measured"
         ));
     }
     lines.join("\n")
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!((stats[0].peak, stats[0].mean), (7_900, 7_500));
         assert_eq!(stats[0].advice, "");
         assert_eq!(stats[1].advice, "try --memory 12GiB");
-        assert_eq!(stats[2].advice, "a shorter --time starts sooner");
+        assert_eq!(stats[2].advice, "a shorter --time may start sooner");
         let text = text(&stats, 2, 3);
         assert!(text.contains("2 of 3 are measured"), "{text}");
     }

@@ -1,4 +1,4 @@
-//! `mete batch wait`: until jobs run or end; the exit code is theirs.
+//! `mete batch wait`: waits until jobs are running or have ended, and exits with their exit code.
 
 use std::time::Duration;
 
@@ -6,18 +6,18 @@ use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::ending::{self, Ending};
-use super::following::Following;
+use super::exit_code::{self, JobExit};
+use super::watch::JobWatch;
 use crate::args::batch::{Wait, WaitFor};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::{Listing, Row, note};
 use crate::cli::support::progress::Progress;
 
-/// Waits for all of them, and gives the highest code.
+/// Waits for all jobs and returns the highest exit code.
 ///
 /// # Errors
-/// The refusal; `TIMED_OUT` when `--timeout` has passed: the jobs go on.
+/// The request failed; `TIMED_OUT` if `--timeout` expires, which does not affect the jobs.
 pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     let deadline = client
         .globals
@@ -27,43 +27,46 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     for job in &flags.jobs {
         rows.push(one(client, (job, false), flags.until, deadline).await?);
     }
-    let endings: Vec<(JobRow, Ending)> = rows
+    let endings: Vec<(JobRow, JobExit)> = rows
         .into_iter()
         .map(|row| {
-            let ending = ending::of_row(&row);
+            let ending = exit_code::of_row(&row);
             (row, ending)
         })
         .collect();
     listing(&endings).print(&client.style)?;
-    let code = |(row, ending): &(JobRow, Ending)| if row.ended_ms == 0 { 0 } else { ending.code };
+    let code = |(row, ending): &(JobRow, JobExit)| if row.ended_ms == 0 { 0 } else { ending.code };
     Ok(endings.iter().map(code).max().unwrap_or(0))
 }
 
 /// Waits for the end of one job, and gives its code; for `submit --wait`.
 ///
 /// # Errors
-/// The refusal, or `TIMED_OUT`.
+/// The request failed, or `TIMED_OUT`.
 pub async fn ended(client: &Client, job: &str, deadline: Option<Instant>) -> Outcome<u8> {
     let row = one(client, (job, true), WaitFor::Ended, deadline).await?;
-    let ending = ending::of_row(&row);
-    note(&format!("-- {job} {} --", super::list::shown(row.state())));
+    let ending = exit_code::of_row(&row);
+    note(&format!(
+        "-- {job} {} --",
+        super::list::state_name(row.state())
+    ));
     Ok(ending.code)
 }
 
-/// How often a line of progress is drawn again.
+/// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Between two questions why a job waits.
-const ASK_WHY: Duration = Duration::from_secs(2);
+/// How often the waiting reason of a pending job is fetched.
+const REASON_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A Ctrl-C ends the waiting and nothing else.
+/// The error for Ctrl-C, which stops only the wait.
 fn left(job: &str) -> CliError {
-    CliError::new(Code::TimedOut, format!("left; {job} goes on"))
+    CliError::new(Code::TimedOut, format!("interrupted; {job} continues"))
         .next(format!("mete batch wait {job}"), "wait again")
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
-/// How far a job is.
+/// The text of the progress line.
 fn state(row: &JobRow) -> String {
     if row.array {
         let done = row
@@ -71,11 +74,11 @@ fn state(row: &JobRow) -> String {
             .saturating_add(row.failed)
             .saturating_add(row.cancelled);
         format!(
-            "{done} of {} elements over, {} run",
+            "{done} of {} elements ended, {} running",
             row.elements, row.running
         )
     } else {
-        "runs".to_owned()
+        "running".to_owned()
     }
 }
 
@@ -86,11 +89,11 @@ async fn one(
     deadline: Option<Instant>,
 ) -> Outcome<JobRow> {
     let waiting = async {
-        let mut following = Following::new(client, job, false).submitted(is_own);
+        let mut following = JobWatch::new(client, job, false).submitted(is_own);
         let mut progress = Progress::new(
             client.globals.progress,
             job,
-            "Ctrl-C stops waiting, the job goes on",
+            "Ctrl-C stops waiting; the job continues",
         );
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -119,12 +122,13 @@ async fn one(
                         progress.say(&state(row));
                     }
                     progress.tick();
-                    // Why it waits is asked for now and then, and never waited for long.
+                    // Fetch the waiting reason periodically, with a timeout.
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)
-                        && said.elapsed() >= ASK_WHY
+                        && said.elapsed() >= REASON_INTERVAL
                     {
                         let asked = super::show::waiting_reason(client, row);
-                        if let Ok(Some(reason)) = tokio::time::timeout(ASK_WHY, asked).await {
+                        let asked = tokio::time::timeout(REASON_INTERVAL, asked);
+                        if let Ok(Some(reason)) = asked.await {
                             progress.say(&format!("waits: {reason}"));
                         }
                         said = Instant::now();
@@ -140,15 +144,16 @@ async fn one(
     tokio::time::timeout_at(deadline, waiting)
         .await
         .unwrap_or_else(|_late| {
-            Err(
-                CliError::new(Code::TimedOut, format!("{job} is not over yet; it goes on"))
-                    .next(format!("mete batch wait {job}"), "wait again")
-                    .next(format!("mete why job {job}"), "see why it takes so long"),
+            Err(CliError::new(
+                Code::TimedOut,
+                format!("timed out waiting for {job}; the job continues"),
             )
+            .next(format!("mete batch wait {job}"), "wait again")
+            .next(format!("mete why job {job}"), "see why it has not finished"))
         })
 }
 
-fn listing(endings: &[(JobRow, Ending)]) -> Listing {
+fn listing(endings: &[(JobRow, JobExit)]) -> Listing {
     let rows = endings.iter().map(|(row, ending)| {
         let exit = if row.ended_ms == 0 {
             String::new()
@@ -157,11 +162,11 @@ fn listing(endings: &[(JobRow, Ending)]) -> Listing {
         };
         let cells = vec![
             row.job.clone(),
-            super::list::shown(row.state()),
+            super::list::state_name(row.state()),
             exit,
             row.reason.clone(),
         ];
-        Row::new(row.job.clone(), cells, ending::facts(row, *ending))
+        Row::new(row.job.clone(), cells, exit_code::facts(row, *ending))
     });
     Listing {
         kind: "JobEndList",

@@ -1,30 +1,30 @@
-//! What users change in jobs that are there: run them once more, hold them, give them other limits.
+//! User commands that change existing jobs: requeue, hold, release and set.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
 
 use super::select::run_of;
-use super::{MOST_RETRIES, Queue, Refused, conditions, gang, verdict};
+use super::{MAX_RETRIES, Queue, Refused, conditions, end_rules, gang};
 use crate::element::State;
 use crate::job::Job;
 use crate::records;
 
-/// Attempts of one element at the most: their number has to fit in its record.
-const MOST_ATTEMPTS: u8 = 250;
+/// An element's attempt count must fit in one byte.
+const MAX_ATTEMPTS: u8 = 250;
 
-/// What is done to a job.
+/// A change to a job.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Alteration {
-    /// It ends.
+    /// Cancel it.
     Cancel,
-    /// It runs once more from its start.
+    /// Run it again from the beginning.
     Requeue,
-    /// It goes on otherwise.
+    /// Change its settings.
     Change(wire::Changes),
 }
 
-/// The spec with what is changed in it.
+/// A copy of the spec with the changes applied.
 fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     let mut spec = spec.clone();
     spec.priority = changes.priority.unwrap_or(spec.priority);
@@ -32,7 +32,7 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     spec.time_limit_ms = changes.time_limit_ms.unwrap_or(spec.time_limit_ms);
     if let Some(throttle) = changes.throttle {
         spec.throttle = throttle;
-        // The one of the array's own text is no more.
+        // Drop the `%N` throttle of the array spec.
         let indices = spec.array.split('%').next().unwrap_or_default();
         spec.array = indices.to_owned();
     }
@@ -51,8 +51,8 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
 }
 
 impl Queue {
-    /// Does it to a job, elements of one, or to nothing if it is only tried; gives the runs to be
-    /// ended.
+    /// Applies a change to a job or some of its elements, and returns the runs to kill. A dry run
+    /// only validates.
     ///
     /// # Errors
     /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL`.
@@ -70,7 +70,7 @@ impl Queue {
                 self.change(selector, changes, dry_run)?;
                 let spec = &self.named(selector)?.spec;
                 if spec.reuse > 0 && changes.priority.is_some() {
-                    // The claim is that of its executors.
+                    // The claim belongs to the job's executors.
                     let theirs = wire::Changes {
                         priority: changes.priority,
                         ..wire::Changes::default()
@@ -82,7 +82,7 @@ impl Queue {
         }
     }
 
-    /// What runs is ended and waits again; what is over waits again.
+    /// Requeues elements. Running ones are killed first.
     fn run_again(
         &mut self,
         selector: &str,
@@ -96,7 +96,7 @@ impl Queue {
         let session = self.named(&job.spec.in_session);
         let is_closed = |it: &Job| it.is_over() || (job.is_over() && job.spec.reuse > 0);
         if job.is_in_session() && session.ok().is_none_or(is_closed) {
-            let detail = format!("the executors of '{selector}' are gone; submit it anew");
+            let detail = format!("the executors of '{selector}' have ended; submit the job again");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         if job.spec.gang {
@@ -110,11 +110,13 @@ impl Queue {
         });
         let states: Vec<(usize, State, u8)> = states.collect();
         if states.is_empty() {
-            let detail = format!("'{selector}' waits already, or is being cancelled");
+            let detail = format!("'{selector}' is already pending or is being cancelled");
             return Err(Refused::new(Code::NotReady, detail));
         }
-        if states.iter().any(|(_, _, tried)| *tried >= MOST_ATTEMPTS) {
-            let detail = format!("it has run {MOST_ATTEMPTS} times; submit it anew");
+        if states.iter().any(|(_, _, tried)| *tried >= MAX_ATTEMPTS) {
+            let detail = format!(
+                "the job has reached the limit of {MAX_ATTEMPTS} attempts; submit it again"
+            );
             return Err(Refused::field("jobs", detail));
         }
         let running = states.iter().filter(|it| it.1 == State::Running);
@@ -145,7 +147,7 @@ impl Queue {
         Ok(ending)
     }
 
-    /// Gives a job another spec, if that one would have been taken in.
+    /// Changes a job's spec, if the result passes the checks of a submission.
     fn change(
         &mut self,
         selector: &str,
@@ -153,26 +155,26 @@ impl Queue {
         dry_run: bool,
     ) -> Result<(), Refused> {
         if selector.contains('/') {
-            let detail = format!("'{selector}': only whole jobs are changed");
+            let detail = format!("cannot change '{selector}': only whole jobs can be changed");
             return Err(Refused::field("jobs", detail));
         }
         let job = self.named(selector)?;
         if job.is_over() {
-            let detail = format!("'{selector}' is over already");
+            let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         let (number, old) = (job.number, job.depends.clone());
         if changes.closing.is_some() && job.spec.session.is_none() {
-            let detail = format!("'{selector}' is no session");
+            let detail = format!("'{selector}' is not a session");
             return Err(Refused::field("changes.closing", detail));
         }
         if changes.time_limit_ms.is_some() && job.is_in_session() && job.spec.reuse == 0 {
-            let detail = format!("the tasks of '{selector}' have their session's --task-timeout");
+            let detail = format!("the time limit of '{selector}' is its session's --task-timeout");
             return Err(Refused::field("changes.time_limit_ms", detail));
         }
         let spec = changed(&job.spec, changes);
-        if spec.retries > MOST_RETRIES {
-            let detail = format!("{} retries; at most {MOST_RETRIES}", spec.retries);
+        if spec.retries > MAX_RETRIES {
+            let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("changes.retries", detail));
         }
         let fresh = Job::new(number, spec, job.key.clone(), job.submitted);
@@ -181,8 +183,8 @@ impl Queue {
             self.resolve(&mut fresh)?;
         }
         gang::check(&fresh)?;
-        verdict::check(&fresh)?;
-        if records::job_bytes(&fresh) > records::MOST_JOB_BYTES {
+        end_rules::check(&fresh)?;
+        if records::job_bytes(&fresh) > records::MAX_JOB_BYTES {
             return Err(Refused::field(
                 "changes",
                 "the job's record would be too large",
@@ -220,14 +222,14 @@ impl Queue {
     }
 
     /// Has the claim of every unfinished job sent again.
-    pub(crate) fn restate_all(&mut self) {
+    pub(crate) fn resend_all_claims(&mut self) {
         let open = self.jobs.values().filter(|job| !job.is_over());
         self.restated.extend(open.map(|job| job.name.clone()));
         self.touch_all_demand();
     }
 
-    /// Jobs whose claim or task differs from what was said of it before.
-    pub fn take_restated(&mut self) -> std::collections::BTreeSet<String> {
+    /// The jobs whose claim or task spec has changed since the last call.
+    pub fn take_changed_specs(&mut self) -> std::collections::BTreeSet<String> {
         std::mem::take(&mut self.restated)
     }
 }

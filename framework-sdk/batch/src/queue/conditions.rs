@@ -1,7 +1,7 @@
-//! When jobs may run: holds, begin times, deadlines, and other jobs that go before them.
+//! Start conditions: holds, begin times, deadlines and dependencies on other jobs.
 //!
-//! A job is looked at when it comes, when something has changed in a job that it waits for, and at
-//! moments that it names itself; never all jobs at once.
+//! Evaluation is incremental. A job is evaluated when it is added, when a job that it depends on
+//! changes, and when one of its timers expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +12,21 @@ use super::ready::Ready;
 use super::select::run_of;
 use super::{Queue, Refused};
 use crate::dependency::{After, Condition, Dependency};
-use crate::element::{Element, Present, State};
+use crate::element::{Attempt, Element, State};
 use crate::job::{Blocked, Job};
 
-/// What jobs wait for.
+/// The dependency index and the jobs that need evaluation.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
-    /// By a job's number: jobs that wait for it.
+pub(super) struct Conditions {
+    /// For each job, the jobs that depend on it.
     after: BTreeMap<u64, BTreeSet<u64>>,
-    /// Jobs that wait for their turn among those of their name.
+    /// Jobs with a `singleton` dependency.
     alone: BTreeSet<u64>,
-    /// Jobs to be looked at in this turn.
+    /// Jobs to evaluate.
     look: BTreeSet<u64>,
-    /// Elements that have ended, of jobs for which others wait element by element.
+    /// Newly ended elements of jobs that have dependents, for `aftercorr`.
     ended: Vec<(u64, usize)>,
-    /// When jobs are to be looked at again.
+    /// Timers for begin times, deadlines and delays.
     alarms: BTreeSet<(Timestamp, u64)>,
 }
 
@@ -46,19 +46,19 @@ fn parents(depends: &Dependency) -> impl Iterator<Item = (u64, After)> {
         .iter()
         .filter_map(|condition| match condition {
             Condition::Job { job, after, .. } => Some((number_of(job), *after)),
-            Condition::Alone => None,
+            Condition::Singleton => None,
         })
 }
 
-/// The jobs on whose elements its own wait one by one.
+/// The jobs that it depends on with `aftercorr`.
 fn corresponding(depends: &Dependency) -> impl Iterator<Item = u64> {
     parents(depends)
         .filter(|(_, after)| *after == After::Corresponding)
         .map(|(number, _)| number)
 }
 
-/// Elements that wait for nothing but their job. Those that wait for elements of another one are
-/// let go one by one.
+/// The job's initially ready elements. With `aftercorr` there are none: they are released one by
+/// one.
 pub(super) fn ready(job: &Job) -> Ready {
     if corresponding(&job.depends).next().is_some() {
         return Ready::default();
@@ -72,8 +72,8 @@ pub(super) fn ready(job: &Job) -> Ready {
     )
 }
 
-impl Watch {
-    /// Takes a job in.
+impl Conditions {
+    /// Indexes a job's dependencies and schedules its evaluation.
     pub(super) fn add(&mut self, job: &Job) {
         self.look.insert(job.number);
         if job.is_over() {
@@ -82,12 +82,12 @@ impl Watch {
         for (parent, _) in parents(&job.depends) {
             self.after.entry(parent).or_default().insert(job.number);
         }
-        if job.depends.conditions.contains(&Condition::Alone) {
+        if job.depends.conditions.contains(&Condition::Singleton) {
             self.alone.insert(job.number);
         }
     }
 
-    /// Nothing has to be known of a job any more.
+    /// Removes a job's dependencies from the index.
     pub(super) fn remove(&mut self, number: u64, depends: &Dependency) {
         for (parent, _) in parents(depends) {
             if let Some(children) = self.after.get_mut(&parent) {
@@ -101,19 +101,19 @@ impl Watch {
         self.look.remove(&number);
     }
 
-    /// Others wait for it.
+    /// Whether other jobs depend on this one.
     pub(super) fn is_awaited(&self, number: u64) -> bool {
         self.after.contains_key(&number)
     }
 
-    /// Something is different in a job.
+    /// Schedules the evaluation of a job's dependents.
     pub(super) fn changed(&mut self, number: u64) {
         if let Some(children) = self.after.get(&number) {
             self.look.extend(children);
         }
     }
 
-    /// An element is over.
+    /// Records the end of an element for `aftercorr`.
     pub(super) fn element_ended(&mut self, number: u64, at: usize) {
         if self.is_awaited(number) {
             self.ended.push((number, at));
@@ -121,30 +121,30 @@ impl Watch {
     }
 }
 
-/// What has become of a condition.
+/// The state of one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Status {
     Met,
     Open,
     /// It cannot be met any more.
     Never,
 }
 
-/// The states of the elements between two indices, both included.
+/// The elements in an inclusive index range.
 fn between(job: &Job, (first, last): (u32, u32)) -> impl Iterator<Item = &Element> {
     let from = job.indices.partition_point(|index| *index < first);
     let to = job.indices.partition_point(|index| *index <= last);
     job.elements.iter().skip(from).take(to.saturating_sub(from))
 }
 
-/// What a job, or a part of it, means for one that waits for it; and when that may differ.
+/// Evaluates a condition on `parent`. Also returns when time alone will change the result.
 fn fate(
     parent: &Job,
     after: After,
     elements: Option<(u32, u32)>,
     minutes: u32,
     now: Timestamp,
-) -> (Fate, Option<Timestamp>) {
+) -> (Status, Option<Timestamp>) {
     let (over, good, begun) = match elements {
         None => {
             let good = parent.state() == mete_proto::batch::v1::JobState::Completed;
@@ -157,13 +157,13 @@ fn fate(
         ),
     };
     let ended = |met: bool| match (over, met) {
-        (false, _) => Fate::Open,
-        (true, true) => Fate::Met,
-        (true, false) => Fate::Never,
+        (false, _) => Status::Open,
+        (true, true) => Status::Met,
+        (true, false) => Status::Never,
     };
     match after {
         // Judged for each element.
-        After::Corresponding => (Fate::Met, None),
+        After::Corresponding => (Status::Met, None),
         After::Any => (ended(true), None),
         After::Ok => (ended(good), None),
         After::NotOk => (ended(!good), None),
@@ -171,18 +171,18 @@ fn fate(
             let since = parent.started.filter(|_| begun || over);
             let wait = u64::from(minutes).saturating_mul(60_000);
             match since.map(|since| Timestamp(since.0.saturating_add(wait))) {
-                Some(from) if from <= now => (Fate::Met, None),
-                later => (Fate::Open, later),
+                Some(from) if from <= now => (Status::Met, None),
+                later => (Status::Open, later),
             }
         }
     }
 }
 
 impl Queue {
-    /// Names what a new job waits for by whole ids.
+    /// Replaces the job names in a job's dependencies with full ids.
     ///
     /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` where it can never be met.
+    /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` for a cycle or a missing element.
     pub fn resolve(&self, job: &mut Job) -> Result<(), Refused> {
         const FIELD: &str = "spec.conditions.dependency";
         if job.depends.conditions.is_empty() {
@@ -225,7 +225,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Says whether a job waits for another one, by whatever way.
+    /// Whether `from` depends on `to`, directly or transitively.
     fn leads_to(&self, from: &Job, to: u64) -> bool {
         let mut seen = BTreeSet::new();
         let mut open = vec![from];
@@ -242,15 +242,15 @@ impl Queue {
         false
     }
 
-    /// Looks at jobs for which something may have changed; gives when to do so again.
-    pub(super) fn look_around(&mut self, now: Timestamp) -> Option<Timestamp> {
+    /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
+    pub(super) fn evaluate_conditions(&mut self, now: Timestamp) -> Option<Timestamp> {
         while let Some((when, number)) = self.conditions.alarms.first().copied()
             && when <= now
         {
             self.conditions.alarms.pop_first();
             self.conditions.look.insert(number);
         }
-        // What ends here may let others go, or end them too.
+        // Ending a job here may release or cancel others.
         loop {
             while let Some((parent, at)) = self.conditions.ended.pop() {
                 self.follow_element(parent, at, now);
@@ -258,13 +258,13 @@ impl Queue {
             let Some(number) = self.conditions.look.pop_first() else {
                 break;
             };
-            self.look_at(number, now);
+            self.evaluate(number, now);
         }
         self.conditions.alarms.first().map(|(when, _)| *when)
     }
 
-    fn look_at(&mut self, number: u64, now: Timestamp) {
-        let again = self.mind_deadline(number, now);
+    fn evaluate(&mut self, number: u64, now: Timestamp) {
+        let again = self.enforce_deadline(number, now);
         let Some(job) = self.jobs.get(&number) else {
             return;
         };
@@ -304,35 +304,37 @@ impl Queue {
         let (code, detail) = if (1..=end).contains(&conditions.deadline_ms) {
             (
                 Code::Deadline,
-                "it could not end by its deadline".to_owned(),
+                "the job cannot finish before its deadline".to_owned(),
             )
         } else if conditions.held {
-            (Code::Held, "it is held until it is released".to_owned())
+            (Code::Held, "the job is held".to_owned())
         } else if let (Some(blocked), ..) = self.blocked(job, now) {
             return Some(blocked);
         } else {
             let parent = parents.find(|it| !it.is_over() && it.counts().completed == 0)?;
             (
                 Code::Dependency,
-                format!("it waits for the elements of {}", parent.name),
+                format!("the job waits for the elements of {}", parent.name),
             )
         };
         Some(Blocked { code, detail })
     }
 
-    /// Why nothing of a job may be launched, whether that is for good, and when that may differ by
-    /// itself.
+    /// Why the job is blocked, whether that is permanent, and when time alone may change it.
     fn blocked(&self, job: &Job, now: Timestamp) -> (Option<Blocked>, bool, Option<Timestamp>) {
         let conditions = job.spec.conditions.clone().unwrap_or_default();
         let because = |code, detail: String| Some(Blocked { code, detail });
         if conditions.held {
-            let detail = format!("held; mete batch release {} lets it go", job.name);
+            let detail = format!(
+                "the job is held; release it with mete batch release {}",
+                job.name
+            );
             return (because(Code::Held, detail), false, None);
         }
         let begin = Timestamp(conditions.begin_ms);
         if begin > now {
             let left = begin.since(now).rough();
-            let detail = format!("it may begin in {left}");
+            let detail = format!("the job's begin time is in {left}");
             return (because(Code::BeginTime, detail), false, Some(begin));
         }
         let mut later = None;
@@ -341,12 +343,12 @@ impl Queue {
         for condition in &job.depends.conditions {
             let (fate, again) = self.fate(job, condition, now);
             later = later.into_iter().chain(again).min();
-            any_met |= fate == Fate::Met;
-            all_never &= fate == Fate::Never;
+            any_met |= fate == Status::Met;
+            all_never &= fate == Status::Never;
             match fate {
-                Fate::Met => {}
-                Fate::Open => open = open.or(Some(condition)),
-                Fate::Never => never = never.or(Some(condition)),
+                Status::Met => {}
+                Status::Open => open = open.or(Some(condition)),
+                Status::Never => never = never.or(Some(condition)),
             }
         }
         let lost = if job.depends.any {
@@ -364,18 +366,23 @@ impl Queue {
         }
         let detail = match (lost, never, open) {
             (true, Some(condition), _) => format!("{condition} can never be met"),
-            (_, _, Some(condition)) => format!("it waits for {condition}"),
-            (_, _, None) => format!("it waits for {}", job.depends),
+            (_, _, Some(condition)) => format!("the job waits for {condition}"),
+            (_, _, None) => format!("the job waits for {}", job.depends),
         };
         (because(Code::Dependency, detail), lost, later)
     }
 
-    fn fate(&self, job: &Job, condition: &Condition, now: Timestamp) -> (Fate, Option<Timestamp>) {
+    fn fate(
+        &self,
+        job: &Job,
+        condition: &Condition,
+        now: Timestamp,
+    ) -> (Status, Option<Timestamp>) {
         match condition {
-            Condition::Alone => {
+            Condition::Singleton => {
                 let mut earlier = self.jobs.range(..job.number).map(|(_, earlier)| earlier);
                 let is_left = earlier.any(|earlier| !earlier.is_over() && is_like(earlier, job));
-                (if is_left { Fate::Open } else { Fate::Met }, None)
+                (if is_left { Status::Open } else { Status::Met }, None)
             }
             Condition::Job {
                 after,
@@ -384,13 +391,13 @@ impl Queue {
                 minutes,
             } => match self.jobs.get(&number_of(job)) {
                 Some(parent) => fate(parent, *after, *elements, *minutes, now),
-                // It was never stored: nobody was promised that it would run.
-                None => (Fate::Never, None),
+                // The parent was withdrawn because it could not be stored.
+                None => (Status::Never, None),
             },
         }
     }
 
-    /// The next of a job's name may begin.
+    /// Schedules the evaluation of an ended job and of the next singleton of its name.
     pub(super) fn job_is_over(&mut self, number: u64) {
         self.conditions.look.insert(number);
         if self.conditions.alone.is_empty() {
@@ -404,7 +411,7 @@ impl Queue {
         self.conditions.look.extend(next.map(|next| next.number));
     }
 
-    /// Lets elements go, or ends them, that waited for this one of another job.
+    /// Releases or cancels the elements that wait for this one through `aftercorr`.
     fn follow_element(&mut self, parent: u64, at: usize, now: Timestamp) {
         let Some(job) = self.jobs.get(&parent) else {
             return;
@@ -441,7 +448,7 @@ impl Queue {
                 self.ready.entry(number).or_default().insert(at);
                 self.dirty_demand.insert(number);
             } else if state != State::Completed && state.is_final() && !keeps {
-                let text = format!("element {index} of the job before it has not succeeded");
+                let text = format!("element {index} of a job that it depends on did not succeed");
                 self.end_one(
                     (number, at),
                     State::Cancelled,
@@ -452,7 +459,7 @@ impl Queue {
         }
     }
 
-    /// For a job whose elements wait for those of others: as though these had ended now.
+    /// Replays the ended elements of a job's `aftercorr` parents.
     pub(super) fn follow_parents(&mut self, number: u64) {
         let Some(job) = self.jobs.get(&number) else {
             return;
@@ -467,9 +474,9 @@ impl Queue {
         }
     }
 
-    /// Does not begin what could not end in time, and ends what is not over in time; gives when to
-    /// look again.
-    fn mind_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
+    /// Ends pending elements that can no longer finish in time, and kills running ones at the
+    /// deadline. Returns the next timer.
+    fn enforce_deadline(&mut self, number: u64, now: Timestamp) -> Option<Timestamp> {
         let job = self.jobs.get(&number).filter(|job| !job.is_over())?;
         let deadline = job.spec.conditions.as_ref()?.deadline_ms;
         if deadline == 0 {
@@ -479,7 +486,10 @@ impl Queue {
         if now < latest {
             return Some(latest);
         }
-        let why = (Code::Deadline, "it could not have ended by its deadline");
+        let why = (
+            Code::Deadline,
+            "the job could not finish before its deadline",
+        );
         self.end_waiting(number, State::Deadline, why, now);
         if now.0 < deadline {
             return Some(Timestamp(deadline));
@@ -498,7 +508,7 @@ impl Queue {
         None
     }
 
-    /// Ends all of a job that waits.
+    /// Ends all pending elements of a job.
     pub(super) fn end_waiting(
         &mut self,
         number: u64,
@@ -515,7 +525,7 @@ impl Queue {
         }
     }
 
-    /// Ends an element that does not run, and says why.
+    /// Ends a pending element with a reason.
     fn end_one(
         &mut self,
         (number, at): (u64, usize),
@@ -525,7 +535,7 @@ impl Queue {
     ) {
         let job = self.jobs.get_mut(&number);
         if let Some(element) = job.and_then(|job| job.elements.get_mut(at)) {
-            let present: &mut Present = element.present.get_or_insert_default();
+            let present: &mut Attempt = element.present.get_or_insert_default();
             code.as_str().clone_into(&mut present.reason);
             text.clone_into(&mut present.message);
         }
@@ -533,7 +543,7 @@ impl Queue {
     }
 }
 
-/// Of the same user, under the same name.
+/// Whether two jobs have the same name and user.
 fn is_like(one: &Job, other: &Job) -> bool {
     one.full_name() == other.full_name() && one.spec.user == other.spec.user
 }

@@ -1,8 +1,7 @@
-//! Who makes room: what the queue says to a ticket that takes resources back.
+//! Victim selection: the queue's answer to a preemption notice.
 //!
-//! The broker suggests runs by what it knows: sizes, bands, ages. The queue knows more: what
-//! belongs together and starts anew when one of it is lost, and which jobs matter less to their
-//! users.
+//! The broker suggests victims by size, band and age. The queue also knows gangs and job
+//! priorities, and proposes cheaper victims if it has any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,36 +15,36 @@ use crate::demand;
 use crate::element::State;
 use crate::job::Job;
 
-/// Agents named in one answer.
-const MOST_AGENTS: usize = 100;
+/// Maximum number of agents in a counter-proposal.
+const MAX_AGENTS: usize = 100;
 
-/// What is said to a ticket.
+/// The answer to a preemption notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// Nothing: the suggestion costs least.
-    Nothing,
+pub enum ReclaimAnswer {
+    /// Accept the suggested victims.
+    Accept,
     /// These runs in place of the suggested ones.
     Others(Vec<RunId>),
-    /// Rather on these agents, by id.
+    /// Preempt on these agents instead.
     Elsewhere(Vec<String>),
-    /// It would rather not, for this reason.
-    RatherNot(String),
+    /// Decline, for this reason.
+    Decline(String),
 }
 
-/// What is lost when runs end early; the smaller the better.
+/// The cost of preempting a set of runs, compared field by field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Loss {
-    /// Elements that start anew because they belong together.
+    /// Gang members that would restart.
     together: usize,
     /// The highest priority of their jobs.
     priority: Option<i32>,
-    /// CPU time, in thousandths of a CPU and milliseconds.
+    /// Lost CPU time, in milli-CPU milliseconds.
     work: u128,
 }
 
-/// An element that runs.
+/// A running element that could be preempted.
 #[derive(Clone, Debug)]
-struct Unit<'a> {
+struct Candidate<'a> {
     job: &'a Job,
     at: usize,
     agent: &'a str,
@@ -53,14 +52,14 @@ struct Unit<'a> {
     work: u128,
 }
 
-impl Unit<'_> {
-    /// What its end alone costs.
+impl Candidate<'_> {
+    /// The cost of preempting only this element.
     fn loss(&self) -> Loss {
         loss([self])
     }
 }
 
-fn loss<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Loss {
+fn loss<'a>(units: impl IntoIterator<Item = &'a Candidate<'a>>) -> Loss {
     let mut gangs = BTreeSet::new();
     let mut loss = Loss::default();
     for unit in units {
@@ -73,7 +72,7 @@ fn loss<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Loss {
     loss
 }
 
-fn sum<'a>(units: impl IntoIterator<Item = &'a Unit<'a>>) -> Charge {
+fn sum<'a>(units: impl IntoIterator<Item = &'a Candidate<'a>>) -> Charge {
     let mut sum = Charge::default();
     units.into_iter().for_each(|unit| sum.add(&unit.charge));
     sum
@@ -83,16 +82,16 @@ fn covers(have: &Charge, want: &Charge) -> bool {
     want.iter().all(|(kind, amount)| have.get(kind) >= amount)
 }
 
-/// As much as is needed, of what costs least.
-fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
-    units.sort_by_key(Unit::loss);
+/// Greedily picks the cheapest elements that cover `need`.
+fn cheapest<'a>(mut units: Vec<Candidate<'a>>, need: &Charge) -> Vec<Candidate<'a>> {
+    units.sort_by_key(Candidate::loss);
     let mut have = Charge::default();
     let enough = units.iter().position(|unit| {
         have.add(&unit.charge);
         covers(&have, need)
     });
     units.truncate(enough.map_or(units.len(), |at| at.saturating_add(1)));
-    // What came later may have made earlier ones needless; the dearest are spared first.
+    // Drop the elements that later ones made unnecessary, most expensive first.
     for at in (0..units.len()).rev() {
         let others = units.iter().enumerate().filter(|(other, _)| *other != at);
         if covers(&sum(others.map(|(_, unit)| unit)), need) {
@@ -103,13 +102,13 @@ fn cheapest<'a>(mut units: Vec<Unit<'a>>, need: &Charge) -> Vec<Unit<'a>> {
 }
 
 impl Queue {
-    /// What to say when these runs are to make room.
+    /// Answers a notice that suggests these victims.
     #[must_use]
-    pub fn answer(&self, asked: &[RunId], now: Timestamp) -> Answer {
+    pub fn answer(&self, asked: &[RunId], now: Timestamp) -> ReclaimAnswer {
         let asked: BTreeSet<(u64, usize)> =
             asked.iter().filter_map(|run| self.locate(run)).collect();
-        let is_asked = |unit: &Unit<'_>| asked.contains(&(unit.job.number, unit.at));
-        let mut units: BTreeMap<&str, Vec<Unit<'_>>> = BTreeMap::new();
+        let is_asked = |unit: &Candidate<'_>| asked.contains(&(unit.job.number, unit.at));
+        let mut units: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         let roles = asked.iter().filter_map(|(number, _)| self.jobs.get(number));
         let roles: BTreeSet<&str> = roles.map(|job| job.spec.role.as_str()).collect();
         for unit in self.units(&roles, now) {
@@ -118,7 +117,8 @@ impl Queue {
         let (mut suggested, mut chosen) = (Vec::new(), Vec::new());
         let mut most = Charge::default();
         for here in units.values() {
-            let these: Vec<Unit<'_>> = here.iter().filter(|unit| is_asked(unit)).cloned().collect();
+            let these: Vec<Candidate<'_>> =
+                here.iter().filter(|unit| is_asked(unit)).cloned().collect();
             if these.is_empty() {
                 continue;
             }
@@ -132,36 +132,36 @@ impl Queue {
         let before = loss(&suggested);
         if loss(&chosen) < before {
             let runs = chosen.iter().filter_map(|unit| run_of(unit.job, unit.at));
-            return Answer::Others(runs.collect());
+            return ReclaimAnswer::Others(runs.collect());
         }
         if before.together == 0 {
-            return Answer::Nothing;
+            return ReclaimAnswer::Accept;
         }
-        // Where nothing that belongs together has to go.
-        let single = |here: &&Vec<Unit<'_>>| {
+        // Look for agents on which no gang has to be preempted.
+        let single = |here: &&Vec<Candidate<'_>>| {
             let single = here.iter().filter(|unit| !unit.job.spec.gang);
             !here.iter().any(is_asked) && covers(&sum(single), &most)
         };
-        let mut elsewhere: Vec<&Vec<Unit<'_>>> = units.values().filter(single).collect();
+        let mut elsewhere: Vec<&Vec<Candidate<'_>>> = units.values().filter(single).collect();
         elsewhere.sort_by_key(|here| loss(here.iter().filter(|unit| !unit.job.spec.gang)));
         let agents = elsewhere.iter().filter_map(|here| here.first());
         let agents = agents.map(|unit| unit.agent.to_owned());
-        let agents: Vec<String> = agents.take(MOST_AGENTS).collect();
+        let agents: Vec<String> = agents.take(MAX_AGENTS).collect();
         if agents.is_empty() {
             let together = before.together;
-            return Answer::RatherNot(format!(
-                "{together} elements that run together would start anew"
+            return ReclaimAnswer::Decline(format!(
+                "{together} gang members would have to restart"
             ));
         }
-        Answer::Elsewhere(agents)
+        ReclaimAnswer::Elsewhere(agents)
     }
 
-    /// Elements of these roles that run, each with what its end would cost.
+    /// The running elements of these roles.
     fn units<'a>(
         &'a self,
         roles: &'a BTreeSet<&str>,
         now: Timestamp,
-    ) -> impl Iterator<Item = Unit<'a>> {
+    ) -> impl Iterator<Item = Candidate<'a>> {
         let jobs = self.jobs.values();
         let jobs = jobs.filter(|job| roles.contains(job.spec.role.as_str()));
         // Tasks of a session hold nothing: their executors do.
@@ -179,7 +179,7 @@ impl Queue {
                     None => 0,
                 };
                 let cpu = charge.get(&Kind::Cpu);
-                Some(Unit {
+                Some(Candidate {
                     job,
                     at,
                     agent: &present.agent,

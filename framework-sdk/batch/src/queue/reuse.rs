@@ -1,28 +1,28 @@
-//! Arrays whose elements reuse grants: each gets a session of its own, which ends with it.
-//! Reuse saves the setup of a task per element. It is opt-in because elements then share limits.
+//! `--reuse`: runs an array's elements in a private session that ends with the array. This saves
+//! setting up a task per element. It is opt-in because the elements then share limits.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 
-use super::sessions::MOST_EXECUTORS;
+use super::sessions::MAX_EXECUTORS;
 use super::{Queue, Refused};
 use crate::input::Input;
 use crate::job::Job;
 
-/// What an executor needs beside its element, in bytes and in threads.
+/// The executor's own overhead in memory and threads.
 const OWN_MEMORY: u64 = 32 << 20;
 const OWN_THREADS: u32 = 8;
 
-/// An executor has loaded nothing that would be worth keeping; in milliseconds.
+/// Idle timeout in milliseconds. It is short because these executors load nothing.
 const IDLE: u64 = 1_000;
 
-/// Says what an element could not have in a grant that is not its own.
+/// Rejects settings that need a separate grant per element.
 pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     if spec.reuse == 0 {
         return Ok(());
     }
     let others = [
-        (spec.reuse > MOST_EXECUTORS, "more than 1000 executors"),
+        (spec.reuse > MAX_EXECUTORS, "more than 1000 executors"),
         (spec.gang, "a gang"),
         (spec.time_min_ms > 0, "a minimum time"),
         (spec.containers.is_some(), "containers"),
@@ -36,26 +36,26 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
     match others.iter().find(|(is_so, _)| *is_so) {
         Some((_, what)) => Err(Refused::field(
             "spec.reuse",
-            format!("it does not go with {what}; leave one of them out"),
+            format!("--reuse cannot be combined with {what}"),
         )),
         None => Ok(()),
     }
 }
 
-/// Says whether an executor would obey this variable: only elements get such a one.
-pub(super) fn steers(name: &str) -> bool {
+/// Whether a variable would configure the executor itself, and so goes only to the elements.
+pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
 impl Job {
-    /// Its elements are the executors of one array.
+    /// Whether this is the private session of a `--reuse` array.
     pub(crate) fn spawns(&self) -> bool {
         self.spec.session.is_some_and(|it| it.spawns)
     }
 }
 
 impl Queue {
-    /// Submits the session of a job that has passed all checks and is not taken in yet.
+    /// Submits the private session of a validated job that has not been added yet.
     pub(super) fn submit_executors(
         &mut self,
         job: &mut Job,
@@ -71,7 +71,7 @@ impl Queue {
                 spawns: true,
                 ..wire::Session::default()
             }),
-            // These are the elements'.
+            // These settings apply to the elements, not to the executors.
             array: String::new(),
             throttle: 0,
             retries: 0,
@@ -88,12 +88,13 @@ impl Queue {
         if let Some(shape) = spec.shape.as_mut().filter(|it| it.memory_bytes > 0) {
             shape.memory_bytes = shape.memory_bytes.saturating_add(OWN_MEMORY);
         }
-        spec.environment.retain(|name, _| !steers(name));
+        spec.environment
+            .retain(|name, _| !configures_executor(name));
         if spec.pids_limit > 0 {
             spec.pids_limit = spec.pids_limit.saturating_add(OWN_THREADS);
         }
         let session = self.submit_with(spec, Input::default(), String::new(), now)?;
-        // Behind its session, so that this is stored and read first.
+        // Number the job after its session, so that the session is stored and read first.
         job.number = self.next_number;
         job.name = format!("{}-{}", job.spec.name, job.number);
         job.spec.in_session = session.name;

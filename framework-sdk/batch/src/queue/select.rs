@@ -13,8 +13,8 @@ use crate::element::{Element, State};
 use crate::job::Job;
 use crate::retry::Next;
 
-/// Jobs of one name that are looked through.
-const MOST_CALLED: usize = 10_000;
+/// Maximum number of jobs with one name that a lookup examines.
+const MAX_SAME_NAME: usize = 10_000;
 
 impl Queue {
     /// A job by its id, its name, or a unique prefix.
@@ -30,18 +30,21 @@ impl Queue {
                 None => self.by_prefix(name)?,
             },
         };
-        let lost = || Refused::new(Code::Internal, "the index of jobs is not whole");
+        let lost = || Refused::new(Code::Internal, "the job index is inconsistent");
         self.jobs.get(&number).ok_or_else(lost)
     }
 
-    /// The only job of exactly this name; of several the only one that is not over.
+    /// The only job with exactly this name, or among several, the only unfinished one.
     fn called(&self, name: &str) -> Option<u64> {
         let ids = format!("{name}-");
         let is_number = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
         let jobs = self.by_name.range(ids.clone()..);
         let jobs = jobs.take_while(|(id, _)| id.starts_with(&ids));
         let jobs = jobs.filter(|(id, _)| id.strip_prefix(&ids).is_some_and(is_number));
-        let jobs: Vec<u64> = jobs.map(|(_, number)| *number).take(MOST_CALLED).collect();
+        let jobs: Vec<u64> = jobs
+            .map(|(_, number)| *number)
+            .take(MAX_SAME_NAME)
+            .collect();
         let is_open = |number: &&u64| self.jobs.get(number).is_some_and(|job| !job.is_over());
         match jobs.as_slice() {
             [only] => Some(*only),
@@ -80,8 +83,7 @@ impl Queue {
         self.by_name.contains_key(name) || self.numbered(name).is_some()
     }
 
-    /// A job by its whole id, its name or its number, where a part of one is not enough: a letter
-    /// too few must not end somebody's work.
+    /// Like [`Queue::find`], but rejects prefixes, so that a typo cannot change another job.
     ///
     /// # Errors
     /// As [`Queue::find`].
@@ -92,7 +94,7 @@ impl Queue {
             return Ok(job);
         }
         let detail = format!(
-            "'{name}' is no job's whole name; did you mean {}?",
+            "'{name}' is not a full job name; did you mean {}?",
             job.name
         );
         Err(Refused::new(Code::Ambiguous, detail))
@@ -101,7 +103,7 @@ impl Queue {
     fn by_prefix(&self, prefix: &str) -> Result<u64, Refused> {
         if prefix.is_empty() {
             // An unset variable must not name whatever job happens to be the only one.
-            return Err(Refused::field("job", "a name is needed, it is empty"));
+            return Err(Refused::field("job", "the job name is empty"));
         }
         let matches: Vec<(&String, &u64)> = self
             .by_name
@@ -121,7 +123,7 @@ impl Queue {
                 Err(Refused::new(
                     Code::Ambiguous,
                     format!(
-                        "'{prefix}' may mean {}; give more of the name",
+                        "'{prefix}' matches {}; give a longer name",
                         names.join(", ")
                     ),
                 ))
@@ -129,10 +131,10 @@ impl Queue {
         }
     }
 
-    /// Cancels a job, an element or a range of elements; gives the runs to be killed.
+    /// Cancels a job or some of its elements, and returns the runs to kill.
     ///
     /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` when all of it is over.
+    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL` if all of them have ended.
     pub fn cancel(
         &mut self,
         selector: &str,
@@ -148,7 +150,7 @@ impl Queue {
             None => Vec::new(),
         };
         if live.is_empty() {
-            let detail = format!("'{selector}' is over already");
+            let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
         let mut kills = Vec::new();
@@ -169,10 +171,10 @@ impl Queue {
             kills.extend(run_of(job, at));
             self.changed(number, at);
         }
-        // Too few of a gang would wait for ever.
+        // A gang with too few members left would wait forever.
         let is_short = |job: &Job| {
             let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);
-            job.counts().running == 0 && (1..job.least()).contains(&waiting)
+            job.counts().running == 0 && (1..job.min_size()).contains(&waiting)
         };
         if self.jobs.get(&number).is_some_and(is_short) {
             self.follow_gang(number, Next::Final(State::Cancelled), now);
@@ -214,14 +216,14 @@ impl Queue {
     }
 }
 
-/// A job number as it is printed: `01` and `+1` are none.
+/// Parses a job number in canonical form, rejecting `01` and `+1`.
 fn read_number(text: &str) -> Option<u64> {
     let number: u64 = text.parse().ok()?;
     (number.to_string() == text).then_some(number)
 }
 
 fn no_job(name: &str) -> Refused {
-    let detail = format!("no job '{name}'; `mete batch list -A` shows all there are");
+    let detail = format!("no job '{name}'; `mete batch list -A` lists all jobs");
     Refused::new(Code::NotFound, detail)
 }
 

@@ -1,4 +1,5 @@
-//! A program that takes a task on each line of its input, and answers it on a line of its output.
+//! The JSON Lines protocol between an executor and the user's program: one task per line on stdin,
+//! one answer per line on stdout.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,44 +12,43 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// Bytes of an answer.
-const LONGEST: usize = 64 << 10;
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 
-/// How long a program may take to leave after the end of its input.
-const FAREWELL: Duration = Duration::from_secs(10);
+/// How long the program may take to exit after its stdin is closed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long it may load its data.
-const READY: Duration = Duration::from_secs(3600);
+/// How long the program may take to report that it is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// What came of a task.
+/// The outcome of a task.
 pub(super) enum Answer {
     /// Its output, in JSON.
     Done(String),
-    /// Why not, by the program's own word.
+    /// The error that the program reported.
     Failed(String),
-    /// A process has failed: its exit code, or its signal below zero; and that in words.
+    /// A process failed: its exit code or negated signal number, and a description.
     Exited(i32, String),
-    /// The program can do no more.
+    /// The program crashed or broke the protocol, and must be restarted.
     Lost(String),
 }
 
-/// What the program says.
+/// One line of the program's stdout.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Said {
+struct Reply {
     ready: bool,
-    /// The task that it answers, if it says so.
+    /// The task being answered; optional.
     task: Option<String>,
     ok: Option<bool>,
     output: Option<Box<RawValue>>,
     error: Value,
 }
 
-/// A running program. It is ended, with all that it has started, when this is dropped.
+/// A running program. Dropping it kills its process group.
 #[derive(Debug)]
 pub(super) struct Program {
     child: Child,
-    /// Its group, which may outlast it.
+    /// Its process group, which may outlive it.
     group: Option<Pid>,
     /// Closed by dropping it, and by nothing else.
     input: Option<ChildStdin>,
@@ -58,25 +58,25 @@ pub(super) struct Program {
 impl Drop for Program {
     fn drop(&mut self) {
         if let Some(group) = self.group {
-            // Nobody is left in a group that has ended.
+            // This fails harmlessly if the group is already empty.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
 impl Program {
-    /// Starts it, and waits until it says that it is ready.
+    /// Starts the program and waits for its ready line.
     pub(super) async fn start(command: &[String]) -> Result<Self, String> {
-        let (name, arguments) = command.split_first().ok_or("there is no command")?;
+        let (name, arguments) = command.split_first().ok_or("no command given")?;
         let mut child = Command::new(name)
             .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()
-            .map_err(|error| format!("start {name}: {error}"))?;
+            .map_err(|error| format!("cannot start {name}: {error}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
-        let (input, output) = pipes.ok_or("it has no pipes")?;
+        let (input, output) = pipes.ok_or("the program has no stdin or stdout pipe")?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let mut program = Self {
             group: pid.and_then(Pid::from_raw),
@@ -84,43 +84,46 @@ impl Program {
             input: Some(input),
             output: BufReader::new(output),
         };
-        let said = tokio::time::timeout(READY, program.listen()).await;
-        let said = said.map_err(|_late| format!("nothing was said within {READY:?}"))??;
+        let said = tokio::time::timeout(READY_TIMEOUT, program.listen()).await;
+        let said =
+            said.map_err(|_late| format!("the program printed nothing within {READY_TIMEOUT:?}"))??;
         if said.ready {
             return Ok(program);
         }
-        Err("its first line is not {\"ready\":true}".to_owned())
+        Err("the program's first line is not {\"ready\":true}".to_owned())
     }
 
-    /// Waits for its end, and says how it was.
+    /// Waits for the program to exit and describes its exit status.
     pub(super) async fn ended(&mut self) -> String {
         let status = self.child.wait().await;
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
 
-    /// Gives it a task, and waits for the answer.
+    /// Sends a task and waits for the answer.
     pub(super) async fn ask(&mut self, task: &RunTask) -> Answer {
         let work = task.work.clone().unwrap_or_default();
-        // As it is written: numbers keep all their digits.
+        // Passed on verbatim, so that numbers keep all their digits.
         let input: &RawValue = match serde_json::from_str(&task.input) {
             Ok(input) => input,
-            Err(error) => return Answer::Failed(format!("its input is no JSON: {error}")),
+            Err(error) => {
+                return Answer::Failed(format!("the task's input is not valid JSON: {error}"));
+            }
         };
         if !self.output.buffer().is_empty() {
-            let why = "the program said more than one line for the task before";
+            let why = "the program printed more than one line for the previous task";
             return Answer::Lost(why.to_owned());
         }
         let (name, attempt) = (Value::from(work.task.as_str()), work.attempt);
         let line = format!(r#"{{"task":{name},"attempt":{attempt},"input":{input}}}"#);
         if let Err(error) = self.tell(&format!("{line}\n")).await {
-            return Answer::Lost(format!("the program takes no task: {error}"));
+            return Answer::Lost(format!("cannot send the task to the program: {error}"));
         }
         let said = match self.listen().await {
             Ok(said) => said,
             Err(why) => return Answer::Lost(why),
         };
         if said.task.is_some_and(|task| task != work.task) {
-            return Answer::Lost("the program answered another task".to_owned());
+            return Answer::Lost("the program answered a different task".to_owned());
         }
         match (said.ok, said.error) {
             (Some(true), _) => Answer::Done(
@@ -141,29 +144,29 @@ impl Program {
         input.flush().await
     }
 
-    async fn listen(&mut self) -> Result<Said, String> {
+    async fn listen(&mut self) -> Result<Reply, String> {
         let mut line = Vec::new();
-        let most = u64::try_from(LONGEST + 1).unwrap_or(u64::MAX);
+        let most = u64::try_from(MAX_ANSWER_BYTES + 1).unwrap_or(u64::MAX);
         let mut output = (&mut self.output).take(most);
         let read = output.read_until(b'\n', &mut line).await;
         match read {
-            Err(error) => Err(format!("the program's output cannot be read: {error}")),
+            Err(error) => Err(format!("cannot read the program's output: {error}")),
             Ok(0) => Err(format!("the program ended: {}", self.ended().await)),
-            Ok(bytes) if bytes > LONGEST => Err(format!(
-                "the program's answer is longer than {LONGEST} bytes: write it to a file, and \
-                 answer with its name"
+            Ok(bytes) if bytes > MAX_ANSWER_BYTES => Err(format!(
+                "the program's answer is longer than {MAX_ANSWER_BYTES} bytes; write it to a file \
+                 and return the file name"
             )),
             Ok(_) => serde_json::from_slice(&line).map_err(|error| {
                 let shown: String = String::from_utf8_lossy(&line).chars().take(60).collect();
-                format!("the program said '{}': {error}", shown.trim_end())
+                format!("the program printed '{}': {error}", shown.trim_end())
             }),
         }
     }
 
-    /// Closes its input, and lets it go.
+    /// Closes the program's stdin and waits, with a timeout, for it to exit.
     pub(super) async fn leave(mut self) {
         self.input = None;
-        let _late = tokio::time::timeout(FAREWELL, self.child.wait()).await;
+        let _late = tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await;
     }
 }
 
@@ -209,7 +212,7 @@ mod tests {
         let failed = program.ask(&task("\"bad\"")).await;
         assert!(matches!(failed, Answer::Failed(why) if why == "bad"));
         let lost = program.ask(&task("\"odd\"")).await;
-        assert!(matches!(lost, Answer::Lost(why) if why.contains("said 'odd'")));
+        assert!(matches!(lost, Answer::Lost(why) if why.contains("printed 'odd'")));
         program.leave().await;
     }
 
@@ -231,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_is_not_ready_is_none() {
         let why = start("echo hello").await.expect_err("not ready");
-        assert!(why.contains("said 'hello'"), "{why}");
+        assert!(why.contains("printed 'hello'"), "{why}");
         let why = start("exit 3").await.expect_err("it ended");
         assert!(why.contains("exit status: 3"), "{why}");
     }

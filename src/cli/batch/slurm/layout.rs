@@ -1,7 +1,7 @@
-//! What all lines of a script ask for together: how many elements, and how large each is.
+//! Combines all `#SBATCH` options into a job layout: the number of elements and the size of each.
 //!
-//! Slurm counts tasks and says apart from that on how many nodes they run. Here the nodes of `-N`
-//! are elements that start together; without it everything is one element, at one node.
+//! Slurm counts tasks and nodes separately. Here each node of `-N` becomes one element of a gang.
+//! Without `-N`, all tasks share one element.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use mete_model::Bytes;
 use super::{Roles, values};
 use crate::cli::support::words;
 
-/// Everything that was asked for.
+/// The options collected from a script.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct SbatchRequest {
     pub(super) account: Option<String>,
     pub(super) partition: Option<String>,
     pub(super) quality: Option<String>,
@@ -21,15 +21,15 @@ pub(super) struct Asked {
     pub(super) tasks_per_node: Option<u32>,
     pub(super) nodes: Option<u32>,
     pub(super) cpus_per_task: Option<u32>,
-    /// In bytes; for each CPU if the second says so.
+    /// Bytes, and whether they are per CPU.
     memory: Option<(u64, bool)>,
-    /// Model, number, and whether that is for all, for each node, or for each task.
+    /// Model, count, and scope: 0 for the whole job, 1 per node, 2 per task.
     gpus: Option<(String, u32, u8)>,
-    /// Flags that need nothing else.
+    /// Flags that do not depend on other options.
     flags: Vec<Vec<String>>,
 }
 
-/// Flags of ours.
+/// The resulting mete flags and environment.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
     pub(super) flags: Vec<Vec<String>>,
@@ -46,8 +46,8 @@ impl Flags {
     }
 }
 
-impl Asked {
-    /// The last one of a flag counts, as it does for Slurm; those that may be repeated add up.
+impl SbatchRequest {
+    /// Adds a flag. As in Slurm, the last value wins, except for repeatable flags.
     pub(super) fn flag(&mut self, flag: &str, value: &str) {
         const REPEATED: [&str; 2] = ["--constraint", "--licence"];
         if !REPEATED.contains(&flag) {
@@ -65,7 +65,7 @@ impl Asked {
 
     pub(super) fn file(&mut self, flag: &str, text: &str) -> Result<(), String> {
         if text.contains("%s") || text.contains("%J") {
-            return Err("there are no steps: leave %s and %J out".to_owned());
+            return Err("mete has no job steps; remove %s and %J".to_owned());
         }
         self.flag(flag, text);
         Ok(())
@@ -81,7 +81,7 @@ impl Asked {
     pub(super) fn memory(&mut self, text: &str, per_cpu: bool) -> Result<(), String> {
         let Bytes(bytes) = values::bytes(text)?;
         if bytes == 0 {
-            return Err("all memory of a node cannot be asked for; say how much".to_owned());
+            return Err("requesting all memory of a node is not supported; give a size".to_owned());
         }
         self.memory = Some((bytes, per_cpu));
         Ok(())
@@ -101,7 +101,7 @@ impl Asked {
         Ok(())
     }
 
-    /// Makes flags of all of it.
+    /// Converts the collected options to flags.
     pub(super) fn lay_out(
         self,
         roles: &Roles,
@@ -118,8 +118,8 @@ impl Asked {
         let here = tasks.div_ceil(nodes).max(1);
         if !tasks.is_multiple_of(nodes) {
             return Err(format!(
-                "{tasks} tasks cannot be shared evenly by {nodes} nodes; write -n as a multiple of \
-                 -N"
+                "{tasks} tasks cannot be divided evenly among {nodes} nodes; make -n a multiple \
+                 of -N"
             ));
         }
         let cpus = self.cpus_per_task.unwrap_or(1).saturating_mul(here);
@@ -147,8 +147,8 @@ impl Asked {
                 .flatten()
                 .any(|flag| flag.starts_with("--array"))
             {
-                let fault = "an array of jobs that each run at several nodes is not done here; \
-                             submit them one by one";
+                let fault =
+                    "arrays of multi-node jobs are not supported; submit the jobs separately";
                 return Err(fault.to_owned());
             }
             flags.add("--gang", nodes);
@@ -157,7 +157,7 @@ impl Asked {
             flags.set("METE_SLOTS", here);
         } else if tasks > 1 && self.nodes.is_none() {
             notes.push(format!(
-                "its {tasks} tasks share one node; -N says that they need more"
+                "all {tasks} tasks will share one node; use -N for more nodes"
             ));
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Asked {
         let count = match each {
             0 if !count.is_multiple_of(nodes) => {
                 return Err(format!(
-                    "{count} GPUs cannot be shared evenly by {nodes} nodes"
+                    "{count} GPUs cannot be divided evenly among {nodes} nodes"
                 ));
             }
             0 => count / nodes,
@@ -208,8 +208,7 @@ impl Asked {
         Ok(())
     }
 
-    /// Who is charged: the first of account, quality of service and partition that the user's
-    /// configuration knows.
+    /// Picks the role: the first of account, QOS and partition that `slurm_roles` maps to one.
     fn charge(&self, roles: &Roles, flags: &mut Flags, notes: &mut Vec<String>) {
         let said = [
             ("account", "SLURM_JOB_ACCOUNT", &self.account),
@@ -232,7 +231,8 @@ impl Asked {
         }
         if !charged && !unknown.is_empty() {
             notes.push(format!(
-                "no role is known for {}; slurm_roles in the configuration says which, or --role",
+                "no role is configured for {}; add it to slurm_roles in the client configuration, \
+                 or pass --role",
                 unknown.join(", ")
             ));
         }
@@ -251,7 +251,7 @@ impl Asked {
             || launcher_files.any(|path| value.starts_with(path.as_str())))
     }
 
-    /// The variables of whoever submits: all of them, unless the script says otherwise.
+    /// Passes on the submitter's environment as `--export` specifies; by default, all of it.
     fn surround(&self, flags: &mut Flags) -> Result<(), String> {
         let export = self.export.as_deref().unwrap_or("ALL");
         let own = |name: &str| std::env::var(name).ok();
@@ -273,7 +273,9 @@ impl Asked {
         {
             match word.split_once('=') {
                 Some((name, value)) => flags.set(name, value),
-                None if word.is_empty() => return Err("--export names nothing".to_owned()),
+                None if word.is_empty() => {
+                    return Err("--export has an empty variable name".to_owned());
+                }
                 None => {
                     if let Some(value) = own(word) {
                         flags.set(word, value);
@@ -299,7 +301,9 @@ mod tests {
             let pairs = variables.split(' ').filter_map(|it| it.split_once('='));
             let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let all: BTreeMap<String, String> = pairs.collect();
-            let kept = all.iter().filter(|it| Asked::inherits(it.0, it.1, &all));
+            let kept = all
+                .iter()
+                .filter(|it| SbatchRequest::inherits(it.0, it.1, &all));
             kept.map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
         };
         let login = "A=1 CUDA_VISIBLE_DEVICES=1";

@@ -1,6 +1,6 @@
-//! Every option of `sbatch`, and what becomes of it.
+//! The translation rule for every `sbatch` option.
 
-use super::layout::Asked;
+use super::layout::SbatchRequest;
 use super::values;
 use crate::cli::support::words;
 
@@ -9,35 +9,35 @@ use crate::cli::support::words;
 pub(super) enum Takes {
     Nothing,
     /// Only with `=`.
-    Perhaps,
+    OptionalValue,
     Value,
 }
 
-/// What becomes of an option.
+/// How an option is translated.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rule {
-    /// Read into what the script asks for.
-    Becomes(fn(&mut Asked, &str) -> Result<(), String>),
-    /// It is so in any case.
-    Same,
-    /// Nothing that runs depends on it; what to do instead.
+    /// Parsed into the request by this function.
+    Translate(fn(&mut SbatchRequest, &str) -> Result<(), String>),
+    /// Accepted silently, because mete already behaves this way.
+    Implied,
+    /// Ignored with this note, because it does not affect execution.
     Noted(&'static str),
-    /// It cannot be done; what to write instead.
+    /// Rejected with this advice.
     Refused(&'static str),
 }
 
 /// One option.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct SbatchOption {
     pub(super) long: &'static str,
-    /// A blank where there is none.
+    /// A space if there is no short form.
     pub(super) short: char,
     pub(super) takes: Takes,
     pub(super) rule: Rule,
 }
 
-const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Known {
-    Known {
+const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> SbatchOption {
+    SbatchOption {
         long,
         short,
         takes,
@@ -45,74 +45,69 @@ const fn known(long: &'static str, short: char, takes: Takes, rule: Rule) -> Kno
     }
 }
 
-use Rule::{Becomes, Noted, Refused, Same};
-use Takes::{Nothing, Perhaps, Value};
+use Rule::{Implied, Noted, Refused, Translate};
+use Takes::{Nothing, OptionalValue, Value};
 
-/// Where an answer is a number of something.
+/// Stores the option's value as a positive number.
 macro_rules! number {
     ($field:ident) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.$field = Some(values::count(text)?);
             Ok(())
         })
     };
 }
 
-/// Where the text is taken as it is.
+/// Stores the option's value verbatim.
 macro_rules! text {
     ($field:ident) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.$field = Some(text.to_owned());
             Ok(())
         })
     };
 }
 
-/// A flag of ours with the same value.
+/// Passes the option's value to a mete flag.
 macro_rules! flag {
     ($flag:literal) => {
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             asked.flag($flag, text);
             Ok(())
         })
     };
 }
 
-const MAIL: &str = "no mail is sent; mete batch wait JOB && mail … does it";
-const WHOLE: &str = "ask for what it needs: -c, --mem, --gres";
-const PLACES: &str = "mete places by cores: mete submit --align or --spread-cores";
-const OWN: &str = "mete knows one cluster at a time: mete --context NAME";
-const USER: &str = "a job runs as the one who submits it";
+const MAIL: &str = "mete sends no mail; use mete batch wait JOB && mail …";
+const WHOLE: &str = "request resources explicitly with -c, --mem and --gres";
+const PLACES: &str = "use mete submit --align or --spread-cores";
+const OWN: &str = "select the cluster with mete --context NAME";
+const USER: &str = "a job's user cannot be chosen";
 
-/// All of them, in the order of the alphabet.
-pub(super) const TABLE: &[Known] = &[
+/// All options, in alphabetical order.
+pub(super) const TABLE: &[SbatchOption] = &[
     known("account", 'A', Value, text!(account)),
-    known(
-        "acctg-freq",
-        ' ',
-        Value,
-        Noted("usage is measured all the time"),
-    ),
+    known("acctg-freq", ' ', Value, Noted("usage is always measured")),
     known("array", 'a', Value, flag!("--array")),
     known("batch", ' ', Value, Refused("write --constraint")),
     known(
         "bb",
         ' ',
         Value,
-        Refused("there are no burst buffers; copy in the script"),
+        Refused("mete has no burst buffers; copy files in the script"),
     ),
     known(
         "bbf",
         ' ',
         Value,
-        Refused("there are no burst buffers; copy in the script"),
+        Refused("mete has no burst buffers; copy files in the script"),
     ),
     known("begin", 'b', Value, flag!("--begin")),
     known("chdir", 'D', Value, flag!("--chdir")),
     known("cluster-constraint", ' ', Value, Refused(OWN)),
     known("clusters", 'M', Value, Refused(OWN)),
     known("comment", ' ', Value, Noted("comments are not kept")),
-    known("constraint", 'C', Value, Becomes(values::features)),
+    known("constraint", 'C', Value, Translate(values::features)),
     known(
         "container",
         ' ',
@@ -135,20 +130,20 @@ pub(super) const TABLE: &[Known] = &[
         "core-spec",
         'S',
         Value,
-        Refused("the agent's settings keep cores for the system"),
+        Refused("reserve system cores in the agent's settings"),
     ),
     known("cores-per-socket", ' ', Value, Refused(PLACES)),
     known(
         "cpu-freq",
         ' ',
         Value,
-        Refused("frequencies are the node's own"),
+        Refused("mete does not set CPU frequencies"),
     ),
     known(
         "cpus-per-gpu",
         ' ',
         Value,
-        Refused("write -c with the number for all"),
+        Refused("write -c with the total number of CPUs"),
     ),
     known("cpus-per-task", 'c', Value, number!(cpus_per_task)),
     known("deadline", ' ', Value, flag!("--deadline")),
@@ -156,28 +151,28 @@ pub(super) const TABLE: &[Known] = &[
         "delay-boot",
         ' ',
         Value,
-        Noted("nodes are not started for a job"),
+        Noted("mete does not boot nodes for a job"),
     ),
     known("dependency", 'd', Value, flag!("--dependency")),
     known(
         "distribution",
         'm',
         Value,
-        Noted("ranks follow one another node by node"),
+        Noted("ranks are assigned node by node"),
     ),
     known(
         "error",
         'e',
         Value,
-        Becomes(|asked, text| asked.file("--err", text)),
+        Translate(|asked, text| asked.file("--err", text)),
     ),
     known(
         "exclude",
         'x',
         Value,
-        Becomes(|asked, text| asked.nodes("!=", text)),
+        Translate(|asked, text| asked.nodes("!=", text)),
     ),
-    known("exclusive", ' ', Perhaps, Refused(WHOLE)),
+    known("exclusive", ' ', OptionalValue, Refused(WHOLE)),
     known("export", ' ', Value, text!(export)),
     known(
         "export-file",
@@ -190,7 +185,7 @@ pub(super) const TABLE: &[Known] = &[
     known(
         "get-user-env",
         ' ',
-        Perhaps,
+        OptionalValue,
         Noted("write #!/bin/bash -l for a login shell"),
     ),
     known("gid", ' ', Value, Refused(USER)),
@@ -198,25 +193,25 @@ pub(super) const TABLE: &[Known] = &[
         "gpu-bind",
         ' ',
         Value,
-        Refused("every task sees its own devices only"),
+        Refused("each task sees only its own devices"),
     ),
     known(
         "gpu-freq",
         ' ',
         Value,
-        Refused("frequencies are the node's own"),
+        Refused("mete does not set GPU frequencies"),
     ),
     known(
         "gpus",
         'G',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 0)),
+        Translate(|asked, text| asked.gpus(text, 0)),
     ),
     known(
         "gpus-per-node",
         ' ',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 1)),
+        Translate(|asked, text| asked.gpus(text, 1)),
     ),
     known(
         "gpus-per-socket",
@@ -228,40 +223,40 @@ pub(super) const TABLE: &[Known] = &[
         "gpus-per-task",
         ' ',
         Value,
-        Becomes(|asked, text| asked.gpus(text, 2)),
+        Translate(|asked, text| asked.gpus(text, 2)),
     ),
-    known("gres", ' ', Value, Becomes(values::gres)),
+    known("gres", ' ', Value, Translate(values::gres)),
     known(
         "gres-flags",
         ' ',
         Value,
         Refused("write mete submit --align numa"),
     ),
-    known("hint", ' ', Value, Becomes(values::hint)),
+    known("hint", ' ', Value, Translate(values::hint)),
     known(
         "hold",
         'H',
         Nothing,
-        Becomes(|asked, _| asked.switch("--hold")),
+        Translate(|asked, _| asked.switch("--hold")),
     ),
-    known("ignore-pbs", ' ', Nothing, Same),
+    known("ignore-pbs", ' ', Nothing, Implied),
     known(
         "input",
         'i',
         Value,
         Refused("write exec <FILE as the first command"),
     ),
-    known("job-name", 'J', Value, Becomes(values::name)),
-    known("kill-on-invalid-dep", ' ', Value, Becomes(values::unmet)),
-    known("licenses", 'L', Value, Becomes(values::licences)),
+    known("job-name", 'J', Value, Translate(values::name)),
+    known("kill-on-invalid-dep", ' ', Value, Translate(values::unmet)),
+    known("licenses", 'L', Value, Translate(values::licences)),
     known("mail-type", ' ', Value, Noted(MAIL)),
     known("mail-user", ' ', Value, Noted(MAIL)),
-    known("mcs-label", ' ', Value, Refused("there are no such labels")),
+    known("mcs-label", ' ', Value, Refused("mete has no MCS labels")),
     known(
         "mem",
         ' ',
         Value,
-        Becomes(|asked, text| asked.memory(text, false)),
+        Translate(|asked, text| asked.memory(text, false)),
     ),
     known(
         "mem-bind",
@@ -273,42 +268,42 @@ pub(super) const TABLE: &[Known] = &[
         "mem-per-cpu",
         ' ',
         Value,
-        Becomes(|asked, text| asked.memory(text, true)),
+        Translate(|asked, text| asked.memory(text, true)),
     ),
     known(
         "mem-per-gpu",
         ' ',
         Value,
-        Refused("write --mem with the memory for all"),
+        Refused("write --mem with the total memory"),
     ),
     known("mincpus", ' ', Value, Refused("write -c")),
     known(
         "network",
         ' ',
         Value,
-        Refused("write --constraint with a label of the nodes"),
+        Refused("write --constraint with a node label"),
     ),
-    known("nice", ' ', Perhaps, Becomes(values::nice)),
+    known("nice", ' ', OptionalValue, Translate(values::nice)),
     known(
         "no-kill",
         'k',
-        Perhaps,
+        OptionalValue,
         Refused("write mete submit --gang N --gang-min M"),
     ),
     known(
         "no-requeue",
         ' ',
         Nothing,
-        Becomes(|asked, _| asked.switch("--no-requeue")),
+        Translate(|asked, _| asked.switch("--no-requeue")),
     ),
     known("nodefile", 'F', Value, Refused("write --nodelist")),
     known(
         "nodelist",
         'w',
         Value,
-        Becomes(|asked, text| asked.nodes("=", text)),
+        Translate(|asked, text| asked.nodes("=", text)),
     ),
-    known("nodes", 'N', Value, Becomes(values::nodes)),
+    known("nodes", 'N', Value, Translate(values::nodes)),
     known("ntasks", 'n', Value, number!(tasks)),
     known("ntasks-per-core", ' ', Value, Refused("write -c")),
     known(
@@ -324,38 +319,33 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("write --ntasks-per-node"),
     ),
-    known("open-mode", ' ', Value, Becomes(values::open_mode)),
+    known("open-mode", ' ', Value, Translate(values::open_mode)),
     known(
         "output",
         'o',
         Value,
-        Becomes(|asked, text| asked.file("--out", text)),
+        Translate(|asked, text| asked.file("--out", text)),
     ),
     known(
         "overcommit",
         'O',
         Nothing,
-        Refused("write mete submit --cpus with parts of a CPU"),
+        Refused("write mete submit --cpus with a fraction of a CPU"),
     ),
     known(
         "oversubscribe",
         's',
         Nothing,
-        Noted("CPUs that are asked for are the job's own"),
+        Noted("requested CPUs are not shared with other jobs"),
     ),
-    known("parsable", ' ', Nothing, Same),
+    known("parsable", ' ', Nothing, Implied),
     known("partition", 'p', Value, text!(partition)),
-    known(
-        "power",
-        ' ',
-        Value,
-        Refused("power is the node's own matter"),
-    ),
+    known("power", ' ', Value, Refused("mete does not manage power")),
     known(
         "prefer",
         ' ',
         Value,
-        Noted("only what is required counts: --constraint"),
+        Noted("mete has no soft constraints; use --constraint"),
     ),
     known("priority", ' ', Value, flag!("--priority")),
     known(
@@ -367,28 +357,28 @@ pub(super) const TABLE: &[Known] = &[
     known(
         "propagate",
         ' ',
-        Perhaps,
-        Noted("resource limits are the agent's"),
+        OptionalValue,
+        Noted("tasks inherit the agent's resource limits"),
     ),
     known("qos", 'q', Value, text!(quality)),
-    known("quiet", 'Q', Nothing, Same),
+    known("quiet", 'Q', Nothing, Implied),
     known(
         "reboot",
         ' ',
         Nothing,
-        Refused("nodes are not started for a job"),
+        Refused("mete does not boot nodes for a job"),
     ),
-    known("requeue", ' ', Nothing, Same),
+    known("requeue", ' ', Nothing, Implied),
     known(
         "reservation",
         ' ',
         Value,
-        Refused("write --role: a role's guarantee is kept for it"),
+        Refused("write --role with a role that has a guarantee"),
     ),
     known(
         "resv-ports",
         ' ',
-        Perhaps,
+        OptionalValue,
         Noted("METE_PORTS has a port for each rank"),
     ),
     known(
@@ -397,13 +387,13 @@ pub(super) const TABLE: &[Known] = &[
         Value,
         Refused("write mete submit --together LABEL"),
     ),
-    known("signal", ' ', Value, Becomes(values::signal)),
+    known("signal", ' ', Value, Translate(values::signal)),
     known("sockets-per-node", ' ', Value, Refused(PLACES)),
     known(
         "spread-job",
         ' ',
         Nothing,
-        Becomes(|asked, _| {
+        Translate(|asked, _| {
             asked.flag("--spread", "node");
             Ok(())
         }),
@@ -424,16 +414,16 @@ pub(super) const TABLE: &[Known] = &[
         "thread-spec",
         ' ',
         Value,
-        Refused("the agent's settings keep cores for the system"),
+        Refused("reserve system cores in the agent's settings"),
     ),
-    known("threads-per-core", ' ', Value, Becomes(values::threads)),
-    known("time", 't', Value, Becomes(values::time)),
-    known("time-min", ' ', Value, Becomes(values::time_min)),
+    known("threads-per-core", ' ', Value, Translate(values::threads)),
+    known("time", 't', Value, Translate(values::time)),
+    known("time-min", ' ', Value, Translate(values::time_min)),
     known(
         "tmp",
         ' ',
         Value,
-        Becomes(|asked, text| {
+        Translate(|asked, text| {
             let bytes = values::bytes(text)?;
             asked.flag("--disk", &words::typed(bytes.0));
             Ok(())
@@ -446,14 +436,14 @@ pub(super) const TABLE: &[Known] = &[
         Refused("write -c and --gpus-per-task"),
     ),
     known("uid", ' ', Value, Refused(USER)),
-    known("use-min-nodes", ' ', Nothing, Same),
-    known("verbose", 'v', Nothing, Same),
+    known("use-min-nodes", ' ', Nothing, Implied),
+    known("verbose", 'v', Nothing, Implied),
     known("wait", 'W', Nothing, Refused("write mete submit --wait")),
     known(
         "wait-all-nodes",
         ' ',
         Value,
-        Noted("no rank begins before all can"),
+        Noted("ranks always start together"),
     ),
     known("wckey", ' ', Value, Noted("comments are not kept")),
     known("workdir", ' ', Value, flag!("--chdir")),

@@ -1,20 +1,20 @@
-//! Values as Slurm writes them.
+//! Parsers for the values of `sbatch` options: sizes, times, node lists, GRES and others.
 
 use mete_model::Bytes;
 
-use super::layout::Asked;
+use super::layout::SbatchRequest;
 use crate::args::rules::signal_number;
 
-/// Elements of one list of nodes at the most.
-const MOST_NODES: usize = 10_000;
+/// Maximum number of names in a node list.
+const MAX_NODES: usize = 10_000;
 
 pub(super) fn count(text: &str) -> Result<u32, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
-    count.ok_or_else(|| "it is a whole number from 1".to_owned())
+    count.ok_or_else(|| "expected a whole number of at least 1".to_owned())
 }
 
-/// `4-8` nodes are at least four: as many as are asked for surely.
-pub(super) fn nodes(asked: &mut Asked, text: &str) -> Result<(), String> {
+/// Reads `--nodes`. For a range such as `4-8`, uses the minimum.
+pub(super) fn nodes(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let least = text.split('-').next().unwrap_or_default();
     asked.nodes = Some(count(least)?);
     Ok(())
@@ -29,25 +29,25 @@ pub(super) fn bytes(text: &str) -> Result<Bytes, String> {
         "" | "M" | "m" => 1 << 20,
         "G" | "g" => 1 << 30,
         "T" | "t" => 1 << 40,
-        _ => return Err("its unit is one of K, M, G and T".to_owned()),
+        _ => return Err("the unit must be K, M, G or T".to_owned()),
     };
     let count: Option<u64> = digits.parse().ok();
     let bytes = count.and_then(|count| count.checked_mul(unit));
     bytes
         .map(Bytes)
-        .ok_or_else(|| "it is a whole number with K, M, G or T behind it".to_owned())
+        .ok_or_else(|| "expected a whole number followed by K, M, G or T".to_owned())
 }
 
-pub(super) fn time(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn time(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     span(asked, "--time", text)
 }
 
-pub(super) fn time_min(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn time_min(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     span(asked, "--time-min", text)
 }
 
 /// `90` minutes, `10:00`, `2:00:00`, `1-12`, `1-12:30`, `1-12:30:00`; `0` and `UNLIMITED` are none.
-fn span(asked: &mut Asked, flag: &str, text: &str) -> Result<(), String> {
+fn span(asked: &mut SbatchRequest, flag: &str, text: &str) -> Result<(), String> {
     let bad = || "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned();
     if text == "0" || text.eq_ignore_ascii_case("unlimited") || text == "-1" {
         return Ok(());
@@ -80,7 +80,7 @@ fn span(asked: &mut Asked, flag: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// `1d12h30m`; a time as it is shown leaves the smaller units out.
+/// Formats a duration such as `1d12h30m` without rounding.
 fn exactly(mut seconds: u64) -> String {
     let mut text = String::new();
     for (unit, length) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
@@ -92,13 +92,13 @@ fn exactly(mut seconds: u64) -> String {
     text
 }
 
-pub(super) fn name(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn name(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     asked.flag("--name", text);
     Ok(())
 }
 
 /// `B:USR1@60`, in seconds.
-pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn signal(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let mut rest = text;
     let mut to_script = false;
     while let Some((mark, behind)) = rest.split_once(':') {
@@ -107,7 +107,8 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
     if !to_script {
         return Err(format!(
-            "Slurm sends it to what srun has started; write B:{rest} and let the script pass it on"
+            "without B:, Slurm signals only srun steps; write B:{rest} and forward the signal in \
+             the script"
         ));
     }
     let (signal, before) = rest.split_once('@').unwrap_or((rest, "60"));
@@ -117,12 +118,12 @@ pub(super) fn signal(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A feature is a label of ours: all of `a&b`, or values of one label as `cpu=a|b`.
-pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
+/// Maps Slurm features to node labels: `a&b` requires both, and `cpu=a|b` either value.
+pub(super) fn features(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     if text.contains(['[', '(', '*']) || (text.contains('|') && !text.contains('=')) {
         return Err(
-            "only features that all hold are understood (a&b); write mete submit --constraint \
-             LABEL=a|b"
+            "only features joined by & are supported; for alternatives, write mete submit \
+             --constraint LABEL=a|b"
                 .to_owned(),
         );
     }
@@ -133,7 +134,7 @@ pub(super) fn features(asked: &mut Asked, text: &str) -> Result<(), String> {
 }
 
 /// `gpu:a100:2`, `gpu:2`, `gpu`; several with commas.
-pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn gres(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     for one in text.split(',') {
         let one = one.strip_prefix("gres/").unwrap_or(one);
         match one.split_once(':') {
@@ -142,7 +143,7 @@ pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
             Some(("gpu", count)) => asked.gpus(count, 1)?,
             _ => {
                 return Err(format!(
-                    "'{one}' is no GPU; write mete submit --device CLASS=N"
+                    "'{one}' is not a GPU; write mete submit --device CLASS=N"
                 ));
             }
         }
@@ -151,9 +152,9 @@ pub(super) fn gres(asked: &mut Asked, text: &str) -> Result<(), String> {
 }
 
 /// `matlab:2,ansys`.
-pub(super) fn licences(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn licences(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     if text.contains(['@', '|']) {
-        return Err("servers and choices of licences are not known; write NAME:N".to_owned());
+        return Err("licence servers and alternatives are not supported; write NAME:N".to_owned());
     }
     for licence in text.split([',', ';']) {
         let (name, count) = licence.split_once([':', '=']).unwrap_or((licence, "1"));
@@ -162,7 +163,7 @@ pub(super) fn licences(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn hint(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn hint(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "nomultithread" | "compute_bound" => asked.switch("--whole-cores"),
         "multithread" | "memory_bound" => Ok(()),
@@ -170,14 +171,14 @@ pub(super) fn hint(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-pub(super) fn threads(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn threads(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "1" => asked.switch("--whole-cores"),
-        _ => Err("only 1 is understood: whole cores".to_owned()),
+        _ => Err("only 1 is supported, which allocates whole cores".to_owned()),
     }
 }
 
-pub(super) fn unmet(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn unmet(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "yes" => Ok(()),
         "no" => asked.switch("--keep-unmet"),
@@ -185,7 +186,7 @@ pub(super) fn unmet(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-pub(super) fn open_mode(asked: &mut Asked, text: &str) -> Result<(), String> {
+pub(super) fn open_mode(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     match text {
         "append" => asked.switch("--append"),
         "truncate" => Ok(()),
@@ -193,14 +194,14 @@ pub(super) fn open_mode(asked: &mut Asked, text: &str) -> Result<(), String> {
     }
 }
 
-/// Slurm's steps are fine, ours are worth ten minutes of waiting: a hundred of them are one of
-/// ours.
-pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
+/// Converts `--nice` to a priority. A mete priority point is worth ten minutes of waiting, so 100
+/// nice points make one.
+pub(super) fn nice(asked: &mut SbatchRequest, text: &str) -> Result<(), String> {
     let nice: i64 = match text {
         "" => 100,
         text => text
             .parse()
-            .map_err(|_| "it is a whole number".to_owned())?,
+            .map_err(|_| "expected a whole number".to_owned())?,
     };
     let steps = nice.unsigned_abs().div_ceil(100);
     let sign = if nice < 0 { "" } else { "-" };
@@ -208,9 +209,9 @@ pub(super) fn nice(asked: &mut Asked, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// `n1,rack[2-4,7]` name by name.
+/// Expands a host list such as `n1,rack[2-4,7]`.
 pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
-    let bad = || format!("'{text}' is no list of nodes such as n1,n[2-4]");
+    let bad = || format!("'{text}' is not a node list such as n1,n[2-4]");
     let mut names = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -224,7 +225,7 @@ pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
                 let (Ok(from), Ok(to)) = numbers else {
                     return Err(bad());
                 };
-                let most = u32::try_from(MOST_NODES).unwrap_or(u32::MAX);
+                let most = u32::try_from(MAX_NODES).unwrap_or(u32::MAX);
                 if to < from || to - from > most {
                     return Err(bad());
                 }
@@ -237,7 +238,7 @@ pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
             rest = behind;
         }
         rest = rest.strip_prefix(',').unwrap_or(rest);
-        if names.len() > MOST_NODES {
+        if names.len() > MAX_NODES {
             return Err(bad());
         }
     }

@@ -1,4 +1,4 @@
-//! The claims of jobs, brought in line with what they want.
+//! Keeps the broker's claims in sync with the jobs' demand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,33 +7,33 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::Band;
 use mete_sdk::{Claim, Error, Result};
 
-use super::{AGAIN, Shell};
+use super::{EventLoop, RETRY_INTERVAL};
 use crate::demand;
 use crate::job::Job;
 use crate::queue::Queue;
 
-/// The wait after demand that the broker called wrong: only something else that changes can help.
-const WRONG_DEMAND_AGAIN: Duration = Duration::from_secs(30);
+/// Retry delay after the broker rejects a claim. It is long because only an outside change helps.
+const REJECTED_CLAIM_RETRY: Duration = Duration::from_secs(30);
 
-/// A claim's count is cumulative; beyond this it is made anew.
-const MOST_COUNT: u32 = 90_000;
+/// A claim's count is cumulative. After this many launches the claim is recreated.
+const RECREATE_AFTER: u32 = 90_000;
 
-/// The largest count of one claim; what is beyond it waits until the claim is made anew.
-const MOST_CLAIMED: u32 = 100_000;
+/// The largest count of one claim. Further elements wait until the claim is recreated.
+const MAX_CLAIMED: u32 = 100_000;
 
-impl Shell {
+impl EventLoop {
     pub(super) fn ask_again_in(&mut self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let at = Timestamp((self.now)().0.saturating_add(millis));
         self.demand_again = Some(self.demand_again.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Brings the claims in line with what the jobs want now.
-    pub(super) async fn ask_for_more(&mut self) -> Result<()> {
+    /// Updates the claims of the jobs whose demand has changed.
+    pub(super) async fn update_claims(&mut self) -> Result<()> {
         if self.demand_again.is_some_and(|at| at <= (self.now)()) {
             self.demand_again = None;
         }
-        let restated = self.shared.change(Queue::take_restated);
+        let restated = self.shared.change(Queue::take_changed_specs);
         restated
             .iter()
             .for_each(|name| drop(self.plans.remove(name)));
@@ -46,7 +46,7 @@ impl Shell {
                 .read(|queue| queue.find(&name).map(|job| job.number));
             if number.is_ok_and(|number| self.unstored.contains(&number)) {
                 self.shared.change(|queue| queue.touch_demand(&name));
-                self.ask_again_in(AGAIN);
+                self.ask_again_in(RETRY_INTERVAL);
                 continue;
             }
             let flying = self.in_flight.get(&name).copied().unwrap_or(0);
@@ -55,7 +55,7 @@ impl Shell {
             let over = self
                 .shared
                 .read(|queue| queue.find(&name).map_or(true, Job::is_over));
-            if over || (launched > MOST_COUNT && flying == 0) {
+            if over || (launched > RECREATE_AFTER && flying == 0) {
                 self.plans.remove(&name);
                 if known.is_some() {
                     remove.push(name.clone());
@@ -72,9 +72,9 @@ impl Shell {
             let count = base
                 .saturating_add(flying)
                 .saturating_add(wanted)
-                .min(MOST_CLAIMED);
+                .min(MAX_CLAIMED);
             if count == 0 {
-                // Nothing to ask for now: what was asked would be offered again and again.
+                // Withdraw the claim, or the broker would keep sending offers for it.
                 if known.is_some() && remove.last() != Some(&name) {
                     remove.push(name);
                 }
@@ -121,8 +121,8 @@ impl Shell {
         if self.passed(all)? {
             return Ok(());
         }
-        // One job that cannot be asked for, such as one of a role that is served no more, must not
-        // keep the others waiting.
+        // Retry one by one, so that one invalid claim, such as one for a role that is not served
+        // any more, does not block the others.
         for (name, claim) in upsert {
             let mut asked = self.session.want(&name, claim.clone()).await;
             // The role's max_band may have been lowered since the job was submitted.
@@ -138,23 +138,23 @@ impl Shell {
         Ok(())
     }
 
-    /// Demand of these jobs has to be asked for again, some time.
+    /// Schedules a retry of these jobs' claims.
     fn not_taken(&mut self, names: &[String]) {
         self.shared.change(|queue| {
             for name in names {
                 queue.touch_demand(name);
             }
         });
-        self.ask_again_in(WRONG_DEMAND_AGAIN);
+        self.ask_again_in(REJECTED_CLAIM_RETRY);
     }
 
-    /// Says whether the broker took a change of demand; only the end of the session is an error.
+    /// Whether the broker accepted a change of demand. Only the end of the session is an error.
     fn passed(&self, result: Result<()>) -> Result<bool> {
         match result {
             Ok(()) => Ok(true),
             Err(error) if error.is_final() => Err(error),
             Err(error) => {
-                tracing::warn!(%error, "demand not taken");
+                tracing::warn!(%error, "cannot update claims; will retry");
                 Ok(false)
             }
         }

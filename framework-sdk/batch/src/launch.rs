@@ -1,5 +1,5 @@
-//! How the elements of a job are launched: one spec for all of them, and what differs from one to
-//! the next.
+//! Builds the launches of a job's elements: one shared task spec, plus each element's labels,
+//! output paths and Slurm variables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use mete_sdk::{Launch, Slot};
 
 use crate::job::Job;
 use crate::launcher;
-use crate::queue::{LAUNCHED, LIMIT, Start};
-use crate::spec::{TIME_LIMIT, task_spec};
+use crate::queue::{LAUNCHED_LABEL, Start, TIME_LIMIT_LABEL};
+use crate::task_spec::{TIME_LIMIT, task_spec};
 
 /// Slurm's variables that describe the nodes of a job. A gang does not get them, and must not see
 /// those of the job that submitted it.
@@ -26,9 +26,9 @@ const NODE_VARIABLES: [&str; 7] = [
     "SLURM_NODEID",
 ];
 
-/// What is the same for all elements of a job.
+/// The part of a launch that all elements of a job share.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct LaunchTemplate {
     pub(crate) spec: Arc<TaskSpec>,
     /// In a job with a launcher, the spec of every rank but the first.
     idle: Option<Arc<TaskSpec>>,
@@ -39,18 +39,18 @@ pub(crate) struct Plan {
     files: OutputFiles,
     /// The first and last index, the step between them, and how many there are.
     array: (u32, u32, u32, usize),
-    /// Variables also have the names that Slurm gives them.
+    /// Whether to set Slurm's variables.
     slurm: bool,
-    /// It is to be known later when an element was launched.
+    /// Whether to label runs with their launch time, which warning signals need after a restart.
     dated: bool,
 }
 
-/// The time limit that goes with a slot, in milliseconds.
+/// The time limit of a backfill slot, in milliseconds.
 pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
     u64::try_from(slot.longest?.as_millis()).ok()
 }
 
-impl Plan {
+impl LaunchTemplate {
     pub(crate) fn of(job: &Job) -> Self {
         let (first, last) = (job.indices.first(), job.indices.last());
         let first = first.copied().unwrap_or(0);
@@ -83,7 +83,7 @@ impl Plan {
         }
     }
 
-    /// The launch of one element, at a node.
+    /// The launch of one element on a node.
     pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> Launch {
         let spec = self.idle.as_ref().filter(|_| start.rank > 0);
         let spec = Arc::clone(spec.unwrap_or(&self.spec));
@@ -92,11 +92,11 @@ impl Plan {
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
         if self.dated {
-            labels.insert(LAUNCHED.to_owned(), now.0.to_string());
+            labels.insert(LAUNCHED_LABEL.to_owned(), now.0.to_string());
             labels.extend(
                 self.spec
                     .time_limit
-                    .map(|limit| (LIMIT.to_owned(), limit.0.to_string())),
+                    .map(|limit| (TIME_LIMIT_LABEL.to_owned(), limit.0.to_string())),
             );
         }
         let mut set = |name: &str, value: String| {
@@ -118,7 +118,7 @@ impl Plan {
         launch
     }
 
-    /// The same in a slot, which may be there for less than the job's time limit.
+    /// The launch of one element in a slot, which may shorten its time limit.
     pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> Launch {
         let mut launch = self.launch(start, &slot.node, now);
         if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
@@ -126,13 +126,15 @@ impl Plan {
             spec.time_limit = Some(Span(limit));
             spec.environment
                 .insert(TIME_LIMIT.to_owned(), (limit / 1000).to_string());
-            launch.labels.insert(LIMIT.to_owned(), limit.to_string());
+            launch
+                .labels
+                .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
         }
         launch
     }
 
-    /// What Slurm tells a job of itself. An element has an id of its own there, `41_7`, which all
-    /// of our commands understand too. These override what the job inherited from its submitter.
+    /// Slurm's variables for one element. They override those inherited from the submitter. An
+    /// array element's id has the form `41_7`, which mete's commands also accept.
     fn slurm_variables(&self, start: &Start, node: &str) -> BTreeMap<String, String> {
         let number = self.number.to_string();
         let mut all = vec![
@@ -212,7 +214,7 @@ mod tests {
     use mete_proto::batch::v1::JobSpec;
 
     use super::*;
-    use crate::element::Present;
+    use crate::element::Attempt;
     use crate::queue::Queue;
 
     fn launched(spec: JobSpec) -> Vec<BTreeMap<String, String>> {
@@ -226,8 +228,8 @@ mod tests {
         let job = queue
             .submit(spec, String::new(), Timestamp(0))
             .expect("a job");
-        let plan = Plan::of(queue.find(&job.name).expect("it is there"));
-        let starts = std::iter::from_fn(|| queue.start_next(&job.name, Present::default()));
+        let plan = LaunchTemplate::of(queue.find(&job.name).expect("it is there"));
+        let starts = std::iter::from_fn(|| queue.start_next(&job.name, Attempt::default()));
         let launches = starts.map(|start| plan.launch(&start, "n7", Timestamp(5)));
         launches.map(|launch| launch.environment).collect()
     }

@@ -1,7 +1,8 @@
-//! How a job ended, as an exit code, and who says so.
+//! Maps the way a job ended to the exit code of `mete run` and `mete batch wait`.
 //!
-//! A command's own code passes through; ends that we or the machine made never look like one of
-//! them, except for `128 + n`, which is the shells' word for a signal.
+//! The command's own exit code passes through. Other ends follow shell conventions: `128 + n` for a
+//! signal, 126 and 127 if the command could not be executed, 125 if mete failed before it started,
+//! and otherwise 1.
 
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_proto::types::v1::exit::How;
@@ -12,53 +13,56 @@ use crate::cli::support::words;
 
 /// Who produced an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum ExitSource {
     /// The command itself.
     Command,
-    /// mete, about the command.
+    /// mete, on the command's behalf.
     Mete,
 }
 
 /// An exit code, and where it comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ending {
-    /// For the shell.
+pub struct JobExit {
+    /// The process exit code.
     pub code: u8,
     /// Who produced it.
-    pub by: By,
+    pub by: ExitSource,
 }
 
-/// What is known of an end.
+/// How a job or element ended.
 #[derive(Clone, Debug, Default)]
-pub struct End<'a> {
+pub struct Termination<'a> {
     /// The job's or element's state.
     pub state: JobState,
     /// Code of the command, if it gave one.
     pub code: Option<u32>,
     /// Signal that ended it, if one did.
     pub signal: Option<u32>,
-    /// Stable reason.
+    /// Stable reason code.
     pub reason: &'a str,
-    /// What the agent said.
+    /// The agent's message.
     pub message: &'a str,
 }
 
 /// The exit code of an end.
 #[must_use]
-pub fn of(end: &End<'_>) -> Ending {
-    let mete = |code| Ending { code, by: By::Mete };
+pub fn of(end: &Termination<'_>) -> JobExit {
+    let mete = |code| JobExit {
+        code,
+        by: ExitSource::Mete,
+    };
     let small = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     match end.state {
-        JobState::Completed => Ending {
+        JobState::Completed => JobExit {
             code: 0,
-            by: By::Command,
+            by: ExitSource::Command,
         },
         JobState::Failed | JobState::OutOfMemory | JobState::Cancelled | JobState::Evicted => {
             match (end.code, end.signal) {
                 (_, Some(signal)) => mete(exit::SIGNAL_BASE.saturating_add(small(signal.min(127)))),
-                (Some(code), None) if code != 0 && end.state == JobState::Failed => Ending {
+                (Some(code), None) if code != 0 && end.state == JobState::Failed => JobExit {
                     code: small(code),
-                    by: By::Command,
+                    by: ExitSource::Command,
                 },
                 _ if end.reason == "EXEC_FAILED" => mete(not_executed(end.message)),
                 _ if NEVER_RAN.contains(&end.reason) => mete(exit::OURS),
@@ -70,7 +74,7 @@ pub fn of(end: &End<'_>) -> Ending {
     }
 }
 
-/// Reasons of ends before the command ran.
+/// Reason codes that mean the command never started.
 const NEVER_RAN: [&str; 5] = [
     "PREPARE_FAILED",
     "LAUNCH_TIMEOUT",
@@ -79,7 +83,7 @@ const NEVER_RAN: [&str; 5] = [
     "DEVICE_GONE",
 ];
 
-/// 127 for a command that was not found, 126 for one that could not be executed, as shells say it.
+/// The shell's exit code for a failed exec: 127 if the command was not found, otherwise 126.
 #[must_use]
 pub fn not_executed(message: &str) -> u8 {
     if message.starts_with("change directory") || message.starts_with("open the output file") {
@@ -93,11 +97,11 @@ pub fn not_executed(message: &str) -> u8 {
     }
 }
 
-/// The ending of one element.
+/// The exit code of one element.
 #[must_use]
-pub fn of_element(element: &Element) -> Ending {
+pub fn of_element(element: &Element) -> JobExit {
     let how = element.exit.as_ref().and_then(|exit| exit.how.as_ref());
-    of(&End {
+    of(&Termination {
         state: element.state(),
         code: match how {
             Some(How::Code(code)) => Some(*code),
@@ -112,10 +116,11 @@ pub fn of_element(element: &Element) -> Ending {
     })
 }
 
-/// The ending of a whole job: its highest code; a signal counts before a code of the command.
+/// The exit code of a whole job: the highest of its elements. A signal takes precedence over a
+/// code.
 #[must_use]
-pub fn of_row(row: &JobRow) -> Ending {
-    of(&End {
+pub fn of_row(row: &JobRow) -> JobExit {
+    of(&Termination {
         state: row.state(),
         code: (row.exit_code != 0).then_some(row.exit_code),
         signal: (row.exit_signal != 0).then_some(row.exit_signal),
@@ -124,12 +129,12 @@ pub fn of_row(row: &JobRow) -> Ending {
     })
 }
 
-/// As facts.
+/// The JSON form of a job's end.
 #[must_use]
-pub fn facts(row: &JobRow, ending: Ending) -> Value {
+pub fn facts(row: &JobRow, ending: JobExit) -> Value {
     let by = match ending.by {
-        By::Command => "COMMAND",
-        By::Mete => "METE",
+        ExitSource::Command => "COMMAND",
+        ExitSource::Mete => "METE",
     };
     json!({
         "job": row.job,
@@ -152,7 +157,7 @@ mod tests {
 
     #[test]
     fn exit_codes_pass_through_and_ours_are_reserved() {
-        let end = |state, code, signal, reason, message| End {
+        let end = |state, code, signal, reason, message| Termination {
             state,
             code,
             signal,
@@ -163,27 +168,27 @@ mod tests {
             (
                 end(JobState::Completed, Some(0), None, "", ""),
                 0,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(7), None, "EXIT_CODE", ""),
                 7,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(125), None, "EXIT_CODE", ""),
                 125,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, Some(255), None, "EXIT_CODE", ""),
                 255,
-                By::Command,
+                ExitSource::Command,
             ),
             (
                 end(JobState::Failed, None, Some(11), "SIGNAL", ""),
                 139,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -194,12 +199,12 @@ mod tests {
                     "",
                 ),
                 143,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::OutOfMemory, None, Some(9), "OUT_OF_MEMORY", ""),
                 137,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -210,7 +215,7 @@ mod tests {
                     "execve: No such file or directory (os error 2)",
                 ),
                 127,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -221,7 +226,7 @@ mod tests {
                     "execve: Permission denied (os error 13)",
                 ),
                 126,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -232,7 +237,7 @@ mod tests {
                     "change directory: No such file or directory (os error 2)",
                 ),
                 125,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(
@@ -243,23 +248,31 @@ mod tests {
                     "cgroup: busy",
                 ),
                 125,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::Timeout, None, Some(15), "TIME_LIMIT", ""),
                 1,
-                By::Mete,
+                ExitSource::Mete,
             ),
             (
                 end(JobState::NodeFail, None, None, "AGENT_GONE", ""),
                 1,
-                By::Mete,
+                ExitSource::Mete,
             ),
-            (end(JobState::Cancelled, None, None, "", ""), 1, By::Mete),
-            (end(JobState::Cancelled, Some(0), None, "", ""), 1, By::Mete),
+            (
+                end(JobState::Cancelled, None, None, "", ""),
+                1,
+                ExitSource::Mete,
+            ),
+            (
+                end(JobState::Cancelled, Some(0), None, "", ""),
+                1,
+                ExitSource::Mete,
+            ),
         ];
         for (end, code, by) in table {
-            assert_eq!(of(&end), Ending { code, by }, "{end:?}");
+            assert_eq!(of(&end), JobExit { code, by }, "{end:?}");
         }
     }
 }

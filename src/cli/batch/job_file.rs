@@ -1,4 +1,5 @@
-//! The job file: TOML, every key known or refused by name.
+//! Parses TOML job files into a `JobSpec`. Unknown and unsupported keys are rejected with their
+//! name and line number.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -11,14 +12,14 @@ use mete_proto::types::v1::{Layout, Shape};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::image::{Images, MountText, Network, Pull, Step};
+use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull};
 use super::{job, rules, script};
 use crate::args::rules::{Ends, Files, Places, When};
 use crate::args::values::{self, DeviceCount};
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::text_file::{self, bad_toml};
 
-/// The only schema there is.
+/// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
 
 #[derive(Debug, Default, Deserialize)]
@@ -49,8 +50,8 @@ struct Run {
     entrypoint: Vec<String>,
     mounts: Vec<MountText>,
     network: Network,
-    init: Vec<Step>,
-    beside: Vec<Step>,
+    init: Vec<ExtraContainer>,
+    beside: Vec<ExtraContainer>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -106,7 +107,7 @@ enum Amount {
 }
 
 impl Amount {
-    /// As it would be typed; the model's readers say what is permitted.
+    /// The value as text, for the parsers that also read flags.
     fn text(&self) -> String {
         match self {
             Self::Whole(number) => number.to_string(),
@@ -134,8 +135,8 @@ struct GpuTable {
 /// Reads a job file or a script.
 ///
 /// # Errors
-/// `FILE` when it cannot be read; `USAGE` with file, line and what is permitted; `UNSUPPORTED` with
-/// the key that this release does not do.
+/// `FILE` if it cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
+/// this release does not implement.
 pub fn read(path: &Path, lenient: bool) -> Outcome<JobSpec> {
     let text = text_file::read(path, "job file")?;
     if script::is_script(&text) {
@@ -154,7 +155,7 @@ impl Reader<'_> {
     fn job(&self, file: File) -> Outcome<JobSpec> {
         if let Some(schema) = file.schema.filter(|schema| schema.get_ref() != SCHEMA) {
             let fault = format!(
-                "schema '{}' is not known, it is \"{SCHEMA}\"",
+                "unknown schema '{}'; expected \"{SCHEMA}\"",
                 schema.get_ref()
             );
             return Err(self.wrong(&schema, fault));
@@ -162,14 +163,14 @@ impl Reader<'_> {
         self.refuse(&file.limits.stop_time, "limits.stop_time")?;
         self.refuse(&file.limits.no_reclaim, "limits.no_reclaim")?;
         self.refuse(&file.logs.keep, "logs.keep")?;
-        // As `--time`: nothing at all would be the same as no limit.
+        // Zero is rejected, as for `--time`, because it would mean no limit.
         let span = |time: &Option<Spanned<String>>, name: &str| match time {
             Some(time) => values::some_time(time.get_ref())
                 .map_err(|fault| self.wrong(time, format!("limits.{name}: {fault}"))),
             None => Ok(Span::ZERO),
         };
         let (text, name) = self.script(&file.run)?;
-        let images = Images {
+        let images = ContainerSettings {
             image: file.run.image,
             pull: file.run.pull,
             entrypoint: file.run.entrypoint,
@@ -212,7 +213,7 @@ impl Reader<'_> {
         Ok(spec)
     }
 
-    /// The text of a script beside the job file, and its name.
+    /// The text and file name of `run.script`, whose path is relative to the job file.
     fn script(&self, run: &Run) -> Outcome<(String, Option<String>)> {
         let Some(named) = &run.script else {
             return Ok((String::new(), None));
@@ -220,7 +221,7 @@ impl Reader<'_> {
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let text = text_file::read(&folder.join(named.get_ref()), "script")?;
         if text.is_empty() {
-            return Err(self.wrong(named, "the script of run.script is empty".to_owned()));
+            return Err(self.wrong(named, "the file named by run.script is empty".to_owned()));
         }
         let name = named.get_ref().rsplit('/').next().unwrap_or_default();
         Ok((text, Some(name.to_owned())))
@@ -235,25 +236,25 @@ impl Reader<'_> {
             .map_err(|fault| self.wrong(cpus, format!("limits.cpus: {fault}")))
     }
 
-    /// As `--gang-min`: nothing at all would be the same as all of them.
+    /// Reads `task.min`. Zero is rejected, as for `--gang-min`, because it would mean all.
     fn least(&self, task: &Task) -> Outcome<u32> {
         let Some(min) = &task.min else { return Ok(0) };
         let is_gang = task.gang.as_ref().is_some_and(|gang| *gang.get_ref());
         match *min.get_ref() {
             0 => Err(self.wrong(
                 min,
-                "task.min is at least 1; leave it out for all".to_owned(),
+                "task.min must be at least 1; omit it to require all elements".to_owned(),
             )),
-            _ if !is_gang => Err(self.wrong(min, "task.min goes with task.gang = true".to_owned())),
+            _ if !is_gang => Err(self.wrong(min, "task.min requires task.gang = true".to_owned())),
             least => Ok(least),
         }
     }
 
-    /// As `--throttle`: nothing at all would be the same as no throttle.
+    /// Reads `task.throttle`. Zero is rejected, as for `--throttle`, because it would mean none.
     fn throttle(&self, task: &Task) -> Outcome<u32> {
         match &task.throttle {
             Some(throttle) if *throttle.get_ref() == 0 => {
-                let fault = "task.throttle is at least 1; leave it out for none".to_owned();
+                let fault = "task.throttle must be at least 1; omit it for no limit".to_owned();
                 Err(self.wrong(throttle, fault))
             }
             Some(throttle) => Ok(*throttle.get_ref()),
@@ -266,11 +267,11 @@ impl Reader<'_> {
         match (&task.array, &task.count) {
             (Some(_), Some(count)) => Err(self.wrong(
                 count,
-                "task.count and task.array say the same; give one".to_owned(),
+                "task.count and task.array cannot be combined; remove one".to_owned(),
             )),
             (Some(array), None) => Ok(array.get_ref().clone()),
             (None, Some(count)) => match *count.get_ref() {
-                0 => Err(self.wrong(count, "task.count is at least 1".to_owned())),
+                0 => Err(self.wrong(count, "task.count must be at least 1".to_owned())),
                 1 => Ok(String::new()),
                 count => Ok(format!("0-{}", count.saturating_sub(1))),
             },
@@ -286,7 +287,7 @@ impl Reader<'_> {
                 .map_err(|fault| self.wrong(cpus, format!("task.cpus: {fault}")))?;
             match pinned {
                 Some(pinned) if !milli.is_multiple_of(1000) => {
-                    let fault = "pinned cores are whole: task.cpus is not".to_owned();
+                    let fault = "task.pinned requires a whole number in task.cpus".to_owned();
                     return Err(self.wrong(pinned, fault));
                 }
                 Some(_) => shape.cores = u32::try_from(milli / 1000).unwrap_or(u32::MAX),
@@ -337,7 +338,7 @@ impl Reader<'_> {
             && matches!(gpus.get_ref(), Gpus::Table(table) if table.same_numa == Some(true))
         {
             if task.align.is_some() {
-                let fault = "task.gpus.same_numa and task.align say the same; give one".to_owned();
+                let fault = "task.gpus.same_numa and task.align cannot be combined".to_owned();
                 return Err(self.wrong(gpus, fault));
             }
             layout.align = Level::Numa.to_string();
@@ -385,7 +386,7 @@ impl Reader<'_> {
     fn later(&self, place: &Spanned<impl Sized>, key: &str) -> CliError {
         let line = self.line(place);
         let sentence = format!(
-            "{}, line {line}: this release does not do {key}",
+            "{}, line {line}: this release does not support {key}",
             self.path.display()
         );
         CliError::new(Code::Unsupported, sentence).exit(crate::cli::support::error::exit::USAGE)
@@ -503,7 +504,7 @@ restart = "on-failure"
             (
                 "[task]\nthrottle = 0\n",
                 "line 2",
-                "task.throttle is at least 1",
+                "task.throttle must be at least 1",
             ),
             ("[task]\ncpus = 0\n", "line 2", "more than nothing"),
             (

@@ -1,4 +1,5 @@
-//! `mete.batch.v1.ExecutorService`: the streams of executors, turned into words for the loop.
+//! The gRPC `ExecutorService`: accepts the streams of session executors and forwards their messages
+//! to the event loop.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,30 +18,30 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::queue::Refused;
 use crate::service::{self, Api, Command, Shared};
 
-/// Who is silent for so long is taken for lost.
-const SILENCE: Duration = Duration::from_secs(10);
+/// A stream that is silent for this long is closed.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Words that wait for an executor. It has one task at a time; who reads nothing is cut off.
-const MOST_WORDS: usize = 64;
+/// Outgoing messages buffered per executor. One that stops reading is disconnected.
+const SEND_BUFFER: usize = 64;
 
-/// What an executor says, or what is seen of its stream.
+/// A message from an executor, or the end of its stream.
 #[derive(Debug)]
-pub(crate) enum Said {
-    /// It is there, or there again.
-    Here {
+pub(crate) enum ExecutorEvent {
+    /// It has connected or reconnected.
+    Attached {
         ready: wire::Ready,
         line: mpsc::Sender<wire::AttachResponse>,
         reply: oneshot::Sender<Result<(), Refused>>,
     },
     /// A task has ended.
     Result(Box<wire::TaskResult>),
-    /// Its program has begun to load, or is through with that.
+    /// Its program has started or finished loading.
     Loading(bool),
-    /// The stream is over.
-    Gone,
+    /// The stream has ended.
+    Detached,
 }
 
-/// The run of a task.
+/// Parses a run id received from an executor.
 pub(crate) fn run_of(task: &str, attempt: u32) -> Option<RunId> {
     Some(RunId::new(TaskId::new(task).ok()?, attempt))
 }
@@ -50,7 +51,8 @@ pub(crate) fn run_of(task: &str, attempt: u32) -> Option<RunId> {
 pub(crate) struct Executors {
     api: Api,
     shared: Arc<Shared>,
-    /// Each stream has a number, so that the end of an old one is not taken for that of the next.
+    /// Numbers the streams, so that the end of an old one is not mistaken for that of its
+    /// successor.
     streams: AtomicU64,
 }
 
@@ -75,29 +77,34 @@ impl ExecutorService for Executors {
     ) -> Result<Response<Self::AttachStream>, Status> {
         self.api.loaded().await?;
         let mut words = request.into_inner();
-        let first = tokio::time::timeout(SILENCE, words.message()).await;
-        let first = first.map_err(|_late| Status::deadline_exceeded("nothing was said"))??;
+        let first = tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await;
+        let first =
+            first.map_err(|_late| Status::deadline_exceeded("the executor sent no message"))??;
         let Some(What::Ready(ready)) = first.and_then(|first| first.what) else {
-            return Err(Status::invalid_argument("the first word is `ready`"));
+            return Err(Status::invalid_argument(
+                "the first message must be `ready`",
+            ));
         };
         let run = run_of(&ready.task, ready.attempt);
-        let run = run.ok_or_else(|| Status::invalid_argument("ready.task: no name of a task"))?;
+        let run = run.ok_or_else(|| Status::invalid_argument("ready.task: invalid task name"))?;
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-        let (line, told) = mpsc::channel(MOST_WORDS);
+        let (line, told) = mpsc::channel(SEND_BUFFER);
         let (reply, answer) = oneshot::channel();
         let mut loading = ready.loading;
-        let here = Said::Here { ready, line, reply };
+        let here = ExecutorEvent::Attached { ready, line, reply };
         self.say(&run, stream, here).await?;
         let answer = answer.await.map_err(|_closed| service::stopping())?;
         answer.map_err(|refused| service::status(&refused))?;
         let commands = self.shared.commands();
         tokio::spawn(async move {
-            while let Ok(Ok(Some(word))) = tokio::time::timeout(SILENCE, words.message()).await {
+            while let Ok(Ok(Some(word))) =
+                tokio::time::timeout(HEARTBEAT_TIMEOUT, words.message()).await
+            {
                 let said = match word.what {
-                    Some(What::Result(result)) => Said::Result(Box::new(result)),
+                    Some(What::Result(result)) => ExecutorEvent::Result(Box::new(result)),
                     Some(What::Heartbeat(beat)) if beat.loading != loading => {
                         loading = beat.loading;
-                        Said::Loading(loading)
+                        ExecutorEvent::Loading(loading)
                     }
                     Some(What::Heartbeat(_) | What::Ready(_)) | None => continue,
                 };
@@ -106,10 +113,10 @@ impl ExecutorService for Executors {
                     return;
                 }
             }
-            // Nobody is left to hear it when the loop has ended.
+            // This fails only if the loop has ended.
             drop(
                 commands
-                    .send(Command::Executor(run, stream, Said::Gone))
+                    .send(Command::Executor(run, stream, ExecutorEvent::Detached))
                     .await,
             );
         });
@@ -119,7 +126,7 @@ impl ExecutorService for Executors {
 }
 
 impl Executors {
-    async fn say(&self, run: &RunId, stream: u64, said: Said) -> Result<(), Status> {
+    async fn say(&self, run: &RunId, stream: u64, said: ExecutorEvent) -> Result<(), Status> {
         let command = Command::Executor(run.clone(), stream, said);
         let sent = self.shared.commands().send(command).await;
         sent.map_err(|_closed| service::stopping())

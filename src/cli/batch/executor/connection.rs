@@ -1,4 +1,7 @@
-//! The stream of an executor to the batch framework, and what was not heard there yet.
+//! The executor's gRPC stream to the batch framework, with reconnection and heartbeats.
+//!
+//! Results are numbered and kept until the framework acknowledges them. Each new stream starts with
+//! the current task and all unacknowledged results, so delivery is at least once.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,19 +22,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// Between two signs of life.
-const BEAT: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Before a stream is opened again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// An executor with nothing to do leaves when no framework was there for so long.
-const ALONE: Duration = Duration::from_secs(600);
+/// An idle executor exits after this long without contact with the framework.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long the last results are waited for to be taken.
-const SETTLE: Duration = Duration::from_secs(30);
+/// How long an exiting executor waits for its last results to be acknowledged.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is to be done.
+/// An instruction from the framework.
 #[derive(Debug)]
 pub(super) enum Order {
     Run(RunTask),
@@ -41,19 +42,20 @@ pub(super) enum Order {
 }
 
 #[derive(Debug, Default)]
-struct Papers {
+struct Outbox {
     work: Option<Assigned>,
     /// The program is not ready.
     loading: bool,
-    /// Results that nobody has said to have.
+    /// Results that the framework has not acknowledged.
     results: VecDeque<TaskResult>,
     last: u64,
 }
 
-impl Papers {
-    /// What a stream has not carried yet, given the last result and `loading` that it has. That
-    /// goes first: a result is answered with the next task.
-    fn news(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
+impl Outbox {
+    /// The messages that a stream has not sent yet, given the last result number and `loading` flag
+    /// that it sent. The flag goes first, because the framework answers a result with the next
+    /// task.
+    fn unsent(&self, sent: &mut u64, loading: &mut bool) -> Vec<Up> {
         let has_changed = std::mem::replace(loading, self.loading) != self.loading;
         let beat = has_changed.then_some(Up::Heartbeat(Heartbeat { loading: *loading }));
         let before = std::mem::replace(sent, self.last);
@@ -64,86 +66,86 @@ impl Papers {
     }
 }
 
-/// The papers, and the stream on which they are read.
+/// Handle to the background task that maintains the stream.
 #[derive(Debug)]
-pub(super) struct Desk {
-    papers: Arc<watch::Sender<()>>,
-    inside: Arc<Mutex<Papers>>,
+pub(super) struct Connection {
+    changed: Arc<watch::Sender<()>>,
+    outbox: Arc<Mutex<Outbox>>,
     _talking: JoinSet<()>,
 }
 
-impl Desk {
-    /// Says that the executor is there, and what it hears then.
+impl Connection {
+    /// Starts connecting, and returns the receiver of the framework's orders.
     pub(super) fn open(
         client: &Client,
         own: Assigned,
         has_program: bool,
     ) -> (Self, mpsc::Receiver<Order>) {
         let (orders, told) = mpsc::channel(16);
-        let papers = Arc::new(watch::Sender::new(()));
-        let inside = Arc::new(Mutex::new(Papers {
+        let changed = Arc::new(watch::Sender::new(()));
+        let outbox = Arc::new(Mutex::new(Outbox {
             loading: has_program,
-            ..Papers::default()
+            ..Outbox::default()
         }));
-        let talk = Talk {
+        let talk = StreamTask {
             client: client.clone(),
             own,
-            papers: Arc::clone(&papers),
-            inside: Arc::clone(&inside),
+            changed: Arc::clone(&changed),
+            outbox: Arc::clone(&outbox),
             orders,
             heard: Instant::now(),
         };
         let mut talking = JoinSet::new();
-        talking.spawn(talk.go_on());
-        let desk = Self {
-            papers,
-            inside,
+        talking.spawn(talk.run());
+        let connection = Self {
+            changed,
+            outbox,
             _talking: talking,
         };
-        (desk, told)
+        (connection, told)
     }
 
-    /// The program is not ready from now on, or it is.
+    /// Reports whether the program is still loading.
     pub(super) fn loading(&self, loading: bool) {
-        change(&self.inside, |papers| papers.loading = loading);
-        self.papers.send_replace(());
+        change(&self.outbox, |outbox| outbox.loading = loading);
+        self.changed.send_replace(());
     }
 
-    /// A task is over.
+    /// Queues a task's result for delivery.
     pub(super) fn result(&self, mut result: TaskResult) {
-        change(&self.inside, |papers| {
-            papers.last += 1;
-            result.number = papers.last;
-            papers.work = None;
-            papers.results.push_back(result);
+        change(&self.outbox, |outbox| {
+            outbox.last += 1;
+            result.number = outbox.last;
+            outbox.work = None;
+            outbox.results.push_back(result);
         });
-        self.papers.send_replace(());
+        self.changed.send_replace(());
     }
 
-    /// Waits, not for ever, until all results are taken.
-    pub(super) async fn settle(&self) {
-        let mut papers = self.papers.subscribe();
-        let taken = papers.wait_for(|()| change(&self.inside, |papers| papers.results.is_empty()));
-        let _late = tokio::time::timeout(SETTLE, taken).await;
+    /// Waits, with a timeout, until all results are acknowledged.
+    pub(super) async fn flush(&self) {
+        let mut changed = self.changed.subscribe();
+        let taken = changed.wait_for(|()| change(&self.outbox, |outbox| outbox.results.is_empty()));
+        let _late = tokio::time::timeout(FLUSH_TIMEOUT, taken).await;
     }
 }
 
-fn change<T>(inside: &Mutex<Papers>, change: impl FnOnce(&mut Papers) -> T) -> T {
-    change(&mut inside.lock().unwrap_or_else(PoisonError::into_inner))
+fn change<T>(outbox: &Mutex<Outbox>, change: impl FnOnce(&mut Outbox) -> T) -> T {
+    change(&mut outbox.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-struct Talk {
+struct StreamTask {
     client: Client,
     own: Assigned,
-    papers: Arc<watch::Sender<()>>,
-    inside: Arc<Mutex<Papers>>,
+    changed: Arc<watch::Sender<()>>,
+    outbox: Arc<Mutex<Outbox>>,
     orders: mpsc::Sender<Order>,
-    /// When the framework was last heard.
+    /// The last contact with the framework.
     heard: Instant,
 }
 
-impl Talk {
-    async fn go_on(mut self) {
+impl StreamTask {
+    async fn run(mut self) {
         loop {
             let ended = self.stream().await;
             if ended.is_ok() {
@@ -151,34 +153,34 @@ impl Talk {
             }
             let is_over =
                 |error: &CliError| error.is(Code::NotFound) || error.is(Code::AlreadyTerminal);
-            let is_idle = change(&self.inside, |papers| papers.work.is_none());
-            let is_alone = is_idle && self.heard.elapsed() > ALONE;
+            let is_idle = change(&self.outbox, |outbox| outbox.work.is_none());
+            let is_alone = is_idle && self.heard.elapsed() > ORPHAN_TIMEOUT;
             if is_alone || ended.as_ref().is_err_and(is_over) {
-                // Who would hear it has ended.
+                // The receiver may be gone already.
                 drop(self.orders.send(Order::Leave).await);
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    /// One stream, until it ends.
+    /// Opens one stream and serves it until it ends.
     async fn stream(&mut self) -> Outcome {
         let channel = self.client.cluster.batch_channel().await?;
         let (up, words) = mpsc::channel(64);
         let say = |what| AttachRequest { what: Some(what) };
-        let mut news = self.papers.subscribe();
-        let ready = change(&self.inside, |papers| Ready {
+        let mut changes = self.changed.subscribe();
+        let ready = change(&self.outbox, |outbox| Ready {
             task: self.own.task.clone(),
             attempt: self.own.attempt,
-            work: papers.work.clone(),
-            results: papers.results.iter().cloned().collect(),
-            loading: papers.loading,
+            work: outbox.work.clone(),
+            results: outbox.results.iter().cloned().collect(),
+            loading: outbox.loading,
             sets_timeout: true,
         });
         let mut sent = ready.results.last().map_or(0, |result| result.number);
         let mut loading = ready.loading;
-        // The channel is new, and has room.
+        // The channel is new, so it cannot be full.
         let _ = up.try_send(say(Up::Ready(ready)));
         let mut client = ExecutorServiceClient::new(channel);
         let attached = client.attach(ReceiverStream::new(words)).await;
@@ -186,11 +188,11 @@ impl Talk {
             .map_err(|status| CliError::from_status(&status))?
             .into_inner();
         self.heard = Instant::now();
-        let mut beat = tokio::time::interval(BEAT);
+        let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
                 word = down.message() => match word {
-                    Ok(Some(word)) => self.hear(word).await,
+                    Ok(Some(word)) => self.receive(word).await,
                     Ok(None) => return Ok(()),
                     Err(status) => {
                         self.heard = Instant::now();
@@ -198,8 +200,8 @@ impl Talk {
                     }
                 },
                 // The sender lives as long as this does.
-                _ = news.changed() => {
-                    let new = change(&self.inside, |papers| papers.news(&mut sent, &mut loading));
+                _ = changes.changed() => {
+                    let new = change(&self.outbox, |outbox| outbox.unsent(&mut sent, &mut loading));
                     for word in new {
                         if up.send(say(word)).await.is_err() {
                             return Ok(());
@@ -215,7 +217,7 @@ impl Talk {
         }
     }
 
-    async fn hear(&mut self, word: AttachResponse) {
+    async fn receive(&mut self, word: AttachResponse) {
         self.heard = Instant::now();
         let order = match word.what {
             Some(Down::Run(task)) => Some(Order::Run(task)),
@@ -224,15 +226,15 @@ impl Talk {
             Some(Down::Leave(_)) => Some(Order::Leave),
             None => None,
         };
-        change(&self.inside, |papers| {
-            papers.results.retain(|result| result.number > word.taken);
+        change(&self.outbox, |outbox| {
+            outbox.results.retain(|result| result.number > word.taken);
             if let Some(Order::Run(task)) = &order {
-                papers.work.clone_from(&task.work);
+                outbox.work.clone_from(&task.work);
             }
         });
-        self.papers.send_replace(());
+        self.changed.send_replace(());
         if let Some(order) = order {
-            // Who would do it has ended.
+            // The receiver may be gone already.
             drop(self.orders.send(order).await);
         }
     }

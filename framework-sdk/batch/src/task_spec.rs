@@ -1,4 +1,4 @@
-//! How the elements of a job run, as the broker gets it.
+//! Builds and validates the task spec that the broker receives for a job's elements.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use mete_sdk::TaskSpec;
 use mete_sdk::model::TaskSpec as RawTaskSpec;
 
 use crate::job::Job;
-use crate::{launcher, script};
+use crate::{argv, launcher};
 
 /// How long a gang waits for a node that is unreachable.
 const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
@@ -16,29 +16,31 @@ const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
 /// The variable that tells an attempt its time limit, in seconds.
 pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
 
-/// Says what is wrong with the task of a job, by the rules that hold for a launch.
+/// Validates a job's task with the rules that the broker applies at launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
-    const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
+    const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 86_400);
     for (name, ms) in [
         ("time_limit_ms", job.spec.time_limit_ms),
         ("kill_grace_ms", job.spec.kill_grace_ms),
     ] {
-        if Duration::from_millis(ms) > LONGEST {
+        if Duration::from_millis(ms) > MAX_DURATION {
             return Err(format!("{name}: {ms} is more than 10 years"));
         }
     }
     if job.spec.time_min_ms > job.spec.time_limit_ms {
-        return Err("time_min_ms: --time-min needs a --time that is as long at least".to_owned());
+        return Err("time_min_ms: --time-min needs a --time that is at least as long".to_owned());
     }
     if job
         .spec
         .warning
         .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
     {
-        return Err("time_min_ms: --signal would come at the start; raise --time-min".to_owned());
+        return Err(
+            "time_min_ms: --signal would be sent at the start; raise --time-min".to_owned(),
+        );
     }
     let mut wire = write_spec(&task_spec(job));
-    // As they were given, so that each of their faults is named.
+    // Use the containers as submitted, so that all their faults are reported.
     wire.containers = containers(job);
     if wire.containers.is_some() {
         wire.command.clear();
@@ -48,7 +50,7 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         .map_err(|faults| faults.to_string())
 }
 
-/// Those of the job, the first with the job's command as its arguments.
+/// The job's containers, with the job's command as the first one's arguments.
 fn containers(job: &Job) -> Option<ContainerGroup> {
     let mut group = job.spec.containers.clone()?;
     if let Some(task) = group.containers.first_mut()
@@ -60,7 +62,7 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
 }
 
 pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
-    let mut spec = TaskSpec::command(&job.spec.name, script::command(job))
+    let mut spec = TaskSpec::command(&job.spec.name, argv::command(job))
         .working_directory(&job.spec.working_directory)
         .cpu_limit_milli(job.spec.cpu_limit_milli)
         .pids_limit(job.spec.pids_limit);
@@ -93,7 +95,7 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
     }
     let mut run = spec.run;
     if let Some(group) = containers(job) {
-        // What is at fault was refused when the job came.
+        // Invalid containers were rejected at submission.
         let read = whole(|faults| read_group(group, At::root("containers"), faults));
         run.containers = read.ok().map(Box::new);
         run.command.clear();

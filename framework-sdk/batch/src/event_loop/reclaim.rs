@@ -1,4 +1,4 @@
-//! Notices that elements are to make room.
+//! Handles preemption notices: proposes other victims, and warns the final ones.
 
 use std::collections::BTreeSet;
 
@@ -6,24 +6,24 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error, Reclaim, RunId, Session};
 use tokio::time::Instant;
 
-use super::{Leaving, Shell};
-use crate::queue::Answer;
+use super::{EventLoop, Victims};
+use crate::queue::ReclaimAnswer;
 
-/// A ticket for which other runs were named.
-pub(super) struct Chosen {
+/// A ticket for which the framework made a counter-proposal.
+pub(super) struct CounterProposal {
     until: Timestamp,
-    /// The broker's answer is on its way.
+    /// The broker has not answered yet.
     is_open: bool,
-    /// Whom it had suggested.
+    /// The victims that the broker suggested.
     spared: BTreeSet<RunId>,
     /// The broker's description of the ticket.
     because: String,
 }
 
-impl Shell {
-    /// Says which elements rather go than the suggested ones. They work until the deadline all the
-    /// same: many end by themselves.
-    pub(super) fn make_room(&mut self, notice: Reclaim) {
+impl EventLoop {
+    /// Answers a preemption notice. The victims run until the deadline, since many finish before
+    /// it.
+    pub(super) fn on_reclaim(&mut self, notice: Reclaim) {
         if !self.loaded || notice.runs.is_empty() {
             return;
         }
@@ -31,26 +31,29 @@ impl Shell {
         let left = notice.deadline.saturating_duration_since(Instant::now());
         let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let deadline = Timestamp(now.0.saturating_add(left));
-        // It chooses once: those that it has told to leave cannot be told to stay.
+        // Choose only once per ticket, because an order to exit cannot be revoked.
         self.chosen.retain(|_, it| it.until >= now);
         if self
             .chosen
             .get(&notice.ticket)
             .is_some_and(|it| it.is_open && notice.runs.iter().all(|run| it.spared.contains(run)))
         {
-            // Repeated before our choice was heard.
+            // The broker repeated the notice before it received the counter-proposal.
             return;
         }
         let answer = if self.chosen.contains_key(&notice.ticket) {
-            Answer::Nothing
+            ReclaimAnswer::Accept
         } else {
             self.shared.read(|queue| queue.answer(&notice.runs, now))
         };
-        let is_open = matches!(answer, Answer::Others(_) | Answer::Elsewhere(_));
+        let is_open = matches!(
+            answer,
+            ReclaimAnswer::Others(_) | ReclaimAnswer::Elsewhere(_)
+        );
         if is_open {
             self.chosen.insert(
                 notice.ticket,
-                Chosen {
+                CounterProposal {
                     until: deadline,
                     is_open,
                     spared: notice.runs.iter().cloned().collect(),
@@ -61,13 +64,13 @@ impl Shell {
             self.leave(&notice.runs, deadline, &notice.because);
         }
         let (session, leaving) = (self.session.clone(), self.leaving.0.clone());
-        // Without an answer in time the suggestion stands: nothing waits for it here.
+        // Answer in the background. If the answer is late, the suggested victims stand.
         tokio::spawn(async move {
             let runs = match say(&session, &notice, answer).await {
                 Ok(runs) => runs,
                 Err(error) if error.is_final() || error.code() == Some(Code::NotFound) => return,
                 Err(error) => {
-                    tracing::info!(ticket = %notice.ticket, %error, "the suggestion stands");
+                    tracing::info!(ticket = %notice.ticket, %error, "preemption answer failed");
                     notice.runs
                 }
             };
@@ -77,8 +80,8 @@ impl Shell {
         });
     }
 
-    /// The broker has said who makes room after our choice.
-    pub(super) fn answered(&mut self, (ticket, runs, deadline): Leaving) {
+    /// Handles the broker's answer to a counter-proposal.
+    pub(super) fn answered(&mut self, (ticket, runs, deadline): Victims) {
         self.chosen
             .entry(ticket)
             .and_modify(|it| it.is_open = false);
@@ -86,26 +89,30 @@ impl Shell {
         self.leave(&runs, deadline, because);
     }
 
-    /// It is settled that these runs make room: they are warned, and executors get no more tasks.
+    /// Schedules warnings for the final victims and drains the executors among them.
     fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.shared.change(|queue| {
             queue.evicted_at(runs, deadline, because);
-            queue.feed_no_more(runs);
+            queue.drain_executors(runs);
         });
     }
 }
 
-/// Gives the runs that make room after the answer.
-async fn say(session: &Session, notice: &Reclaim, answer: Answer) -> Result<Vec<RunId>, Error> {
+/// Sends the answer and returns the resulting victims.
+async fn say(
+    session: &Session,
+    notice: &Reclaim,
+    answer: ReclaimAnswer,
+) -> Result<Vec<RunId>, Error> {
     let ticket = notice.ticket;
     match answer {
-        Answer::Nothing => Ok(notice.runs.clone()),
-        Answer::Others(runs) => session.answer_reclaim(ticket, &runs).await,
-        Answer::Elsewhere(agents) => {
+        ReclaimAnswer::Accept => Ok(notice.runs.clone()),
+        ReclaimAnswer::Others(runs) => session.answer_reclaim(ticket, &runs).await,
+        ReclaimAnswer::Elsewhere(agents) => {
             let agents = agents.iter().filter_map(|agent| agent.parse().ok());
             let agents: Vec<_> = agents.collect();
             session.counter_reclaim(ticket, &agents).await
         }
-        Answer::RatherNot(why) => session.decline_reclaim(ticket, &why).await,
+        ReclaimAnswer::Decline(why) => session.decline_reclaim(ticket, &why).await,
     }
 }

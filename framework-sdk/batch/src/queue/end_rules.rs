@@ -1,4 +1,5 @@
-//! What the end of an attempt means by the job's own rules; where it has none, by the usual ones.
+//! Applies a job's own end rules (`--retry-on`, `--success-codes`, `--no-requeue`) on top of the
+//! default retry policy, and validates them.
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -8,23 +9,22 @@ use mete_sdk::{Code, Exit, TaskPhase};
 use super::Refused;
 use crate::element::State;
 use crate::job::{self, Job};
-use crate::retry::{self, End, Next, Tries};
+use crate::retry::{self, AttemptHistory, End, Next};
 
-/// Rules of one job at the most.
-const MOST_RULES: usize = 300;
+const MAX_RULES: usize = 300;
 
-/// Attempts of a job that are remembered.
-const MOST_PAST: usize = 40;
+/// Earlier attempts kept per job.
+const MAX_PAST: usize = 40;
 
-/// Bytes of what is remembered of an attempt's message.
-const MOST_PAST_MESSAGE: usize = 100;
+/// Their messages are truncated to this many bytes.
+const MAX_PAST_MESSAGE: usize = 100;
 
-/// Judges the end of an attempt.
+/// Decides whether an element ends or is retried.
 pub(super) fn judge(
     spec: &wire::JobSpec,
     end: End,
     cancelling: bool,
-    tries: Tries,
+    tries: AttemptHistory,
     now: Timestamp,
 ) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
@@ -36,12 +36,12 @@ pub(super) fn judge(
             State::Cancelled
         });
     }
-    // We ended it though nobody cancelled it: it is to start anew, alone or with its gang.
+    // The framework killed it without a cancel, so it restarts, alone or with its gang.
     if end.phase == TaskPhase::Killed && end.reason == Some(Code::KilledByFramework) {
         return Next::Again { free: true };
     }
     let has_tries = u32::from(tries.failures) < tries.retries;
-    // Each executor is another place: also what took too long is tried there.
+    // A session's task is retried even after a timeout, because another executor may do better.
     let has_program = !spec.in_session.is_empty() && spec.reuse == 0;
     if end.phase == TaskPhase::Failed && has_program && has_tries {
         return Next::Again { free: false };
@@ -64,7 +64,7 @@ pub(super) fn judge(
     } else {
         0
     };
-    let next = retry::judge(end, cancelling, Tries { retries, ..tries });
+    let next = retry::judge(end, cancelling, AttemptHistory { retries, ..tries });
     if next == (Next::Again { free: true }) && ends.no_requeue {
         return Next::Final(past_state(end));
     }
@@ -82,16 +82,19 @@ fn matches(rule: &str, end: End) -> bool {
     end.reason.is_some_and(|reason| reason.as_str() == rule)
 }
 
-/// Says what is wrong with the rules and files of a job.
+/// Validates a job's end rules, warning signal, output files and launcher.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let spec = &job.spec;
     let bad = |field: &'static str, detail: String| Err(Refused::field(field, detail));
     if let Some(ends) = &spec.ends {
-        if ends.retry_on.len().saturating_add(ends.success_codes.len()) > MOST_RULES {
-            return bad("spec.ends", format!("at most {MOST_RULES} rules"));
+        if ends.retry_on.len().saturating_add(ends.success_codes.len()) > MAX_RULES {
+            return bad(
+                "spec.ends",
+                format!("at most {MAX_RULES} rules are allowed"),
+            );
         }
         if !ends.retry_on.is_empty() && spec.retries == 0 {
-            let detail = "says what is tried again, but there are no retries";
+            let detail = "--retry-on requires --retries";
             return bad("spec.ends.retry_on", detail.to_owned());
         }
         let is_rule = |rule: &&String| {
@@ -102,18 +105,18 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         if let Some(rule) = ends.retry_on.iter().find(|rule| !is_rule(rule)) {
             let shown: String = rule.chars().take(40).collect();
             let detail = format!(
-                "'{shown}' is no exit code such as 75, no signal such as SIGKILL, and no reason of \
-                 an end such as OUT_OF_MEMORY"
+                "'{shown}' is not an exit code such as 75, a signal such as SIGKILL or a reason \
+                 such as OUT_OF_MEMORY"
             );
             return bad("spec.ends.retry_on", detail);
         }
         if let Some(code) = ends.success_codes.iter().find(|code| **code > 255) {
-            let detail = format!("{code} is no exit code: they end at 255");
+            let detail = format!("exit code {code} is greater than 255");
             return bad("spec.ends.success_codes", detail);
         }
     }
     if let Some(warning) = spec.warning.filter(|it| !(1..=64).contains(&it.signal)) {
-        let detail = format!("{} is no signal", warning.signal);
+        let detail = format!("{} is not a valid signal", warning.signal);
         return bad("spec.warning.signal", detail);
     }
     let has_files = spec.files.as_ref();
@@ -126,28 +129,25 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     ];
     for (is_there, field, what) in odd {
         if is_there && spec.containers.is_some() {
-            return bad(
-                field,
-                format!("{what} and containers do not go together yet"),
-            );
+            return bad(field, format!("{what} cannot be combined with containers"));
         }
     }
     if has_files && spec.terminal {
-        let detail = "output goes to a terminal or to files, not to both";
+        let detail = "a terminal cannot be combined with output files";
         return bad("spec.files", detail.to_owned());
     }
     if spec.launcher && !spec.gang {
-        let detail = "only one of elements that start together can launch the others";
+        let detail = "a launcher requires a gang";
         return bad("spec.launcher", detail.to_owned());
     }
     if spec.launcher && job.is_elastic() {
-        let detail = "a launcher needs all the places it was promised: no minimum";
+        let detail = "a launcher requires the whole gang; remove the minimum";
         return bad("spec.gang_min", detail.to_owned());
     }
     Ok(())
 }
 
-/// How an attempt ended that is not the last, as users know it.
+/// The user-visible state of an attempt that the default policy would retry.
 fn past_state(end: End) -> State {
     match (end.phase, end.reason) {
         (TaskPhase::Killed, Some(Code::Evicted)) => State::Evicted,
@@ -159,8 +159,7 @@ fn past_state(end: End) -> State {
     }
 }
 
-/// Remembers an attempt after which there will be another one. Where no node ever had it there is
-/// nothing to remember.
+/// Records an attempt that will be followed by another, unless it never reached a node.
 pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
     if end.phase == TaskPhase::Refused || end.reason == Some(Code::NeverStarted) {
         return;
@@ -172,7 +171,7 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
         return;
     };
     let mut message = present.message.clone();
-    message.truncate(message.floor_char_boundary(MOST_PAST_MESSAGE));
+    message.truncate(message.floor_char_boundary(MAX_PAST_MESSAGE));
     let past = wire::PastAttempt {
         index: job.indices.get(at).copied().unwrap_or(0),
         attempt: present.attempt,
@@ -185,7 +184,7 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
         exit: element.exit.map(job::wire_exit),
         usage: present.usage.map(job::wire_usage),
     };
-    if job.past.len() >= MOST_PAST {
+    if job.past.len() >= MAX_PAST {
         job.past.remove(0);
     }
     job.past.push(past);

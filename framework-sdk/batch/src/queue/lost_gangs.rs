@@ -1,18 +1,18 @@
-//! Gangs that lose a node: the whole gang is requeued.
+//! Requeues a whole gang after the loss of a node.
 //!
-//! Members that talk to each other notice it long before the broker does, and fail. The others are
-//! ended then; only when one of those turns out to be lost is it known whose fault it was.
+//! MPI ranks notice a lost peer and fail long before the broker notices, so the gang first looks
+//! failed. The failure is undone if one of the members being killed turns out to be lost.
 
 use mete_sdk::model::{StatusSource, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
-use super::{Queue, verdict};
+use super::{Queue, end_rules};
 use crate::element::State;
-use crate::retry::{End, MOST_REQUEUES};
+use crate::retry::{End, MAX_REQUEUES};
 
 impl Queue {
-    /// Takes runs for lost whose node is away; they are ended when it comes back.
-    pub fn give_up(&mut self, runs: &[RunId], now: Timestamp) {
+    /// Treats runs on an unreachable node as lost. They are killed when the node returns.
+    pub fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
         for run in runs {
             let lost = TaskUpdate {
                 task: run.task.clone(),
@@ -34,8 +34,8 @@ impl Queue {
         }
     }
 
-    /// Takes the failure of a gang back if this member, which was being ended for it, is lost.
-    pub(super) fn excuse_gang(
+    /// Undoes a gang's failure if this member, which was being killed because of it, is lost.
+    pub(super) fn undo_gang_failure(
         &mut self,
         (number, at): (u64, usize),
         update: &TaskUpdate,
@@ -50,7 +50,7 @@ impl Queue {
         let was_being_ended = job.elements.get(at).is_some_and(|it| {
             it.state == State::Cancelling
                 && it.attempt() == update.attempt
-                && it.requeues < MOST_REQUEUES
+                && it.requeues < MAX_REQUEUES
         });
         let may_repeat = job.spec.ends.as_ref().is_none_or(|ends| !ends.no_requeue)
             && !self.lost_nodes.forbids_requeue(update.reason);
@@ -65,11 +65,11 @@ impl Queue {
         };
         for (at, state) in states.iter().enumerate() {
             if *state == State::Cancelling {
-                // Its end, which is on the way, lets it wait again.
+                // Its terminal status, which is on the way, requeues it.
                 job.set(at, State::Running);
             } else if let Some(element) = job.elements.get_mut(at) {
                 element.requeues = element.requeues.saturating_add(1).min(element.attempts);
-                verdict::note_past(job, at, lost);
+                end_rules::note_past(job, at, lost);
             }
         }
         for (at, state) in states.into_iter().enumerate() {
@@ -80,8 +80,7 @@ impl Queue {
         }
     }
 
-    /// A gang that its user cancels while it is being ended has no failure that could be taken
-    /// back.
+    /// Turns a gang's failed members into cancelled ones, so that a lost node cannot undo a cancel.
     pub(super) fn cancel_failure(&mut self, number: u64) {
         let Some(job) = self.jobs.get_mut(&number).filter(|job| job.spec.gang) else {
             return;
@@ -95,7 +94,7 @@ impl Queue {
         failed.iter().for_each(|at| job.set(*at, State::Cancelled));
         for at in failed {
             self.changed(number, at);
-            // Details are stored by the kind of their end.
+            // Details are stored in separate lists for failures and other ends.
             self.keep_details(number, at);
         }
     }
