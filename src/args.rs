@@ -1,8 +1,9 @@
-//! Every flag of every command, as types. It reads the command line; it decides nothing.
+//! The clap definitions of all commands and flags. This module only parses.
 //!
-//! One file for each family: [`daemon`] for what runs long, [`batch`] for jobs, [`objects`] for
-//! what is listed and changed, [`sessions`] for people at tasks, [`mod@bench`] for measurements.
-//! [`globals`] holds the flags of all of them.
+//! [`daemon`] defines the long-running processes, [`batch`] the job commands, [`objects`] and
+//! [`node`] the commands that list and change cluster objects, [`sessions`] interactive access to
+//! tasks, and [`globals`] the flags common to all commands. Doc comments on commands and flags are
+//! their help text.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -43,16 +44,16 @@ pub struct Cli {
     /// Flags that every command takes.
     #[command(flatten)]
     pub globals: Globals,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
 impl Cli {
-    /// Reads a command line.
+    /// Parses a command line.
     ///
     /// # Errors
-    /// What the parser says.
+    /// A usage error, or a request for help or the version.
     pub fn read<I, T>(words: I) -> Result<Self, clap::Error>
     where
         I: IntoIterator<Item = T>,
@@ -62,9 +63,8 @@ impl Cli {
     }
 }
 
-/// Joins `--memory -1GiB` to `--memory=-1GiB`. No flag of ours begins with a digit, so a negative
-/// number behind a flag is its value: it is then refused as a number, with what is permitted, and
-/// not as an unknown flag.
+/// Rewrites `--memory -1GiB` as `--memory=-1GiB`, so that a negative number gets its flag's own
+/// error message instead of "unknown flag". No flag name starts with a digit.
 fn with_numbers(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut joined: Vec<OsString> = Vec::new();
     let mut ours = true;
@@ -92,7 +92,7 @@ fn is_long_flag(word: &str) -> bool {
     word.len() > 2 && word.starts_with("--") && !word.contains('=')
 }
 
-/// Commands of the first level.
+/// Top-level commands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Run a whole cluster in one process, for trying and for tests

@@ -1,4 +1,4 @@
-//! Measurements.
+//! Arguments of `mete bench`.
 
 use std::path::PathBuf;
 
@@ -115,7 +115,7 @@ pub struct Reclaim {
     pub rounds: u32,
 }
 
-/// Flags of the bench of many roles.
+/// `bench tenants`.
 #[derive(Clone, Debug, Args)]
 pub struct Sharing {
     /// 640 nodes in racks, and tasks that start together close to one another
@@ -240,7 +240,7 @@ pub struct Swf {
     pub processors: u64,
 }
 
-/// How tasks come and go in a replay.
+/// How a replay submits tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ReplayMode {
     /// All of them in the order of the file; none ends

@@ -1,5 +1,5 @@
-//! What runs long: `dev`, `demo`, `master`, `agent`, `service start`, `kube start`. The
-//! flags of daemons that have a file of settings come from its table: [`crate::settings`].
+//! Arguments of `dev`, `demo`, `master`, `agent`, `service` and `kube`. Daemons with a settings
+//! file get their flags from its table in [`crate::settings`].
 
 use std::path::PathBuf;
 

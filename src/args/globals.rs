@@ -19,7 +19,7 @@ pub enum Color {
     Never,
 }
 
-/// How to say what is waited for.
+/// How to report progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Progress {
     /// One line that is redrawn on a terminal, else a line for each change
@@ -33,7 +33,7 @@ pub enum Progress {
     None,
 }
 
-/// The flags.
+/// The global flags.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Globals {

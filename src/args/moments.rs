@@ -1,4 +1,4 @@
-//! Moments as people write them: `now+2h`, `16:00`, `2026-07-01T08:00`.
+//! Parses points in time such as `now+2h`, `16:00` and `2026-07-01T08:00`, as Slurm does.
 
 use std::str::FromStr;
 
@@ -7,8 +7,8 @@ use jiff::{Timestamp, ToSpan, ZonedDateTime};
 use mete_model::Span;
 use serde::Deserialize;
 
-/// A point in time, in milliseconds since the Unix epoch; 0 is "at once". Read in the time of this
-/// machine unless the text has another one.
+/// A point in time in milliseconds since the Unix epoch; 0 means "immediately". Text without a time
+/// zone is read as local time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Moment(pub u64);
@@ -76,7 +76,7 @@ fn read(text: &str, now: &ZonedDateTime) -> Option<Moment> {
         .timestamp())
 }
 
-/// `2h`, or as Slurm has it `2hours` and `90`, which are seconds.
+/// Parses `2h`, or Slurm's forms `2hours` and `90` (seconds).
 fn span(text: &str) -> Option<Span> {
     const UNITS: [(&str, u64); 5] = [
         ("second", 1),

@@ -1,4 +1,4 @@
-//! Nodes: those of the cluster, and machines that are looked at without one.
+//! Arguments of `mete node`.
 
 use std::path::PathBuf;
 
@@ -99,7 +99,7 @@ pub struct NodeList {
     pub labels: Vec<(String, String)>,
 }
 
-/// Which machine is looked at.
+/// Selects the machine to inspect.
 #[derive(Clone, Debug, Args)]
 pub struct Look {
     /// A node of the cluster, by its name or a unique prefix; without it --sysroot is looked at
@@ -120,7 +120,7 @@ pub struct Look {
 /// `node fit`.
 #[derive(Clone, Debug, Args)]
 pub struct NodeFit {
-    /// Where.
+    /// The machine.
     #[command(flatten)]
     pub look: Look,
     /// CPUs, such as 2, 0.5 or 500m; whole ones with --pinned
@@ -149,16 +149,16 @@ pub struct NodeFit {
     pub spread: Option<Level>,
 }
 
-/// Something that is not free.
+/// A resource that `--granted` marks as in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Granted {
-    /// By name.
+    /// Exclusive CPUs.
     Cpus(CpuSet),
-    /// By id.
+    /// A whole device.
     Device(DeviceId),
-    /// Anywhere.
+    /// Memory on any NUMA node.
     Memory(Bytes),
-    /// Of a NUMA node: bytes, or pages.
+    /// Bytes or huge pages on one NUMA node.
     Local(NodeMemory, u64),
 }
 

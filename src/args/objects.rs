@@ -1,4 +1,5 @@
-//! What is listed, explained and changed.
+//! Arguments of the commands that list, explain and change cluster objects, and of `context` and
+//! `config`.
 
 use std::path::PathBuf;
 
@@ -12,7 +13,7 @@ use super::sessions;
 use super::values::{self, QuotaEntry, Since};
 use crate::cli::support::names;
 
-/// What a `why` is about.
+/// The kind of object that `why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Subject {
     /// A job of the batch framework
@@ -261,7 +262,7 @@ pub struct TaskLogs {
     /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK")]
     pub task: String,
-    /// How to read.
+    /// Which part of the log to print.
     #[command(flatten)]
     pub reading: Reading,
 }
@@ -345,7 +346,7 @@ pub struct QuotaSet {
     /// The role, such as ml/vision; / is the root
     #[arg(value_name = "ROLE", add = names::roles())]
     pub role: String,
-    /// What is set.
+    /// The settings to change.
     #[command(flatten)]
     pub flags: RoleFlags,
 }
@@ -369,7 +370,7 @@ pub struct QuotaPlan {
     #[arg(value_name = "ROLE", add = names::roles(),
           required_unless_present_any = ["moves", "file", "remove", "again"])]
     pub role: Option<String>,
-    /// What would be set.
+    /// The settings to change.
     #[command(flatten)]
     pub flags: RoleFlags,
     /// Give a part of one role's guarantee to another one; may be repeated
@@ -391,7 +392,7 @@ pub struct QuotaPlan {
     pub again: Option<String>,
 }
 
-/// What may be set of a role.
+/// The settings of a role or of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct RoleFlags {
     /// Its part of what is idle: twice the weight, twice the share; 0 = what nobody else wants
@@ -651,7 +652,7 @@ pub enum Config {
     },
 }
 
-/// The names of those that have a file of settings.
+/// The names of the daemons that have a settings file.
 fn daemons() -> clap::builder::PossibleValuesParser {
     crate::settings::DAEMONS.map(|daemon| daemon.name).into()
 }

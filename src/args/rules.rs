@@ -1,5 +1,5 @@
-//! What a job may say of when it runs, what an end of it means, where its output goes and where it
-//! may run. The same keys stand in job files and, behind `--`, on the command line.
+//! Job options for scheduling, retries, output files and placement. Each is both a flag and a
+//! job-file key.
 
 use clap::Args;
 use mete_model::{Span, signal};
@@ -35,7 +35,7 @@ pub struct When {
     pub deadline: Option<Moment>,
 }
 
-/// What an end means.
+/// How a job ends and when it is retried.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[command(next_help_heading = "How it ends")]
@@ -96,7 +96,7 @@ pub struct Places {
     pub tolerate: Vec<String>,
 }
 
-/// A condition in Slurm's spelling, made of `JOB:HOW`.
+/// A dependency in Slurm's syntax, converted from `JOB:HOW`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct After(pub String);
@@ -109,7 +109,7 @@ impl TryFrom<String> for After {
     }
 }
 
-/// A signal some time ahead.
+/// A signal that is sent some time before a task is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct SignalAhead {

@@ -1,11 +1,12 @@
-//! People at running tasks: commands beside them, their input and output, ports, files.
+//! Arguments of the commands that connect to a running task: `exec`, `attach`, `port-forward` and
+//! `cp`.
 
 use clap::Args;
 
 use super::values::{self, PortPair};
 use crate::cli::support::names;
 
-/// Where a command runs, and what it is connected with.
+/// Options shared by `task exec` and `batch exec`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Beside {
     /// Send what is read here to the command
@@ -22,7 +23,7 @@ pub struct Beside {
     pub environment: Vec<(String, String)>,
 }
 
-/// What every command beside a task says of its end.
+/// Help text shared by `task exec` and `batch exec`.
 const EXEC_HELP: &str = "\
 The command sees what the task sees, and what it uses counts in the task's limits. It ends with the
 task at the latest, and when this call ends.
@@ -41,7 +42,7 @@ pub struct TaskExec {
     /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK")]
     pub task: String,
-    /// How.
+    /// The exec options.
     #[command(flatten)]
     pub beside: Beside,
     /// The command, after `--`, as it is
@@ -58,7 +59,7 @@ pub struct BatchExec {
     /// The job, by its id or a unique prefix; JOB/INDEX for one element
     #[arg(value_name = "JOB[/INDEX]", add = names::jobs())]
     pub job: String,
-    /// How.
+    /// The exec options.
     #[command(flatten)]
     pub beside: Beside,
     /// The command, after `--`, as it is

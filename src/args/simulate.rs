@@ -1,4 +1,4 @@
-//! Simulated clusters.
+//! Arguments of `mete simulate`.
 
 use clap::Args;
 

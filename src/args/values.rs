@@ -1,4 +1,4 @@
-//! Readers of values that the model has no type for. Each refusal says what is permitted.
+//! Parsers for flag values that the model has no type for. Each error says what is expected.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,7 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A directory of the node in a container: `SOURCE`, `SOURCE:TARGET`, with `:ro` behind it if it
-/// may only be read there.
+/// A bind mount: `SOURCE` or `SOURCE:TARGET`, followed by `:ro` if it is read-only.
 pub fn mount(text: &str) -> Result<Mount, String> {
     let (paths, read_only) = match text.strip_suffix(":ro") {
         Some(paths) => (paths, true),
@@ -38,7 +37,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     })
 }
 
-/// A text that says something: an unset variable must not silently mean the default.
+/// A non-empty string, so that an unset shell variable does not silently select the default.
 pub fn some_text(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Err("it is empty; leave the flag out for the default".to_owned());
@@ -63,7 +62,7 @@ pub fn after(text: &str) -> Result<After, String> {
     Ok(After(format!("{word}:{job}")))
 }
 
-/// Names with their values, each name once: of two values one would silently mean nothing.
+/// Collects pairs into a map, and rejects a name that is given twice.
 pub fn once(
     pairs: impl IntoIterator<Item = (String, String)>,
 ) -> Result<BTreeMap<String, String>, String> {
@@ -100,12 +99,12 @@ pub fn host_port(text: &str) -> Result<String, String> {
     }
 }
 
-/// A port of this machine, and the port of a task that it leads to.
+/// A local port and the task port that it is forwarded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortPair {
-    /// Here; 0 = any that is free.
+    /// The local port; 0 picks a free one.
     pub local: u16,
-    /// There.
+    /// The task's port.
     pub remote: u16,
 }
 
@@ -131,7 +130,7 @@ pub struct Share {
     pub memory: Bytes,
 }
 
-/// `500m,1GiB`; no part of a machine is smaller than 10m,64MiB.
+/// `500m,1GiB`; the minimum is `10m,64MiB`.
 pub fn share(text: &str) -> Result<Share, String> {
     let form = || "it has the form CPUS,MEMORY, such as 500m,1GiB".to_owned();
     let (cpu, memory) = text.split_once(',').ok_or_else(form)?;
@@ -147,7 +146,7 @@ pub fn share(text: &str) -> Result<Share, String> {
     Ok(Share { cpu, memory })
 }
 
-/// Some time, more than none.
+/// A positive duration.
 pub fn some_time(text: &str) -> Result<Span, String> {
     let span: Span = text.parse().map_err(|error| format!("{error}"))?;
     if span == Span::ZERO {
@@ -156,7 +155,7 @@ pub fn some_time(text: &str) -> Result<Span, String> {
     Ok(span)
 }
 
-/// Seconds between two looks, as `2`, `0.5` or `500ms`; `0` stands for "when something changes".
+/// The `--watch` interval: `2`, `0.5` or `500ms`. `0` means "on every change".
 pub fn pause(text: &str) -> Result<Span, String> {
     let form = || "it is a number of seconds such as 2 or 0.5, or a time such as 500ms".to_owned();
     let milli = text
@@ -171,7 +170,7 @@ pub fn pause(text: &str) -> Result<Span, String> {
     Ok(span)
 }
 
-/// A directory, made absolute at once: daemons and what they start work in other directories.
+/// A path, made absolute because daemons and their children change directory.
 pub fn directory(text: &str) -> Result<std::path::PathBuf, String> {
     std::path::absolute(text).map_err(|error| error.to_string())
 }
@@ -186,13 +185,13 @@ pub fn master(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A node's name, by the rule of agents and masters.
+/// A node name, validated as agents and masters validate it.
 pub fn node_name(text: &str) -> Result<String, String> {
     mete_agent::config::check_node_name(text).map_err(|bad| bad.rule.to_owned())?;
     Ok(text.to_owned())
 }
 
-/// The id of a cluster. The nil id stands for "none" wherever it is met: no cluster has it.
+/// A cluster ID. The nil UUID is rejected because it means "no cluster" everywhere.
 pub fn cluster(text: &str) -> Result<uuid::Uuid, String> {
     let example = "such as 3f0c2a9e-5d1b-4c7e-9f60-1a2b3c4d5e6f";
     match text.parse::<uuid::Uuid>() {
@@ -207,7 +206,7 @@ pub fn cluster(text: &str) -> Result<uuid::Uuid, String> {
     }
 }
 
-/// CPUs, more than none.
+/// A positive CPU amount.
 pub fn some_cpus(text: &str) -> Result<MilliCpu, String> {
     match text.parse() {
         Ok(MilliCpu(0)) => Err("it must be more than nothing, such as 2, 0.5 or 500m".to_owned()),
@@ -216,7 +215,7 @@ pub fn some_cpus(text: &str) -> Result<MilliCpu, String> {
     }
 }
 
-/// How many of something, at least one.
+/// A positive count.
 pub fn some(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(0) => Err("it is a whole number from 1; leave the flag out for none".to_owned()),
@@ -225,7 +224,7 @@ pub fn some(text: &str) -> Result<u32, String> {
     }
 }
 
-/// So many devices of a class.
+/// A number of devices of one class.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceCount {
     /// Class without the kind's prefix, "gpu/a100".
@@ -275,7 +274,7 @@ pub fn device_id(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A weight, in thousandths; 0 is what nobody else wants.
+/// A weight, in thousandths.
 pub fn weight(text: &str) -> Result<u32, String> {
     let bad = || "a weight is a number such as 1, 2.5, 0.1 or 0".to_owned();
     let MilliCpu(milli) = text.parse().map_err(|_| bad())?;
@@ -408,7 +407,7 @@ pub fn licence(text: &str) -> Result<(CountedName, u64), String> {
     }
 }
 
-/// Which rules a role may use.
+/// A reclaim policy by name.
 pub fn reclaim_policy(text: &str) -> Result<ReclaimPolicy, String> {
     let mut all = ReclaimPolicy::ALL.into_iter();
     all.find(|policy| policy.as_str() == text)
@@ -427,7 +426,7 @@ pub fn band(text: &str) -> Result<Band, String> {
 pub enum Since {
     /// After this revision.
     Revision(u64),
-    /// So many milliseconds ago.
+    /// This many milliseconds ago.
     Ago(u64),
 }
 

@@ -1,4 +1,4 @@
-//! `mete admin`: the masters and the log they share.
+//! `mete admin`: Raft status, leadership transfer and membership changes.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ use super::{bundle, snapshot, upgrade};
 use crate::args::Globals;
 use crate::args::objects::{Admin as Command, Debug, Member, MemberAdd, Raft, Upgrade};
 
-/// How long the leader is asked beside the master that has answered.
+/// Timeout for asking the leader after a follower has answered.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     let client = || Client::new(globals);
     match command {
@@ -45,8 +45,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
     }
 }
 
-/// How the masters stand, as the leader knows it; where that is not to be had, as the one knows it
-/// that answers.
+/// The Raft status from the leader or, failing that, from the master that answers.
 ///
 /// # Errors
 /// No master answers.
@@ -170,7 +169,7 @@ async fn remove(client: &Client, master: u64) -> Outcome {
         let call = move |channel| async move { admin(channel).remove_master(request).await };
         client.cluster.call(call)
     };
-    // What would be refused anyway is not asked about first.
+    // Do a dry run first, so that the user is not asked to confirm a call that would fail.
     ask(request(true)).await?;
     let what = format!(
         "master {} at {} leaves for ever; its number is never used again",
@@ -199,13 +198,13 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     )
 }
 
-/// How long one master is waited for when each of them is asked.
+/// Timeout per master in [`each`].
 const EACH_WITHIN: Duration = Duration::from_secs(3);
 
-/// A master that was not heard for so many milliseconds does not answer.
+/// A master counts as unresponsive after this many milliseconds without contact.
 const SILENCE: u64 = 3_000;
 
-/// What each master says of itself, with what the others know of it.
+/// Asks every master for its local status, concurrently.
 pub async fn each(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
     let mut asked = Vec::new();
     for master in &raft.masters {
@@ -220,22 +219,22 @@ pub async fn each(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusRespo
     }
     let mut said = Vec::new();
     for asking in asked {
-        // One that panicked has said why.
+        // A panic has already been reported by the hook.
         said.extend(asking.await.ok());
     }
     said
 }
 
-/// A master by its number, as people type it.
+/// A master's display name, such as `m2`.
 #[must_use]
 pub fn name(id: u64) -> String {
     format!("m{id}")
 }
 
-/// How many more voters may be lost. One with a full disk answers, and no majority can count on it.
+/// How many more voters can fail without losing quorum. One with a full disk counts as failed.
 #[must_use]
 pub fn can_lose(raft: &GetRaftResponse) -> u32 {
-    // One that is silent is not among those that answer, whatever it has said before.
+    // An unresponsive master is already excluded from `answering`.
     let is_there = |master: &&Master| master.last_contact_ms.is_some_and(|ago| ago < SILENCE);
     let full = raft.masters.iter().filter(is_there);
     let full = full.filter(|master| master.voter && master.takes_no_entries);

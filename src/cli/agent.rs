@@ -1,4 +1,4 @@
-//! `mete agent show`: what an agent says it holds, asked of itself.
+//! `mete agent show`: reads an agent's grants and runs directly from its node API.
 
 use mete_model::Code;
 use mete_proto::admin::v1::Kind;
@@ -14,7 +14,7 @@ use super::support::words;
 use crate::args::Globals;
 use crate::args::daemon::AgentShow;
 
-/// Asks the agent.
+/// Runs the command.
 ///
 /// # Errors
 /// `UNREACHABLE`, or the agent's refusal.

@@ -1,10 +1,9 @@
-//! `mete admin debug bundle`: what a cluster says of itself, in one file that is read before it is
-//! sent on.
+//! `mete admin debug bundle`: writes the cluster's status, objects and events to one file.
 //!
-//! Lines of JSON, not an archive: whoever sends it can see with any tool what leaves the house, and
-//! each line has the fields that the commands print. What tasks are started with (their commands)
-//! is left out; environments, stored records and job files are never asked for. What cannot be had
-//! is a line too: a bundle is wanted most when something is broken.
+//! The format is JSON Lines rather than an archive, so that users can review it before sharing it.
+//! Each line has the fields that the commands print. Task commands are redacted; environments,
+//! framework stores and job files are never read. A part that cannot be fetched is recorded as
+//! missing, since a bundle is most needed when something is broken.
 
 use std::path::Path;
 
@@ -21,16 +20,16 @@ use super::support::whole_file::{Output, Target};
 use super::support::words;
 use super::{admin, events, framework, node, offer, quota, status, task, ticket};
 
-/// Name of the form of a bundle.
+/// The bundle's format identifier.
 const SCHEMA: &str = "mete.bundle/v1";
 
 /// How far back events are asked for.
 const EVENTS_BACK_MS: u64 = 24 * 3_600_000;
 
-/// The newest events that are kept.
+/// Maximum number of events; the newest are kept.
 const EVENTS: usize = 20_000;
 
-/// What is not in it, for whoever reads it.
+/// What the bundle omits, listed in its header.
 const LEFT_OUT: [&str; 4] = [
     "commands and environments of tasks",
     "job files",
@@ -38,7 +37,7 @@ const LEFT_OUT: [&str; 4] = [
     "logs of tasks and of mete's own processes (journalctl -u 'mete-*' on their machines)",
 ];
 
-/// Writes it, whole or not at all.
+/// Writes the bundle atomically.
 ///
 /// # Errors
 /// No master answers; the file cannot be written.
@@ -117,7 +116,7 @@ impl Lines<'_> {
         self.out.write(line.as_bytes())
     }
 
-    /// All of one kind, or a line that says why there are none.
+    /// Writes all items of a part, or a `missing` line with the error.
     fn put_all(&mut self, part: &str, all: Outcome<Vec<Value>>) -> Outcome {
         match all {
             Ok(all) => all.into_iter().try_for_each(|facts| self.put(part, facts)),
@@ -153,7 +152,7 @@ async fn gather(
         }
     }
     lines.put_all("master", raft.map(|raft| facts(admin::listing(&raft))))?;
-    // Without a leader any master tells what it has.
+    // Without a leader, read from any master.
     let without_leader = status.leader_address.is_empty();
     let cluster = client.cluster.clone().local(without_leader);
     for (part, kind) in [
@@ -175,7 +174,7 @@ async fn gather(
     let latest = tokio::time::timeout(client.cluster.timeout(), latest).await;
     let late = || CliError::new(Code::TimedOut, "they did not come in time");
     lines.put_all("event", latest.unwrap_or_else(|_late| Err(late())))?;
-    // Only a whole bundle has it.
+    // The trailer marks the bundle as complete.
     let count = lines.count;
     lines.put("end", json!({ "lines_before": count }))
 }
@@ -210,7 +209,7 @@ fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
     }
 }
 
-/// A command line may hold a password; how many words it had is enough to tell commands apart.
+/// Replaces a task's command, which may contain a password, with its word count.
 fn redact(task: &mut Value) {
     if let Some(command) = task.get_mut("command") {
         let words = command.as_array().map_or(0, Vec::len);

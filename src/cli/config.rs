@@ -1,4 +1,5 @@
-//! `mete config`: what the command line goes by, and where that was said.
+//! `mete config`: prints, shows and validates the configuration of the command line and the
+//! daemons.
 
 use std::path::Path;
 
@@ -14,7 +15,7 @@ use crate::args::Globals;
 use crate::args::objects::Config as Command;
 use crate::settings::{DAEMONS, Known, Shown};
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
 /// `USAGE` with file and line for a file with a mistake, `FILE` for one that cannot be read.
@@ -50,7 +51,7 @@ fn known(name: &str) -> Option<&'static Known> {
     DAEMONS.iter().find(|daemon| daemon.name == name)
 }
 
-/// Every key that the file may have, with what stands when it is left out.
+/// The documented default configuration file.
 const DEFAULT: &str = "\
 # Configuration of the command line of mete: which clusters there are, and which one is meant.
 # A flag goes before the environment, the environment before this file.
@@ -68,7 +69,7 @@ const DEFAULT: &str = "\
 # protected = false
 ";
 
-/// What the command line goes by.
+/// The command line's effective settings and their origins.
 fn own(globals: &Globals) -> Outcome<Shown> {
     let path = config_path();
     let config = ClientConfig::load(&path)?;
@@ -136,7 +137,7 @@ fn listing(values: Shown, origin: bool) -> Listing {
     }
 }
 
-/// The file's text; a missing one leads to what it could look like.
+/// Reads the file. If it is missing, the error suggests `mete config default`.
 fn text_of(path: &Path) -> Outcome<String> {
     if !path.exists() {
         let sentence = format!("{} does not exist", path.display());
@@ -177,7 +178,7 @@ fn validate(path: &Path, style: &Style) -> Outcome {
     print_one(style, "ConfigValid", None, item, &text)
 }
 
-/// Reads a whole file and goes on after each mistake.
+/// Validates a client configuration, collecting every error.
 struct Reader<'a> {
     mistakes: Mistakes<'a>,
     contexts: Vec<String>,

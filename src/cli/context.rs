@@ -1,4 +1,4 @@
-//! `mete context`: clusters this user knows.
+//! `mete context`: manages the named clusters in the user's configuration file.
 
 use mete_model::Code;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::support::print::{Listing, Row, Style, nearest, print_one};
 use crate::args::Globals;
 use crate::args::objects::Context as Command;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
 /// `NO_CONTEXT` for an unknown one, `FILE` when the configuration cannot be written.
@@ -66,7 +66,7 @@ fn set(
 ) -> Outcome<String> {
     let mut context = config.contexts.get(&name).cloned().unwrap_or_default();
     context.protected = protected.unwrap_or(context.protected);
-    // The variable is no word about this context, as long as something else is said of it.
+    // When only --protected changes, METE_MASTER must not overwrite the context's masters.
     let is_kept = protected.is_some() && !context.masters.is_empty();
     let is_said = !(is_kept && is_variable(&globals.masters));
     if is_said && !globals.masters.is_empty() {

@@ -1,4 +1,5 @@
-//! `mete events`: what happened, once each and in order, also over a broken stream.
+//! `mete events`: lists or follows cluster events. After a disconnect it resumes in order and
+//! without duplicates.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,19 +16,19 @@ use super::support::words;
 use crate::args::objects::Events;
 use crate::args::values::Since;
 
-/// Looked back when nothing is said and nothing is followed.
+/// How far back to list without `--since` or `--follow`.
 const USUAL_BACK_MS: u64 = 3_600_000;
 
-/// Looked back after a gap: what was shown already is passed over.
+/// How far back to resume after a compacted revision. Events already shown are skipped.
 const GAP_BACK_MS: u64 = 600_000;
 
-/// How long after a broken stream it is opened again.
+/// Delay before reopening a broken stream.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Shows them.
+/// Runs the command.
 ///
 /// # Errors
-/// The refusal: `COMPACTED` when what was asked for is no longer held.
+/// `COMPACTED` if the requested events have been discarded, or any other failure of the call.
 pub async fn run(client: &Client, flags: Events) -> Outcome {
     let follow = flags.follow || client.globals.watch.is_some();
     let mut request = WatchRequest {
@@ -56,7 +57,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             Err(error) if follow && error.is_passing() => {
                 note(&format!("the stream broke ({}), going on", error.sentence));
             }
-            // Each master holds what it has seen itself; another one may answer now.
+            // Each master keeps its own event history, and a different one may be answering.
             Err(error) if follow && printer.last.0 > 0 && error.is(Code::Compacted) => {
                 let last = printer.last.0;
                 note(&format!(
@@ -70,8 +71,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             }
             Err(error) => return Err(error),
         }
-        // The last revision again, since it may have had more events than came; they are told
-        // apart.
+        // Request the last revision again, as it may have more events. Duplicates are skipped.
         if printer.last.0 > 0 {
             request.from_revision = Some(printer.last.0.saturating_sub(1));
             request.since_ms_ago = None;
@@ -80,10 +80,10 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
     }
 }
 
-/// Says so when nothing has happened after `revision` because the cluster has not come that far.
+/// Reports a `--since` revision that the cluster has not reached yet.
 ///
 /// # Errors
-/// `INVALID` when nobody would wait for it.
+/// `INVALID` unless following.
 async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome {
     let call =
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
@@ -104,7 +104,7 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
     }
 }
 
-/// What is to be said of a revision that is not reached yet.
+/// The message for a revision that is not reached yet.
 fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     let said = format!("revision {revision} is not reached yet, the newest is {newest}");
     let waits = if follow {
@@ -196,10 +196,10 @@ impl Printer<'_> {
     }
 }
 
-/// The newest events of the last so many ms, at most `most`, as facts.
+/// The newest `most` events of the last `back_ms` milliseconds, as JSON.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<Value>> {
     let request = WatchRequest {
         since_ms_ago: Some(back_ms),

@@ -1,4 +1,4 @@
-//! `mete framework`: list, show, set, rm.
+//! `mete framework`: lists, shows, suppresses and removes frameworks.
 
 use mete_model::Code;
 use mete_model::quota::Band;
@@ -17,10 +17,10 @@ use super::support::print::{Listing, Row, print_checked, print_one};
 use super::support::{watch, words};
 use crate::args::objects::{Framework as Command, FrameworkSet};
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::List => watch::show(client, Kind::Framework, Filter::default(), listing).await,
@@ -30,7 +30,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
     }
 }
 
-/// Where nothing was found for a framework: whether there is one of that name.
+/// Checks that a framework exists, to tell a mistyped name from an empty result.
 ///
 /// # Errors
 /// `NOT_FOUND`.
@@ -106,7 +106,7 @@ fn row(framework: &Framework) -> Row {
     .amiss(amiss(framework))
 }
 
-/// A framework that was torn down on purpose is as it shall be.
+/// Why the framework fails `--check`. One that was torn down passes.
 fn amiss(framework: &Framework) -> String {
     match framework.state.as_str() {
         "connected" | "torn_down" => String::new(),
@@ -181,7 +181,7 @@ fn launches(counts: Option<LaunchCounts>) -> String {
     text
 }
 
-/// `2 out; of 31 made 20 accepted, 9 declined; held 0.4s on average`.
+/// `2 open; 31 made: 20 accepted, 9 declined; held 0.4s on average`.
 fn offers(framework: &Framework) -> String {
     let counts = framework.offer_counts.unwrap_or_default();
     let out = format!("{} out", framework.offers);

@@ -1,4 +1,4 @@
-//! `mete help`: pages of the reason codes, and help of commands.
+//! `mete help`: prints command help, the embedded reason-code pages and the output schema.
 
 use clap::CommandFactory;
 use mete_model::Code;

@@ -1,9 +1,8 @@
-//! The command line: parses, asks, prints. It decides nothing that a broker or framework decides.
+//! The command line: parses the arguments and dispatches to one module per command.
 //!
-//! [`start`] is the whole life of a command. Client commands speak gRPC as any other client does
-//! ([`support`] connects, prints and fails for all of them, one room for each noun beside it);
-//! daemons and benches are started in their own rooms. Data goes to stdout, all else to stderr; the
-//! exit code says who failed.
+//! [`start`] is the entry point. Client commands are ordinary gRPC clients and make no scheduling
+//! decisions; [`support`] holds their shared code. Data goes to stdout and everything else to
+//! stderr.
 
 use std::ffi::OsString;
 use std::pin::Pin;
@@ -56,7 +55,7 @@ use support::print::{
 };
 use support::usage;
 
-/// Between two looks of a command that `--watch` repeats, when nothing is said.
+/// The default polling interval of `--watch`.
 const USUAL_PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs one command and gives its exit code.
@@ -85,7 +84,7 @@ pub fn start() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// The format of a command line that could not be parsed: even then programs get JSON.
+/// Guesses the output format of an unparsable command line, so that its error can still be JSON.
 fn spoken_format(arguments: &[OsString]) -> Format {
     let words: Vec<&str> = arguments.iter().filter_map(|word| word.to_str()).collect();
     let own = words
@@ -139,15 +138,14 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
         true => error.next("mete status --local", "what one master has, perhaps old"),
         false => error,
     });
-    // A thread that still waits for something (a name, a disk) must not keep a command from ending.
+    // A thread blocked on DNS or disk must not delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     outcome
 }
 
-/// Threads that serve streams and calls. A master keeps one core for its loop: threads that take
-/// it away from the loop, and wake each other for single messages, cost more than they bring.
-/// So does the Kubernetes framework, for its walks over pods and nodes.
-/// Clients that measure commits have one thread: what they take is not there for the servers.
+/// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
+/// framework one to its reconciliation, because competing workers cost more than they gain. The
+/// commit benchmark uses one, to leave the rest to the servers.
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(
         command,
@@ -161,7 +159,7 @@ fn workers(command: &Command, cores: usize) -> usize {
     }
 }
 
-/// Does it once, or with `--watch` again and again until Ctrl-C.
+/// Runs the command once, or with `--watch` repeatedly until Ctrl-C.
 async fn repeated(cli: Cli) -> Outcome<u8> {
     if !is_repeated(&cli) {
         return Box::pin(run(cli)).await;
@@ -228,7 +226,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
     }
 }
 
-/// Boxed: following a job with all its logs takes much room.
+/// Boxed because the future is large.
 fn jobs(
     globals: &Globals,
     command: Batch,
@@ -244,7 +242,7 @@ fn version(style: &Style) -> Outcome {
     print_one(style, "Version", None, item, &format!("mete {version}"))
 }
 
-/// What runs long or measures.
+/// Runs a daemon or a benchmark.
 async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
     use crate::daemon::{self, commands, start_log};
     use crate::settings::sources::load;
@@ -296,7 +294,7 @@ async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
     }
 }
 
-/// A panic is a defect of ours: said in the shape of every error, with how to report it.
+/// Installs a hook that prints a panic as an `INTERNAL` error and asks for a bug report.
 fn report_panics() {
     std::panic::set_hook(Box::new(move |panic| {
         if crate::daemon::answers_panics() {

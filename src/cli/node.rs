@@ -1,4 +1,5 @@
-//! `mete node`: list, show, deactivate, reactivate, rm; and how a machine lies.
+//! `mete node`: lists, shows, deactivates, drains and removes nodes. Submodules implement `topo`
+//! and `fit`.
 
 mod fit;
 mod seen;
@@ -25,10 +26,10 @@ use crate::args::Globals;
 use crate::args::node::{Node as Command, NodeDrain, NodeList};
 use crate::args::values::once;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::Capture { file, force } => crate::offline::machine::capture(&file, force, globals),
@@ -142,7 +143,7 @@ pub fn row(node: &Node) -> Row {
         facts(node),
     )
     .amiss(match node.state.as_str() {
-        // A node that an operator has given up is as it shall be.
+        // A node that an operator removed passes the check.
         "ready" | "gone" => String::new(),
         state => format!("is {state} for {}", words::ago(node.state_since_ms)),
     })

@@ -1,4 +1,4 @@
-//! `mete offer`: list, history, show, rescind.
+//! `mete offer`: lists, shows and rescinds offers.
 
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
@@ -12,16 +12,16 @@ use super::support::print::{Listing, Row, print_one};
 use super::support::{verdicts, watch, words};
 use crate::args::objects::{Offer as Command, OfferHistory, OfferList};
 
-/// Who holds offers for longer on average is named.
+/// Frameworks that hold offers longer than this on average are named in the footer.
 const LONG_HOLD_MS: u64 = 1_000;
 
-/// Of these, so many are.
+/// Maximum number of frameworks in the footer.
 const MOST_HOARDERS: usize = 5;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::List(flags) => list(client, flags).await,
@@ -50,7 +50,7 @@ async fn list(client: &Client, flags: OfferList) -> Outcome {
     .await
 }
 
-/// Frameworks that hold offers for long: what is out to them nobody else gets.
+/// Names the frameworks that are slow to answer offers, which keeps resources from the others.
 fn hoarders(frameworks: &[Object]) -> String {
     let counts = frameworks.iter().filter_map(|object| {
         let Some(Content::Framework(framework)) = &object.object else {
@@ -95,7 +95,7 @@ async fn history(client: &Client, flags: OfferHistory) -> Outcome {
     over(revision, ended).print(&client.style)
 }
 
-/// Offers that are over.
+/// Ended offers as a listing.
 pub(super) fn over(revision: u64, ended: Vec<Object>) -> Listing {
     let rows = ended
         .into_iter()

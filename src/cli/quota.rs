@@ -1,4 +1,5 @@
-//! `mete quota`: who owns, borrows and lends what; changes of that, planned or made at once.
+//! `mete quota`: shows and changes the role tree. `set` and `rm` are here; submodules implement the
+//! other subcommands.
 
 pub mod bar;
 pub mod change;
@@ -27,10 +28,10 @@ use super::support::watch;
 use crate::args::objects::{Quota as Command, QuotaSet};
 use change::Change;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::Tree { resource } => {
@@ -89,7 +90,7 @@ fn amounts_of(amounts: &[types::Amount]) -> Value {
     Value::Object(set.collect())
 }
 
-/// What a role is promised, as JSON.
+/// A role's settings as JSON.
 fn facts_of(quota: &types::RoleQuota) -> Value {
     let band = match quota.max_band() {
         types::Band::Unspecified => None,

@@ -1,10 +1,10 @@
-//! Every call that is meant for people is made by some command: held against the descriptors.
+//! Tests that every user-facing RPC in the protobuf descriptors has a command that calls it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::args::Cli;
 
-/// Packages whose calls are for people.
+/// Packages with user-facing services.
 const PACKAGES: [&str; 5] = [
     "mete.admin.v1",
     "mete.explain.v1",
@@ -13,7 +13,7 @@ const PACKAGES: [&str; 5] = [
     "mete.node.v1",
 ];
 
-/// One of theirs that is for frameworks.
+/// A service in those packages that only frameworks call.
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Service and call, and a command line that makes it.
@@ -93,7 +93,7 @@ const REACHED: [(&str, &str); 46] = [
     ),
 ];
 
-/// Fields of one message that hold bytes; descriptors of services have no others that matter.
+/// The length-delimited fields of a protobuf message.
 fn fields(mut bytes: &[u8]) -> Vec<(u64, &[u8])> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! `mete completion` and `mete man`: made from the definition that parses.
+//! `mete completion` and `mete man`: generated from the clap definitions.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub fn completion(shell: &str) -> Outcome {
         CliError::new(Code::Usage, format!("no completion for '{shell}'"))
             .fact(format!("shells are {}", known.join(", ")))
     })?;
-    // The program asks itself for names, so that they are always those of the cluster.
+    // The script calls this binary, which fetches current names from the cluster.
     let program = std::env::current_exe().ok();
     let program = program.and_then(|path| path.into_os_string().into_string().ok());
     let program = program.unwrap_or_else(|| "mete".to_owned());

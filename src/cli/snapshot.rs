@@ -1,5 +1,5 @@
-//! `mete admin snapshot`: backups of the replicated state. Taking one is here; what needs no
-//! cluster is with the daemons.
+//! `mete admin snapshot`: downloads and verifies a backup of the replicated state. The offline
+//! subcommands, `inspect` and `restore`, are implemented with the daemons.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::args::objects::{Snapshot as Command, SnapshotSave};
 use crate::daemon::backup::{self, checksum, digest};
 use crate::daemon::stop_signal;
 
-/// The command that takes one.
+/// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal; `SNAPSHOT_DAMAGED` or `SNAPSHOT_FOREIGN` for a file that is no good.
+/// The call fails; `SNAPSHOT_DAMAGED` or `SNAPSHOT_FOREIGN` for an unusable file.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::Save(flags) => save(&Client::new(globals)?, flags).await,
@@ -55,7 +55,7 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     let mut out = target.begin()?;
     let received = tokio::select! {
         received = receive(stream, client.cluster.timeout(), &mut out, &mut progress) => received,
-        // A write into a pipe that nobody reads ends by the signal itself, and leaves no file.
+        // With stdout there is no file to clean up, so the signal keeps its default action.
         () = stop_signal(), if !target.is_stdout() => Err(left(&target)),
     };
     progress.clear();
@@ -94,7 +94,7 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     print_one(&client.style, "SnapshotSaved", Some(index), item, &text)
 }
 
-/// Told to stop in the middle.
+/// The error for an interrupted download.
 fn left(target: &Target) -> CliError {
     let sentence = format!("left; {} is not written", target.name());
     CliError::new(Code::TimedOut, sentence)
@@ -114,7 +114,7 @@ fn lag(head: &SnapshotHead) -> String {
     )
 }
 
-/// Takes the stream to its end; whatever is missing or changed on the way is an error.
+/// Receives the backup and verifies its length and checksum.
 async fn receive(
     mut stream: Streaming<SaveSnapshotResponse>,
     patience: Duration,
@@ -155,7 +155,7 @@ async fn receive(
                 }
                 return Ok((head, end));
             }
-            // Of a newer master; what it means is not needed for the file.
+            // Ignore message types from a newer master.
             Some(None) => {}
             None => return Err(broken("the stream ended early")),
         }

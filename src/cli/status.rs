@@ -1,4 +1,4 @@
-//! `mete status`: the cluster on one screen.
+//! `mete status`: a summary of the masters, nodes, resources and tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use super::support::error::Outcome;
 use super::support::print::print_checked;
 use super::support::words;
 
-/// How long a leader is waited for before what any master has is shown.
+/// How long to wait for the leader before falling back to any master's local state.
 const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Nodes named below the figures at the most.
+/// Maximum number of unavailable nodes listed by name.
 const MOST_NAMED: usize = 5;
 
-/// Shows it.
+/// Runs the command.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
     let status = at_present(client).await?;
     let mut away = Vec::new();
@@ -58,14 +58,14 @@ pub async fn run(client: &Client) -> Outcome {
     )
 }
 
-/// The cluster as its leader sees it; without a leader as any master has it, with a warning.
+/// The leader's status or, without a leader, any master's local status with a warning.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn at_present(client: &Client) -> Outcome<GetStatusResponse> {
     let within = client.cluster.within(LEADER_WITHIN);
     match ask(&within, client.globals.local).await {
-        // Late: one that stands still has used up the time, and another may have something to show.
+        // After a timeout, another master may still answer.
         Err(error) if error.is(Code::NoLeader) || error.is(Code::TimedOut) => {
             ask(&client.cluster, true).await
         }
@@ -81,7 +81,7 @@ async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
     cluster.read(call).await
 }
 
-/// Wanted is a leader, every node ready (those given up apart), and nothing to warn of.
+/// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.
 fn amiss(status: &GetStatusResponse) -> String {
     if let Some(warning) = status.warnings.first() {
         return warning.clone();
@@ -119,7 +119,7 @@ fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
     words::sheet(&lines)
 }
 
-/// One line of the sheet: what it is about, and what is so.
+/// A label and its value.
 type Line = (String, String);
 
 fn cluster(status: &GetStatusResponse) -> Vec<Line> {
@@ -130,7 +130,7 @@ fn cluster(status: &GetStatusResponse) -> Vec<Line> {
     let masters = if status.leader_address.is_empty() {
         format!("{}   no leader (term {})", status.masters, status.term)
     } else if status.leader_since_ms == 0 {
-        // Said by one that does not lead itself.
+        // A follower answered.
         format!(
             "{}   leader {} (term {})",
             status.masters, status.leader_address, status.term
@@ -153,7 +153,7 @@ fn cluster(status: &GetStatusResponse) -> Vec<Line> {
     ]
 }
 
-/// How much there is of each kind, and who has it.
+/// The granted and offered amounts of each kind.
 fn resources(status: &GetStatusResponse) -> Vec<Line> {
     let total = status.total.clone().unwrap_or_default();
     let granted = status.granted.clone().unwrap_or_default();
@@ -233,7 +233,7 @@ fn devices(
         .collect()
 }
 
-/// The figures as facts.
+/// The status as JSON.
 pub fn facts(status: &GetStatusResponse) -> Value {
     json!({
         "name": status.cluster_id,

@@ -1,4 +1,5 @@
-//! `mete task`: list, show, kill, logs. Sessions with tasks have a room of their own.
+//! `mete task`: lists, shows and kills tasks and prints their logs. Interactive subcommands are in
+//! [`sessions`].
 
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
@@ -16,16 +17,16 @@ use super::{framework, node, sessions};
 use crate::args::Globals;
 use crate::args::objects::{Task as Command, TaskKill, TaskList, TaskLogs};
 
-/// Kills in one call.
+/// Maximum number of tasks per kill request.
 const KILLS_AT_ONCE: usize = 4_096;
 
 /// Phases of tasks that have not ended.
 pub(super) const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing"];
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
     let done = |()| 0;
     let client = match (Client::new(globals), &command) {
@@ -55,7 +56,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
     }
 }
 
-/// Where a task runs that is not over.
+/// Finds a live task and its agent.
 ///
 /// # Errors
 /// `NOT_FOUND`, `ALREADY_TERMINAL`, or as [`Source::new`].
@@ -137,12 +138,12 @@ fn run_text(run: Option<&types::Run>) -> String {
     run.map_or_else(String::new, |run| format!("{}#{}", run.task, run.attempt))
 }
 
-/// Null for "not asked for".
+/// `None` for zero, which means unset.
 fn given(milliseconds: u64) -> Option<u64> {
     (milliseconds > 0).then_some(milliseconds)
 }
 
-/// What happens to it while its node is not heard from.
+/// The task's policy for an unreachable node.
 fn policy(task: &Task) -> String {
     let mut parts = vec![match task.replace_after_ms {
         0 => "waits for its node".to_owned(),
@@ -159,7 +160,7 @@ fn policy(task: &Task) -> String {
     parts.join("; ")
 }
 
-/// Whether another run may take its place, or has, and whose it took.
+/// The task's replacement state.
 fn replacement(task: &Task) -> String {
     let mut parts = Vec::new();
     if task.replaceable_since_ms > 0 {
@@ -210,7 +211,7 @@ fn row(task: &Task) -> Row {
     .amiss(amiss(task))
 }
 
-/// Wanted is that it runs, or has ended well or because somebody wanted it.
+/// Why the task fails `--check`. It passes if it is running, finished or killed.
 fn amiss(task: &Task) -> String {
     use types::TaskPhase as Phase;
     let phase = words::phase(task.phase());
@@ -396,7 +397,7 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
     super::support::verdicts::show(client, "KilledTasks", &names, &verdicts, word, revision)
 }
 
-/// The tasks that labels mean and that have not ended, once somebody has said yes.
+/// Selects live tasks by label and asks for confirmation.
 async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
     let filter = Filter {
         states: LIVE.map(str::to_owned).into(),

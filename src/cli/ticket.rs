@@ -1,4 +1,4 @@
-//! `mete ticket`: list, show, cancel.
+//! `mete ticket`: lists, shows and cancels preemptions.
 
 use mete_model::Code;
 use mete_model::quota::Cause;
@@ -13,13 +13,13 @@ use super::support::print::{Listing, Row, print_one};
 use super::support::{watch, words};
 use crate::args::objects::Ticket as Command;
 
-/// Phases in which nothing more happens.
+/// Terminal phases.
 const OVER: [&str; 3] = ["consumed", "cancelled", "expired"];
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::List { all } => list(client, all).await,
@@ -66,7 +66,7 @@ fn victims(ticket: &Ticket) -> impl Iterator<Item = &TicketVictim> {
     ticket.places.iter().flat_map(|place| &place.victims)
 }
 
-/// How many runs are to make room, and how many have.
+/// `ended/total` victims, not counting spared ones.
 fn tally(ticket: &Ticket) -> String {
     let all = victims(ticket)
         .filter(|victim| victim.end != "spared")

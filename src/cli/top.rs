@@ -1,4 +1,5 @@
-//! `mete top`: roles, nodes and what waits, live; the master's own sums, never its whole state.
+//! `mete top`: a live view of roles, nodes and waiting claims. It polls the leader's aggregates, so
+//! its cost is bounded in a large cluster.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -19,23 +20,22 @@ use crate::args::objects::Top;
 mod draw;
 mod screen;
 
-/// Nodes that are drawn one by one at the most; of more there are only sums, so that looking costs
-/// the master no more in a large cluster than in a small one.
+/// Above this many nodes, only totals are fetched.
 const MOST_NODES: u32 = 1_000;
 
-/// Claims that are grouped by reason at the most: one page.
+/// Maximum number of claims fetched and grouped by reason.
 const MOST_CLAIMS: u32 = 1_000;
 
-/// Between two looks when nothing is said.
+/// The default refresh interval.
 const USUAL_PAUSE: Duration = Duration::from_secs(2);
 
-/// What one look has found.
+/// The data of one refresh.
 #[derive(Clone, Debug, Default)]
 struct Frame {
     status: GetStatusResponse,
     roles: Vec<Role>,
     nodes: Vec<Node>,
-    /// Nodes that are in the sums only.
+    /// Nodes that appear only in the totals.
     nodes_not_listed: u32,
     waiting: Vec<Waiting>,
     /// There were more claims than are read at a time.
@@ -53,10 +53,10 @@ struct Waiting {
     detail: String,
 }
 
-/// Shows it: on a terminal until a key ends it, else one plain frame.
+/// Runs the interactive view on a terminal, and otherwise prints a plain frame.
 ///
 /// # Errors
-/// The refusal; on a terminal what passes is shown and asked again.
+/// A call fails. The interactive view shows transient errors and retries.
 pub async fn run(client: &Client, flags: &Top) -> Outcome {
     let pause = client.globals.watch.filter(|pause| pause.0 > 0);
     let pause = pause.map_or(USUAL_PAUSE, Duration::from);
@@ -75,7 +75,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
     }
 }
 
-/// Asks the leader: four calls at the most, each of one page.
+/// Fetches a frame from the leader in at most four single-page calls.
 async fn look(client: &Client) -> Outcome<Frame> {
     let call =
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };

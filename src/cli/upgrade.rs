@@ -1,7 +1,6 @@
-//! `mete admin upgrade check`: may one master after another be stopped for another release?
+//! `mete admin upgrade check`: checks that one master can be stopped for a rolling upgrade.
 //!
-//! Asked before each of them, so a cluster with two releases side by side is no fault: that is how
-//! a roll looks in its middle.
+//! It is run before each master, so a cluster with two releases passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +13,16 @@ use super::support::client::Client;
 use super::support::error::Outcome;
 use super::support::print::Listing;
 
-/// Entries that a master may be behind: under load some are always on their way.
+/// Maximum replication lag in entries; some lag is normal under load.
 const LAG: u64 = 1_000;
 
-/// What is judged.
+/// The input of the checks.
 #[derive(Clone, Debug, Default)]
 struct Facts {
     raft: GetRaftResponse,
-    /// Masters that did not answer when they were asked themselves, with why.
+    /// Masters that did not answer a direct request, with the errors.
     silent: Vec<String>,
-    /// Nodes by release and by state; those that were given up apart.
+    /// Node counts by release and by state, excluding removed nodes.
     releases: BTreeMap<String, usize>,
     states: BTreeMap<String, usize>,
 }
@@ -31,7 +30,7 @@ struct Facts {
 /// Asks every master, and the leader for its nodes.
 ///
 /// # Errors
-/// No master answers; nobody leads.
+/// No master answers, or there is no leader.
 pub async fn check(client: &Client) -> Outcome {
     let raft = raft(client).await?;
     let mut facts = Facts::default();
@@ -108,7 +107,7 @@ fn masters(facts: &Facts) -> Check {
     )
 }
 
-/// One is stopped at a time: the others must be a majority without it.
+/// Checks that a majority remains when one master stops.
 fn quorum(raft: &GetRaftResponse) -> Check {
     let spare = can_lose(raft);
     let fact = format!(
@@ -133,7 +132,7 @@ fn quorum(raft: &GetRaftResponse) -> Check {
     found("quorum", (spare == 0).then_some(Found::Fail), fact, fix)
 }
 
-/// One with a full disk answers all the same, and nothing is committed with its help.
+/// Checks for full disks. Such a master answers, but cannot help to commit.
 fn disks(raft: &GetRaftResponse) -> Check {
     let full = raft.masters.iter().filter(|master| master.takes_no_entries);
     let full: Vec<String> = full.map(|master| name(master.id)).collect();
@@ -183,7 +182,7 @@ fn lag(raft: &GetRaftResponse) -> Check {
     found("lag", (lag > LAG).then_some(Found::Fail), fact, fix)
 }
 
-/// `0.4.1` as numbers that can be compared; nothing for what is no release.
+/// Parses the major and minor numbers of a version such as `0.4.1`.
 fn release(text: &str) -> Option<(u64, u64)> {
     let mut parts = text.split(['.', '-', '+']);
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
@@ -238,7 +237,7 @@ fn releases(facts: &Facts) -> Check {
     )
 }
 
-/// Nodes that are away learn of the new leader later, and are not told apart from those it loses.
+/// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
 fn nodes(facts: &Facts) -> Check {
     let away = facts.states.iter().filter(|(state, _)| *state != "ready");
     let away: Vec<String> = away

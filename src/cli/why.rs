@@ -1,4 +1,5 @@
-//! `mete why`: the broker's own reasons, one of them first.
+//! `mete why`: prints the leader's explanation of an object's state, main reason first. For jobs
+//! and pods it adds what only their framework knows.
 
 mod pod;
 
@@ -14,13 +15,13 @@ use super::support::print::print_checked;
 use super::support::words;
 use crate::args::objects::{Subject as Kind, Why};
 
-/// Nodes named in one group at the most.
+/// Maximum number of nodes named per group.
 const MOST_NAMED: usize = 8;
 
-/// Explains it.
+/// Runs the command.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, why: Why) -> Outcome {
     let answer = answered(client, &why).await?;
     let text = text(&answer, why.nodes);
@@ -34,10 +35,10 @@ pub async fn run(client: &Client, why: Why) -> Outcome {
     )
 }
 
-/// The answer as people read it, for a view that shows it in its own way.
+/// The explanation as text, for `mete top`.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn told(client: &Client, why: &Why) -> Outcome<String> {
     Ok(text(&answered(client, why).await?, why.nodes))
 }
@@ -56,8 +57,8 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
     let first = answer.reasons.first();
     let nothing = first.is_some_and(|first| first.code == Code::NothingWaits.as_str());
     if subject == Subject::Job && nothing {
-        // The master sees only what was asked of it; what the job itself holds back, batch knows.
-        // A job of another framework has no more to tell.
+        // The master sees only claims. The batch framework knows what a job is holding back; for
+        // another framework's job the lookup fails and adds nothing.
         if let Ok((row, spec, elements)) = batch::show::get(client, &why.name).await {
             if elements.iter().any(|it| it.state() == JobState::Pending) {
                 answer.reasons.splice(0..0, held_back(&row));
@@ -69,8 +70,8 @@ async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
     Ok(answer)
 }
 
-/// Why elements wait of which the master does not know yet: the job is held back by its user, by
-/// other jobs or by the clock, or as many run as its own throttle permits.
+/// Why a job has pending elements without a claim: a hold, a dependency, a begin time or its
+/// throttle.
 #[must_use]
 pub fn held_back(row: &JobRow) -> Option<Reason> {
     if !row.waits.is_empty() && row.pending > 0 {
@@ -114,7 +115,7 @@ fn unblock(row: &JobRow) -> Option<Help> {
     })
 }
 
-/// The job whose claim stands for this one: that of its executors, if it has such.
+/// The job that owns the claim: the session for a session's job, otherwise the job itself.
 #[must_use]
 pub fn claimant(row: &JobRow) -> &str {
     if row.in_session.is_empty() {
@@ -129,7 +130,7 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
         // The master knows whole names only; the batch framework knows what a prefix means.
         Err(error) if subject == Subject::Job && error.is(Code::NotFound) => {
             let (row, _, _) = batch::show::get(client, &why.name).await?;
-            // Nothing is asked of the master for a job that is held back as a whole.
+            // A job that is held back entirely has no claim at the master.
             if let Some(held) = held_back(&row) {
                 return Ok(ExplainResponse {
                     helps: unblock(&row).into_iter().collect(),
@@ -147,7 +148,7 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
     }
 }
 
-/// States in which something is not as one wants it.
+/// States that fail `--check`.
 const AMISS: [&str; 9] = [
     "waiting",
     "no_offers",
@@ -176,7 +177,7 @@ fn amiss(answer: &ExplainResponse) -> String {
 /// Asks the leader.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn ask(
     client: &Client,
     subject: Subject,
@@ -210,7 +211,7 @@ fn text(answer: &ExplainResponse, nodes: bool) -> String {
         text += &format!("\n{}  {}\n", first.code, first.detail);
     }
     text += &reasons(answer);
-    // Only of a claim is it looked which nodes serve it.
+    // Only explanations of claims include nodes.
     if nodes && answer.nodes_total > 0 {
         text += &funnel(answer);
     }
@@ -300,7 +301,7 @@ fn funnel(answer: &ExplainResponse) -> String {
     text
 }
 
-/// A reason's facts.
+/// A reason as JSON.
 #[must_use]
 pub fn reason_facts(reason: &Reason) -> Value {
     let amounts: Vec<Value> = reason
@@ -324,7 +325,7 @@ pub fn reason_facts(reason: &Reason) -> Value {
     })
 }
 
-/// The facts of a piece of advice.
+/// A suggestion as JSON.
 #[must_use]
 pub fn help_facts(help: &Help) -> Value {
     json!({
@@ -334,7 +335,7 @@ pub fn help_facts(help: &Help) -> Value {
     })
 }
 
-/// Advice as people read it, a line for each piece.
+/// Suggestions as text, one per line.
 #[must_use]
 pub fn helps_text(helps: &[Help]) -> String {
     let with_command = helps.iter().filter(|help| !help.command.is_empty());

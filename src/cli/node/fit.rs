@@ -1,4 +1,4 @@
-//! `mete node fit`: what a task would get on a machine, or why nothing.
+//! `mete node fit`: runs the placement algorithm for one task shape on one machine.
 
 use mete_model::device::WHOLE;
 use mete_model::{
@@ -15,7 +15,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, print_checked};
 use crate::cli::support::words;
 
-/// Answers.
+/// Runs the command.
 ///
 /// # Errors
 /// There is no such node or machine; `CHECK_FAILED` with `--check` if it does not fit.
@@ -84,7 +84,7 @@ fn want(device: &DeviceCount) -> Outcome<DeviceWant> {
     })
 }
 
-/// NUMA nodes of all that has one.
+/// The NUMA nodes of the task's cores, memory and devices.
 fn nodes(seen: &Seen, task: &Resources) -> Vec<u32> {
     let is_ours = |cpus: &mete_model::CpuSet| !cpus.intersection(&task.cores).is_empty();
     let cores = seen.topology.cores.iter();

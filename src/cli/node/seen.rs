@@ -1,4 +1,4 @@
-//! One machine as it is looked at: a node of the cluster, or files.
+//! Loads a machine's topology and free resources, from a cluster node or from sysfs files.
 
 use mete_model::device::WHOLE;
 use mete_model::topology::Core;
@@ -13,24 +13,24 @@ use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::task::LIVE;
 
-/// What is known of it.
+/// A machine's topology and resources.
 #[derive(Debug)]
 pub(super) struct Seen {
     pub(super) name: String,
-    /// When it was read, if it is a node of the cluster.
+    /// The revision at which it was read, for a cluster node.
     pub(super) revision: Option<u64>,
     pub(super) total: Resources,
     pub(super) free: Resources,
     pub(super) topology: Topology,
-    /// Tasks with CPUs by name.
+    /// Tasks and their exclusive CPUs.
     pub(super) owners: Vec<(String, CpuSet)>,
 }
 
 impl Seen {
-    /// Looks.
+    /// Loads the machine and subtracts the `--granted` resources.
     ///
     /// # Errors
-    /// There is no such node or machine; `USAGE` for something granted that is not there.
+    /// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
     pub(super) async fn at(globals: &Globals, look: &Look) -> Outcome<Self> {
         let mut seen = match &look.node {
             Some(name) => Self::node(&Client::new(globals)?, name).await?,
@@ -118,7 +118,7 @@ impl Seen {
                 if of.page.is_none() {
                     taken.memory = Bytes(*amount);
                 }
-                // A machine of one node has its memory there, and does not say so.
+                // A machine with one NUMA node does not track memory per node.
                 if of.page.is_some() || self.topology.nodes.len() > 1 {
                     taken.local = [(*of, *amount)].into_iter().collect();
                 }
@@ -128,7 +128,7 @@ impl Seen {
     }
 }
 
-/// A node that does not tell how it lies, such as a simulated one.
+/// A flat topology for a node that reports none, such as a simulated one.
 fn one_place(cores: &CpuSet) -> Topology {
     let core = |cpu| Core {
         threads: [cpu].into_iter().collect(),

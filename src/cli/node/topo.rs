@@ -1,4 +1,4 @@
-//! `mete node topo`: how a machine lies, thread by thread, and who has it.
+//! `mete node topo`: draws a machine's sockets, NUMA nodes and hardware threads, and their owners.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::cli::support::print::{Format, Style, print_one};
 /// Columns that the cores of one NUMA node may take.
 const WIDTH: usize = 84;
 
-/// Draws it.
+/// Runs the command.
 ///
 /// # Errors
 /// There is no such node or machine.
@@ -31,13 +31,13 @@ pub(super) async fn run(globals: &Globals, look: &Look) -> Outcome {
     print_one(&style, "NodeTopology", seen.revision, item, &text)
 }
 
-/// Every CPU of a machine, in one of these.
+/// A partition of a machine's CPUs by state.
 struct States {
-    /// Named by tasks.
+    /// Granted exclusively to tasks.
     granted: CpuSet,
-    /// Nobody's alone: shared work runs there, and CPUs by name come from there.
+    /// The shared pool, from which exclusive CPUs are also taken.
     shared: CpuSet,
-    /// The same without shared work.
+    /// Available for exclusive grants only.
     isolated: CpuSet,
     reserved: CpuSet,
     offline: CpuSet,
@@ -60,7 +60,7 @@ impl States {
         }
     }
 
-    /// Each with its sign and its name.
+    /// Each set with its symbol and name.
     fn all(&self) -> [(char, &'static str, &CpuSet); 5] {
         [
             ('#', "granted", &self.granted),
@@ -127,7 +127,7 @@ fn disk_line(disk: &BlockDevice) -> String {
     format!("disk {} {}, {medium}{node}\n", disk.name, disk.size)
 }
 
-/// Cores as signs, one for each thread; caches with a bar between them.
+/// Draws one symbol per thread, with a bar between caches.
 fn signs(cores: &[&Core], states: &States) -> Vec<String> {
     let is_threaded = cores.iter().any(|core| core.threads.len() > 1);
     let mut lines = vec![String::new()];
@@ -194,7 +194,7 @@ fn state(seen: &Seen, device: &DeviceShare) -> &'static str {
     match free.next() {
         Some(free) if free.milli == device.milli => "free",
         Some(_) => "shared",
-        // Its parts are granted, or what it is a part of.
+        // A partition of it is granted, or the device that it is a partition of.
         None if is_aside(seen, device) => "excluded",
         None => "granted",
     }
@@ -205,8 +205,7 @@ fn is_aside(seen: &Seen, device: &DeviceShare) -> bool {
     aside.iter().any(|one| one.id == device.id)
 }
 
-/// What lies on no node with CPUs: memory, such as that of GPUs, and devices of which nobody knows
-/// where they are.
+/// Describes NUMA nodes without CPUs, such as GPU memory, and devices with no known NUMA node.
 fn without_cpus(seen: &Seen) -> String {
     let topology = &seen.topology;
     let has_cpus = |node: &Node| topology.cores.iter().any(|core| core.node == Some(node.id));
@@ -243,7 +242,7 @@ fn legend(seen: &Seen, states: &States) -> String {
     text
 }
 
-/// The NUMA node with the most CPUs that can be had by name, and how many.
+/// The NUMA node with the most CPUs available for exclusive grants, and their number.
 fn most_free(seen: &Seen) -> Option<(u32, u32)> {
     let mut free: BTreeMap<u32, u32> = BTreeMap::new();
     for core in &seen.topology.cores {
@@ -251,7 +250,7 @@ fn most_free(seen: &Seen) -> Option<(u32, u32)> {
         let sum = free.entry(core.node?).or_default();
         *sum = sum.saturating_add(here);
     }
-    // Of equal ones the first.
+    // Ties go to the first node.
     let most = free.into_iter().rev().max_by_key(|(_, free)| *free);
     most.filter(|_| seen.topology.nodes.len() > 1)
 }

@@ -1,9 +1,8 @@
-//! A role as a bar: what it uses of its own, what it has borrowed, what others use of it, what is
-//! free.
+//! Draws a role's used, borrowed, lent and free resources as a text bar.
 
 use mete_proto::admin::v1::RoleNumbers;
 
-/// What the marks mean, for the head of a column.
+/// The legend, used as a column header.
 pub const MARKS: &str = "# own + borrowed o lent . free";
 
 /// Marks of a bar.
@@ -14,7 +13,7 @@ const FREE: char = '.';
 /// Where the limit is; a bar without one has an open end.
 const WALL: char = ']';
 
-/// The bar. Its end is the role's limit, or `all` that there is where nothing limits it.
+/// Draws the bar, scaled to the role's limit or else to the cluster's capacity `all`.
 #[must_use]
 pub fn bar(numbers: &RoleNumbers, all: u64, width: usize) -> String {
     let most = numbers.limit.unwrap_or(all);
@@ -37,7 +36,7 @@ pub fn bar(numbers: &RoleNumbers, all: u64, width: usize) -> String {
     for (mark, amount) in parts {
         let begin = place(sum).max(text.len());
         sum = sum.saturating_add(amount);
-        // Something is never drawn as nothing, as long as there is room for it.
+        // A non-zero amount gets at least one cell, if there is room.
         let end = place(sum).max(begin.saturating_add(usize::from(amount > 0)));
         while text.len() < end.min(width) {
             text.push(mark);

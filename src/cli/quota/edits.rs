@@ -1,4 +1,4 @@
-//! What changes of roles, in words and as facts.
+//! Describes the difference between a role's old and new settings, as text and JSON.
 
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
@@ -10,7 +10,7 @@ use super::change::{Setting, amount_of};
 use super::{facts_of, insist_of, with_percent};
 use crate::cli::support::words;
 
-/// A changed role as facts.
+/// A role edit as JSON.
 #[must_use]
 pub(super) fn facts(edit: &RoleEdit) -> Value {
     let quota = |quota: &Option<types::RoleQuota>| facts_of(&quota.clone().unwrap_or_default());
@@ -25,7 +25,7 @@ pub(super) fn facts(edit: &RoleEdit) -> Value {
     })
 }
 
-/// Each thing that changes: `guarantee 16 gpu -> 24 gpu`.
+/// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
 #[must_use]
 pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     if edit.root_after.is_some() {
@@ -62,7 +62,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     changes
 }
 
-/// Whatever is one value. Of a role that is made they are as usual, and not told.
+/// Changes of the scalar settings. The caller omits them for a new role.
 fn others(before: &types::RoleQuota, after: &types::RoleQuota) -> Vec<String> {
     let (before, after) = (facts_of(before), facts_of(after));
     let told = |name: &str, value: &Value| {
@@ -125,7 +125,7 @@ fn arrow(what: &str, before: String, after: String) -> Option<String> {
 /// The amounts and the percentages of one setting.
 type Amounts<'a> = (&'a [types::Amount], &'a [types::Amount]);
 
-/// A change for each kind of which the amount is another one.
+/// One entry for each kind whose amount changed.
 fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
     let mut kinds: Vec<&str> = before
         .0

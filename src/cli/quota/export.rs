@@ -28,7 +28,7 @@ const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 100
 /// Prints the file.
 ///
 /// # Errors
-/// The refusal of a read.
+/// A read fails.
 pub(super) async fn export(client: &Client) -> Outcome {
     let (revision, roles) = list_roles(client).await?;
     let root = root_row(client).await?;

@@ -13,7 +13,7 @@ use crate::cli::support::words;
 /// Shows the last changes, the newest first.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
     let request = GetRoleHistoryRequest {
         role: flags.role.unwrap_or_default(),

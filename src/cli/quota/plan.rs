@@ -1,4 +1,5 @@
-//! `mete quota plan` and `apply`: what a change would come to, and making it.
+//! `mete quota plan` and `apply`: previews a quota change with a dry run on the leader, and applies
+//! the plan.
 
 mod wanted;
 
@@ -22,10 +23,10 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::print_one;
 use crate::cli::support::words;
 
-/// Lines of one part that people are shown; programs get all.
+/// Maximum lines per section in text output; JSON output has all.
 const MOST_SHOWN: usize = 20;
 
-/// Says what a change would come to.
+/// Prints the forecast for a change.
 ///
 /// # Errors
 /// The refusal; with `--check` exit codes say whether it is possible, and whether anything changes.
@@ -71,7 +72,7 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
     apply(client, &ask(client, request).await?.id).await
 }
 
-/// Makes the changes of a plan. One that does not hold any more is planned again and shown.
+/// Applies a plan. If it is out of date, plans it again and prints the new plan.
 ///
 /// # Errors
 /// `CONFLICT` with the new plan to look at; the refusal.
@@ -110,7 +111,7 @@ pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
     )
 }
 
-/// The refusal of a plan that does not hold, with what the same changes come to now.
+/// Prints a fresh plan for the same changes, and adds its apply command to the error.
 async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
     let request = PlanRolesRequest {
         again: stale.to_owned(),
@@ -220,7 +221,7 @@ fn text(plan: &RolePlan) -> String {
     text + &format!("next        {command}   refused if more would have to go by then\n")
 }
 
-/// Lines behind the name of their part.
+/// A section: its lines, with the name in front of the first.
 fn part(name: &str, lines: Vec<String>) -> String {
     let more = lines.len().saturating_sub(MOST_SHOWN);
     let mut text = String::new();
@@ -240,7 +241,7 @@ fn changed(edits: &[RoleEdit]) -> Vec<String> {
     lines.collect()
 }
 
-/// What people call it: its job, else its claim.
+/// `FRAMEWORK/JOB`, or `FRAMEWORK/CLAIM` if there is no job.
 fn called(framework: &str, job: &str, claim: &str) -> String {
     let name = if job.is_empty() { claim } else { job };
     format!("{framework}/{name}")
@@ -251,7 +252,7 @@ fn count(number: usize, what: &str) -> String {
     format!("{number} {what}{s}")
 }
 
-/// Tasks that leave, those of one job for one claim together.
+/// The preempted tasks, one line per job and beneficiary.
 fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     let mut groups: BTreeMap<(String, &str, &str, u64), Vec<&PlannedReclaim>> = BTreeMap::new();
     for reclaim in reclaims {
@@ -314,7 +315,7 @@ fn waits(tasks: &PlannedTasks) -> String {
     )
 }
 
-/// What a role uses and has lent, now and then.
+/// How a role's used, borrowed and lent amounts would change.
 fn used(role: &RoleOutlook) -> Option<String> {
     let mut changes: Vec<String> = Vec::new();
     for after in &role.after {

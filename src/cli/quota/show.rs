@@ -1,5 +1,4 @@
-//! One role in full: what it is promised, what it has of each kind, what waits in it, and who
-//! changed it last.
+//! `mete quota show`: a role's settings, usage per kind, claims and last change.
 
 use mete_model::quota::Kind as Counted;
 use mete_model::{Code, MilliCpu};
@@ -17,8 +16,8 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, note, print_checked};
 use crate::cli::support::words;
 
-/// The role with this path, else the only one whose last part it is. The beginning of a path does
-/// not count: it names a role above, which may be another one.
+/// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
+/// an ancestor.
 fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     let mut below = Vec::new();
     for object in objects {
@@ -44,7 +43,7 @@ fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     })
 }
 
-/// Shows it.
+/// Runs the command.
 ///
 /// # Errors
 /// `NOT_FOUND`, `AMBIGUOUS`; the refusal.
@@ -170,7 +169,7 @@ async fn last_change(client: &Client, role: &str) -> Option<String> {
         role: role.to_owned(),
         limit: 0,
     };
-    // A master that does not lead may be asked for the role alone.
+    // Only the leader serves the history.
     if client.globals.local {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Roles as a tree: what each owns, uses, has borrowed and lent, and waits for.
+//! `mete quota tree`: the role hierarchy with each role's guarantee, usage and waiting demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::cli::support::words;
 /// What the root of the tree is called.
 pub const ROOT: &str = "/";
 
-/// Siblings named as lenders at the most.
+/// Maximum number of lenders named in a row.
 const LENDERS: usize = 3;
 
 /// Roles as a tree by their paths.
@@ -67,7 +67,7 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
     }
 }
 
-/// That nobody has anything of a kind, and which kinds there are.
+/// A warning for a `--resource` kind that no role has.
 fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
     let kinds = roles.iter().flat_map(|role| &role.numbers);
     let kinds: BTreeSet<&str> = kinds.map(|numbers| numbers.kind.as_str()).collect();
@@ -82,7 +82,7 @@ fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
     ))
 }
 
-/// The role above another one, as far as it is in the list: its place.
+/// The index of a role's nearest listed ancestor.
 fn above(path: &str, places: &BTreeMap<&str, usize>) -> Option<usize> {
     let mut ends = path.rmatch_indices('/').map(|(at, _)| at);
     let known = ends.find_map(|end| places.get(path.get(..end)?).copied());
@@ -94,7 +94,7 @@ fn names(roles: &[Role]) -> Vec<String> {
     let places = roles.iter().enumerate();
     let places: BTreeMap<&str, usize> = places.map(|(at, role)| (role.path.as_str(), at)).collect();
     let parents: Vec<Option<usize>> = roles.iter().map(|it| above(&it.path, &places)).collect();
-    // The last child of each: behind it nothing is drawn.
+    // Each parent's last child, after which the vertical line ends.
     let mut last: BTreeMap<usize, usize> = BTreeMap::new();
     for (at, parent) in parents.iter().enumerate() {
         if let Some(parent) = parent {
@@ -128,7 +128,7 @@ fn below<'a>(path: &'a str, parent: Option<&Role>) -> &'a str {
     rest.strip_prefix('/').unwrap_or(rest)
 }
 
-/// One role as a row, named as it is shown; with a kind, only its numbers, and bare.
+/// One role as a row. With `resource`, the cells hold only that kind's amounts, without its name.
 #[must_use]
 pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counted>) -> Row {
     let quota = role.quota.clone().unwrap_or_default();
@@ -174,13 +174,13 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
     })
 }
 
-/// A role's facts with its name.
+/// A role as JSON, including its name.
 #[must_use]
 pub fn named(role: &Role) -> Map<String, Value> {
     row((role, String::new()), &[], None).facts
 }
 
-/// A role's facts.
+/// A role as JSON.
 #[must_use]
 pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
     let tickets = role.tickets.iter().map(|ticket| {
@@ -224,7 +224,7 @@ pub fn cell(
         }
         let text = number(numbers).map(|amount| (amount, kind.amount(amount)));
         match text {
-            // The unit stands in the question already.
+            // `--resource` already names the kind.
             Some((_, text)) if resource.is_some() => {
                 let bare = text.rsplit_once(' ').map(|(number, _)| number.to_owned());
                 parts.push(bare.unwrap_or(text));
@@ -240,7 +240,7 @@ pub fn cell(
     }
 }
 
-/// One kind of one role as facts.
+/// A role's figures for one kind, as JSON.
 #[must_use]
 pub fn numbers_of(numbers: &RoleNumbers) -> Value {
     json!({
@@ -256,7 +256,7 @@ pub fn numbers_of(numbers: &RoleNumbers) -> Value {
     })
 }
 
-/// What the numbers do not say by themselves: who lends, and what nobody else gets.
+/// The notes column: lenders and idle reserve.
 fn said(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
     let quota = role.quota.clone().unwrap_or_default();
     let mut said = Vec::new();
@@ -281,7 +281,7 @@ fn said(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
         }
     }
     said.dedup();
-    // Not nothing, which would be shown as a dash.
+    // An empty cell would be shown as a dash.
     if said.is_empty() {
         " ".to_owned()
     } else {

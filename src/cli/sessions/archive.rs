@@ -1,7 +1,7 @@
-//! Files as a tar archive: packed here for a task, or unpacked here from one.
+//! Packs and unpacks the tar archives of `mete task cp`.
 //!
-//! What comes from a task is not trusted: nothing is written outside of the target, whatever names
-//! and links the archive has, and no device, socket or set-user-id bit is made.
+//! An archive from a task is untrusted: whatever its names and links, nothing is written outside
+//! the target, and no device, socket or setuid bit is created.
 
 use std::fs::{DirBuilder, File, FileTimes, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -11,13 +11,13 @@ use std::time::{Duration, SystemTime};
 
 use tar::{Archive, Builder, Entry, EntryType};
 
-/// Ownership and access, without what lets a program run as somebody else.
+/// Permission bits, without setuid, setgid and sticky.
 const MODE: u32 = 0o777;
 
-/// Packs a file or directory under a name of its own.
+/// Packs a file or directory as `name`.
 ///
 /// # Errors
-/// Something cannot be read, or nobody takes the archive any more.
+/// A file cannot be read, or the writer fails.
 pub(super) fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
     let mut archive = Builder::new(to);
     archive.follow_symlinks(false);
@@ -32,9 +32,9 @@ pub(super) fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
 /// Where an archive is unpacked.
 #[derive(Clone, Debug)]
 pub(super) struct Landing {
-    /// What its first name becomes; everything else is below.
+    /// The local path of the archive's top-level entry.
     pub(super) root: PathBuf,
-    /// The first name, if there is one: it is not a part of the paths here.
+    /// The name of the top-level entry, if any, which is stripped from all paths.
     pub(super) first: Option<PathBuf>,
 }
 
@@ -52,13 +52,13 @@ fn named(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
 }
 
 impl Landing {
-    /// Unpacks all of it. Says how many entries were left out: devices and the like.
+    /// Unpacks the archive and returns the number of special files skipped.
     ///
     /// # Errors
-    /// It names something outside, is cut, or something cannot be written.
+    /// An entry escapes the destination, the archive is truncated, or a write fails.
     pub(super) fn unpack(&self, archive: impl Read) -> io::Result<u64> {
         let mut left_out = 0;
-        // Last, and the innermost first: one that may not be written has to be filled before.
+        // Set directory modes last, innermost first, so that read-only ones can be filled.
         let mut directories = Vec::new();
         let mut archive = Archive::new(archive);
         for entry in archive.entries()? {
@@ -86,7 +86,7 @@ impl Landing {
                 left_out += 1;
             }
         }
-        // Whoever sends it would miss a reader before its last byte.
+        // Drain the stream, or the sender would see a broken pipe.
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
         for (path, mode, modified) in directories.into_iter().rev() {
             std::fs::set_permissions(&path, Permissions::from_mode(mode)).map_err(named(&path))?;
@@ -97,7 +97,7 @@ impl Landing {
         Ok(left_out)
     }
 
-    /// Where a name of the archive lies here. Everything above it is a directory and no link.
+    /// Maps an entry name to a local path, and checks that none of its parents is a link.
     fn place(&self, name: &Path) -> io::Result<PathBuf> {
         let plain = name.strip_prefix(".").unwrap_or(name);
         let below = match &self.first {
@@ -138,7 +138,7 @@ fn modified<R: Read>(entry: &Entry<'_, R>) -> io::Result<FileTimes> {
     Ok(at.map_or_else(FileTimes::new, |at| FileTimes::new().set_modified(at)))
 }
 
-/// One that is there stays, with what is in it.
+/// Creates a directory unless it exists.
 fn directory(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => Ok(()),

@@ -1,4 +1,5 @@
-//! `mete task attach`: the input and output of a task itself. `mete run` has it with `-i` and `-t`.
+//! `mete task attach`: connects to a task's own stdin and output. `mete run -i` and `-t` use it
+//! too.
 
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
@@ -14,12 +15,12 @@ use crate::cli::support::print::note;
 /// SIGINT.
 const INTERRUPT: u8 = 2;
 
-/// How it was over.
+/// How an attachment ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Talked {
-    /// The task ended; nobody may know how.
+    /// The task ended, with its exit status if known.
     Ended(Option<Exit>),
-    /// The caller left it, with this exit code.
+    /// The user detached; exit with this code.
     Left(u8),
 }
 
@@ -58,8 +59,8 @@ async fn session(client: &Client, place: &Source, container: &str) -> Outcome<Se
     .await
 }
 
-/// The same, whatever the end is to mean. With `stdin` what is read here goes there though nobody
-/// types it.
+/// Attaches and returns how the attachment ended. With `stdin`, input is forwarded even if it is
+/// not a terminal.
 ///
 /// # Errors
 /// As [`attach`].
@@ -80,7 +81,7 @@ pub async fn converse(
     }
     let raw = session.is_terminal && session.takes_input && terminal::is_typed();
     if raw {
-        // It shows itself at the size of this terminal.
+        // Make the task redraw at this terminal's size.
         let _over = session.input.resize(terminal::size()).await;
     }
     let key = if raw { "Ctrl-]" } else { "Ctrl-C" };
@@ -110,17 +111,17 @@ pub async fn converse(
     })
 }
 
-/// Only sends what is read here, and its end. What the task writes is in its log.
+/// Forwards stdin only. The caller reads the output from the log.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn send_input(client: &Client, place: &Source) -> Outcome {
     let session = session(client, place, "").await?;
     let mut output = session.output;
     let fed = feed(Some(terminal::input()), session.input, false);
     tokio::select! {
         () = fed => {}
-        // Taken away, since the agent would wait for who does not read.
+        // Discard the output, or the agent would block on it.
         () = async { while let Ok(Some(_)) = output.next().await {} } => {}
     }
     Ok(())

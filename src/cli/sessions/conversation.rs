@@ -1,4 +1,4 @@
-//! One session, from this terminal: what is typed goes there, what comes is shown here.
+//! Relays an exec or attach session between the local terminal and the agent.
 
 use std::future::pending;
 use std::io::Write;
@@ -16,31 +16,31 @@ use crate::cli::support::print::{out_bytes, reader_is_gone};
 /// Ctrl-].
 const LEAVE: u8 = 0x1d;
 
-/// How a session is carried.
+/// How to relay a session.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Manner {
-    /// What is read here goes there.
+    /// Forward stdin.
     pub(super) input: bool,
-    /// Every key does, where one types; there is a terminal on the other side.
+    /// Put the local terminal in raw mode, because the remote side has a terminal.
     pub(super) raw: bool,
-    /// Ctrl-] leaves.
+    /// Ctrl-] detaches.
     pub(super) may_leave: bool,
     /// Output goes to stderr: stdout is for something else.
     pub(super) to_stderr: bool,
 }
 
-/// How it was over.
+/// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Over {
-    /// There; `None`: the task ended with it, or nobody knows.
+    /// The remote side ended; `None` if its exit status is unknown.
     Ended(Option<Exit>),
-    /// Here, by a key.
+    /// The user pressed the detach key.
     Left,
-    /// Here, by the signal of this number.
+    /// This process received this signal.
     Signal(u8),
 }
 
-/// Carries a session to its end.
+/// Relays a session until it ends.
 ///
 /// # Errors
 /// The connection broke, or the output cannot be written.
@@ -48,7 +48,7 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
     let Session {
         input, mut output, ..
     } = session;
-    // Before the terminal is changed: from here on no signal ends this process by itself.
+    // Install the handlers first, so that no signal can leave the terminal in raw mode.
     let mut signals = Signals::listen().map_err(|error| {
         CliError::new(Code::Internal, format!("signals cannot be heard: {error}"))
     })?;
@@ -66,7 +66,7 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
                     }
                 }
                 Some(SessionEvent::Stdout(bytes) | SessionEvent::Stderr(bytes)) => {
-                    // Nobody to tell is no reason to fail.
+                    // A failed write to stderr cannot be reported.
                     let _ = std::io::stderr().lock().write_all(&bytes);
                 }
                 Some(SessionEvent::Ended { exit, .. }) => return Ok(Over::Ended(exit)),
@@ -74,7 +74,7 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
             },
             happened = signals.next() => match happened {
                 Happened::Resized if manner.raw => {
-                    // One that is over has no size.
+                    // Resizing fails only if the session has ended.
                     let _over = input.resize(terminal::size()).await;
                 }
                 Happened::Resized => {}
@@ -85,10 +85,10 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
     }
 }
 
-/// As of a process that writes where nobody reads.
+/// Reported when stdout is closed.
 const SIGPIPE: u8 = 13;
 
-/// Sends what is typed. Ends when the key was typed that leaves, and only then.
+/// Forwards input. Returns only when the detach key is pressed.
 pub(super) async fn feed(
     typed: Option<mpsc::Receiver<Vec<u8>>>,
     input: SessionInput,
@@ -115,7 +115,7 @@ fn broken(place: &Source, error: &mete_sdk::Error) -> CliError {
     refused(place, error).fact("the session is over: its connection broke")
 }
 
-/// An exit as a shell says it.
+/// The exit code that a shell would report.
 pub(super) fn code(exit: Exit) -> u8 {
     match exit {
         Exit::Code(code) => code,

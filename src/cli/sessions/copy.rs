@@ -1,4 +1,4 @@
-//! `mete task cp`: files out of a task or into it, by `tar` beside the task.
+//! `mete task cp`: copies files to or from a task by running `tar` in it, as `kubectl cp` does.
 
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
@@ -19,13 +19,13 @@ use crate::cli::support::logs::Source;
 use crate::cli::support::print::{note, out_bytes, print_one, reader_is_gone};
 use crate::cli::task::place;
 
-/// Pieces between this side's files and the session.
+/// Chunks buffered between the local files and the session.
 const MOST_PIECES: usize = 4;
 
-/// The longest of them, in bytes.
+/// Maximum chunk size in bytes.
 const LONGEST_PIECE: usize = 64 << 10;
 
-/// Of what `tar` says of its troubles, bytes.
+/// Maximum bytes kept of `tar`'s stderr.
 const MOST_SAID: usize = 8 << 10;
 
 /// One side of a copy.
@@ -33,7 +33,7 @@ const MOST_SAID: usize = 8 << 10;
 enum Side<'a> {
     /// stdin or stdout, as a tar archive.
     Archive,
-    /// A path here.
+    /// A local path.
     Here(&'a Path),
     /// A path in a task.
     There(&'a str, &'a str),
@@ -52,7 +52,7 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Copies.
+/// Runs the command.
 ///
 /// # Errors
 /// Neither or both sides are a task; the task has no `tar`, or that fails; a file here cannot be
@@ -101,8 +101,7 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
     print_one(&client.style, "Copied", None, item, "")
 }
 
-/// The file that is written where something is there already: the one that a link leads to. What
-/// is no file stays what it is.
+/// Resolves symlinks in an existing destination, and refuses to replace a special file.
 fn file_behind(path: &Path) -> Outcome<PathBuf> {
     let Ok(found) = std::fs::metadata(path) else {
         return Ok(path.to_path_buf());
@@ -116,14 +115,14 @@ fn file_behind(path: &Path) -> Outcome<PathBuf> {
         .map_err(|error| CliError::file("find", path, &error))
 }
 
-/// `tar` beside a task.
+/// Runs `tar` in a task.
 struct Tar<'a> {
     client: &'a Client,
     place: Source,
     container: String,
 }
 
-/// A directory and a name in it. A path that ends in no name is a directory to look into.
+/// Splits a path into its directory and last name. A path such as `/` or `..` has no name.
 fn split(path: &str) -> (String, Option<PathBuf>) {
     let path = Path::new(if path.is_empty() { "." } else { path });
     let last = path.components().next_back();
@@ -149,7 +148,7 @@ fn here(what: &str, error: &io::Error) -> CliError {
 }
 
 impl Tar<'_> {
-    /// Out of the task. Gives the size of the archive.
+    /// Copies from the task and returns the archive's size.
     async fn fetch(&self, path: &str, to: &Side<'_>) -> Outcome<u64> {
         let (directory, name) = split(path);
         let entry = name
@@ -171,7 +170,7 @@ impl Tar<'_> {
         let ran = self.run(command.into(), None, Out::To(sender)).await;
         let unpacked = unpacking.await.map_err(|error| broken(&error))?;
         let bytes = match ran {
-            // What went wrong here ended it there.
+            // A local unpack failure stopped the remote `tar`; report that instead.
             Err(error) if error.is(Code::Internal) && unpacked.is_err() => 0,
             ran => ran?,
         };
@@ -184,7 +183,7 @@ impl Tar<'_> {
         Ok(bytes)
     }
 
-    /// Into the task. Gives the size of the archive.
+    /// Copies to the task and returns the archive's size.
     async fn bring(&self, from: &Side<'_>, path: &str) -> Outcome<u64> {
         let unpack = |directory: &str| {
             let command = ["tar", "-xof", "-", "-C", directory];
@@ -212,7 +211,7 @@ impl Tar<'_> {
         let ran = ran.await;
         let packed = packing.await.map_err(|error| broken(&error))?;
         match packed {
-            // It was not taken: the other side says why.
+            // The remote `tar` stopped reading; report its error.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ran,
             Err(error) => Err(here("read", &error)),
             Ok(()) => ran,
@@ -224,13 +223,13 @@ impl Tar<'_> {
         let ended = self.carry(command, None, Out::Nowhere).await;
         match ended {
             Ok((exit, ..)) => Ok(exit == Exit::Code(0)),
-            // Nothing there can say so.
+            // The task has no `test` command.
             Err(error) if error.is(Code::ExecFailed) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Runs `tar` to its end, which has to be a good one.
+    /// Runs `tar` and fails unless it exits with 0.
     async fn run(
         &self,
         command: Vec<String>,
@@ -263,7 +262,7 @@ impl Tar<'_> {
         Err(error.exit(crate::cli::support::error::exit::FAILED))
     }
 
-    /// Runs a command: how it ended, what it said on stderr, how many bytes were copied.
+    /// Runs a command and returns its exit status, its stderr and the bytes transferred.
     async fn carry(
         &self,
         command: Vec<String>,
@@ -294,7 +293,7 @@ impl Tar<'_> {
                 sent += size(&piece);
             }
             let _over = session.input.end_stdin().await;
-            // Whoever packs for nobody has to hear of it.
+            // Close the channel so that the packer stops.
             drop(input);
             std::future::pending::<()>().await;
         };
@@ -332,12 +331,12 @@ fn size(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// Where the archive goes that comes.
+/// Where an incoming archive goes.
 enum Out {
     Nowhere,
     /// stdout.
     Here,
-    /// Whoever unpacks it.
+    /// The unpacking thread.
     To(mpsc::Sender<Vec<u8>>),
 }
 
@@ -360,7 +359,7 @@ impl Out {
     }
 }
 
-/// What comes piece by piece, as a file.
+/// Adapts a channel of chunks to [`Read`].
 struct Pieces {
     receiver: mpsc::Receiver<Vec<u8>>,
     piece: io::Cursor<Vec<u8>>,
@@ -388,7 +387,7 @@ impl Read for Pieces {
     }
 }
 
-/// A file that goes piece by piece.
+/// Adapts a channel of chunks to [`Write`].
 struct Sending(mpsc::Sender<Vec<u8>>);
 
 impl Write for Sending {

@@ -1,4 +1,4 @@
-//! `mete task exec` and `mete batch exec`: a command beside a task.
+//! `mete task exec` and `mete batch exec`: run an additional command in a running task.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,11 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::print_one;
 
-/// Runs a command beside a task and gives its exit code.
+/// Runs a command in a task and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when it did not run for our reasons or was ended with its task, 126 or 127 when it
-/// could not be executed.
+/// Exit 125 if mete failed or the task ended first, 126 or 127 if the command could not be
+/// executed.
 pub async fn exec(
     client: &Client,
     place: &Source,
@@ -69,7 +69,7 @@ pub async fn exec(
     }
 }
 
-/// What this terminal understands, unless something else is said.
+/// Passes on a local environment variable unless `--env` sets it.
 fn take_over(name: &str, environment: &mut BTreeMap<String, String>) {
     if let Ok(value) = std::env::var(name) {
         environment.entry(name.to_owned()).or_insert(value);
@@ -80,7 +80,7 @@ fn why_not(error: CliError) -> CliError {
     if !error.is(Code::ExecFailed) {
         return error.of_ours();
     }
-    // Behind the name of the task.
+    // Skip the task name that prefixes the message.
     let said = error.sentence.split_once(": ").map(|(_, said)| said);
     let exit = not_executed(said.unwrap_or_default());
     error.exit(exit)

@@ -1,4 +1,4 @@
-//! `mete task port-forward`: ports of a task as ports of this machine.
+//! `mete task port-forward`: forwards loopback TCP ports to a task through its agent.
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -17,7 +17,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::{Listing, Row, note};
 
-/// Connections at a time; further ones wait.
+/// Maximum concurrent connections; further ones wait.
 const MOST: usize = 256;
 
 /// Listens until Ctrl-C, or until the task is over.
@@ -82,13 +82,13 @@ async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
     })
 }
 
-/// One port.
+/// The forwarder of one port.
 #[derive(Clone)]
 struct Forwarding {
     place: Source,
     remote: u16,
     room: Arc<Semaphore>,
-    /// Told when there is no task any more.
+    /// Receives the error when the task is gone.
     over: mpsc::Sender<CliError>,
 }
 

@@ -1,5 +1,5 @@
-//! People at running tasks, through the task's agent: a command beside it ([`exec`]), its own input
-//! and output ([`attach`]), its ports ([`forward`]), its files ([`mod@copy`]).
+//! Interactive access to running tasks through their agents: [`exec`], [`attach`], port forwarding
+//! ([`forward`]) and file copies ([`mod@copy`]).
 
 pub mod attach;
 pub mod copy;
@@ -22,10 +22,10 @@ use super::support::client::Client;
 use super::support::error::{CliError, Outcome};
 use super::support::logs::Source;
 
-/// Between two tries where the agent says "later".
+/// Delay before retrying a busy agent.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// A session is not given up for a machine that is busy for a while: its command would end.
+/// Long enough to survive a busy machine, because dropping a session kills its command.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
@@ -37,8 +37,8 @@ fn agent(place: &Source) -> NodeClient {
     NodeClient::new(Arc::new(dial), &place.node_address)
 }
 
-/// Opens something at a task. A task that does not run yet, and an agent that has too much to do,
-/// are asked again for as long as an answer may take.
+/// Opens a session. Retries until the request timeout while the agent answers `BUSY`, as it does
+/// for a task that is still starting.
 async fn open<T, F>(client: &Client, place: &Source, open: impl Fn(NodeClient) -> F) -> Outcome<T>
 where
     F: Future<Output = mete_sdk::Result<T>>,
@@ -57,7 +57,7 @@ where
     }
 }
 
-/// An error of the SDK about a session with this task.
+/// Converts an SDK error.
 fn refused(place: &Source, error: &Error) -> CliError {
     let code = error.code();
     let label = &place.label;

@@ -1,4 +1,4 @@
-//! The terminal of this process: its size, its keys as they are, and that it is left as it was.
+//! The local terminal: window size, raw mode, signals and a stdin reader thread.
 
 use std::io::{Read, Stdin, Stdout, stderr, stdin, stdout};
 use std::os::fd::AsFd;
@@ -8,19 +8,19 @@ use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize,
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// Where nobody can be asked.
+/// The size to assume without a terminal.
 const USUAL: WindowSize = WindowSize {
     columns: 80,
     rows: 24,
 };
 
-/// Pieces that were read and not yet sent.
+/// Chunks read from stdin but not yet sent.
 const MOST_PIECES: usize = 4;
 
-/// The longest of them, in bytes.
+/// Maximum chunk size in bytes.
 const LONGEST_PIECE: usize = 64 << 10;
 
-/// The size of the terminal that is looked at, or a usual one.
+/// The terminal's size, or the default.
 pub(super) fn size() -> WindowSize {
     let of = |one: &dyn AsFd| tcgetwinsize(one.as_fd()).ok();
     let (out, read, said): (Stdout, Stdin, _) = (stdout(), stdin(), stderr());
@@ -34,16 +34,16 @@ pub(super) fn size() -> WindowSize {
     }
 }
 
-/// Whether somebody types here.
+/// Returns whether stdin is a terminal.
 pub(super) fn is_typed() -> bool {
     isatty(stdin())
 }
 
-/// Every key goes on as it is, and nothing is shown by itself, until this is dropped.
+/// Keeps the terminal in raw mode until dropped.
 pub(super) struct Raw(Termios);
 
 impl Raw {
-    /// `None` where nobody types.
+    /// `None` if stdin is not a terminal.
     pub(super) fn begin() -> Option<Self> {
         let before = tcgetattr(stdin()).ok()?;
         let mut raw = before.clone();
@@ -60,23 +60,23 @@ impl Drop for Raw {
     }
 }
 
-/// What happens to a process at a terminal.
+/// Handlers for resize and termination signals.
 pub(super) struct Signals {
     resized: Signal,
     ended: [Signal; 3],
 }
 
-/// One of them.
+/// A received signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Happened {
-    /// The terminal has another size.
+    /// The terminal was resized.
     Resized,
-    /// The process is to end, by the signal of this number.
+    /// A termination signal, by number.
     Ended(u8),
 }
 
 impl Signals {
-    /// From now on they are told and do nothing by themselves.
+    /// Installs the handlers, replacing the signals' default actions.
     pub(super) fn listen() -> std::io::Result<Self> {
         Ok(Self {
             resized: signal(SignalKind::window_change())?,
@@ -88,7 +88,7 @@ impl Signals {
         })
     }
 
-    /// The next one. May be dropped while it waits.
+    /// Waits for the next signal. Cancel-safe.
     pub(super) async fn next(&mut self) -> Happened {
         let [interrupt, terminate, hangup] = &mut self.ended;
         let number = tokio::select! {
@@ -101,8 +101,8 @@ impl Signals {
     }
 }
 
-/// What is read here, to its end. A thread of its own that nobody waits for: a terminal cannot be
-/// told to stop reading, and this process may end before anybody types again.
+/// Reads stdin on a detached thread, because a terminal read cannot be cancelled and must not delay
+/// the exit.
 pub(super) fn input() -> mpsc::Receiver<Vec<u8>> {
     let (sender, receiver) = mpsc::channel(MOST_PIECES);
     std::thread::spawn(move || {

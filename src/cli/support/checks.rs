@@ -1,28 +1,28 @@
-//! Things that were checked one after another: each is well, a warning, or a failure with its cure.
+//! Preflight checks and their table. Each check passes, warns or fails, and may suggest a fix.
 
 use serde_json::json;
 
 use super::print::{Listing, Row};
 
-/// How one thing is.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// As it should be.
+    /// Passed.
     Ok,
-    /// It does not stand in the way.
+    /// A problem that does not block.
     Warn,
-    /// It does.
+    /// A blocking problem.
     Fail,
 }
 
-/// What one check has found.
+/// One completed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     /// What was checked, in a word or two.
     pub name: String,
-    /// How it is.
+    /// The result.
     pub found: Found,
-    /// Why that is said.
+    /// What was observed.
     pub fact: String,
     /// What to do; empty when nothing is to be done.
     pub fix: String,
@@ -66,13 +66,13 @@ impl Check {
     }
 }
 
-/// Says whether one of them fails.
+/// Returns whether any check failed.
 #[must_use]
 pub fn any_fails(checks: &[Check]) -> bool {
     checks.iter().any(|check| check.found == Found::Fail)
 }
 
-/// The checks in their order, under the name of their kind.
+/// The checks as a listing of the output kind `kind`.
 #[must_use]
 pub fn listing(kind: &'static str, checks: &[Check]) -> Listing {
     Listing {

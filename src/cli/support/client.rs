@@ -1,4 +1,5 @@
-//! Reaching the cluster: every master in turn, the leader's hint at once.
+//! The gRPC client that commands use to call the masters, the batch framework and agents. Calls to
+//! the masters find the leader and retry across a failover.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,32 +24,32 @@ use super::print::{Style, note};
 use super::reaching::{Nature, Reaching};
 use crate::args::Globals;
 
-/// Largest message.
+/// Maximum message size.
 const MOST_BYTES: usize = 4 << 20;
 
-/// The same for one with the tasks of a session.
+/// Maximum size of a request to the batch framework, which may carry a session's tasks.
 const MOST_SENT_BYTES: usize = 20 << 20;
 
-/// How long a framework that has just been started is waited for.
+/// How long to wait for the batch framework to connect.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// A cluster that can be asked.
+/// A client for one cluster's masters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     masters: Vec<String>,
     timeout: Duration,
     /// The connection that answered last.
     kept: Arc<Mutex<Option<Channel>>>,
-    /// The master that is asked first, as a place in `masters`: not one that was of no use lately.
+    /// Index in `masters` of the master to try first. It advances when that master fails.
     first: Arc<AtomicUsize>,
-    /// Lists are taken from whichever master answers.
+    /// Read lists from any master, not only the leader.
     local: bool,
-    /// How far behind the last of them may be, if it may.
+    /// Describes how stale the last list may be; `None` if the leader served it.
     behind: Arc<Mutex<Option<String>>>,
 }
 
 impl Cluster {
-    /// The cluster whose masters these are.
+    /// Creates a client without connecting.
     #[must_use]
     pub fn new(masters: Vec<String>, timeout: Duration) -> Self {
         Self {
@@ -61,26 +62,26 @@ impl Cluster {
         }
     }
 
-    /// The same cluster, whose lists any master may answer with what it has.
+    /// Sets whether any master may answer list requests from its own state.
     #[must_use]
     pub fn local(self, local: bool) -> Self {
         Self { local, ..self }
     }
 
-    /// How far behind the present the last list may be; `None` of one that a leader gave.
+    /// Describes how stale the last list may be; `None` if the leader served it.
     #[must_use]
     pub fn behind(&self) -> Option<String> {
         let behind = self.behind.lock();
         behind.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How long an answer may take.
+    /// The request timeout.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// The same cluster, asked no longer than this.
+    /// A copy whose timeout is at most `longest`.
     #[must_use]
     pub fn within(&self, longest: Duration) -> Self {
         Self {
@@ -89,7 +90,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps the connection that answered, or forgets it.
+    /// Caches a working connection, or clears the cache.
     pub(super) fn keep(&self, channel: Option<Channel>) {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = channel;
     }
@@ -100,12 +101,12 @@ impl Cluster {
         kept.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The place of the master that is asked next.
+    /// Index of the master to try next.
     pub(super) fn first(&self) -> usize {
         self.first.load(Ordering::Relaxed)
     }
 
-    /// The master at this place was of no use.
+    /// Makes the next attempt skip the master at this index.
     pub(super) fn pass_over(&self, place: usize) {
         let next = place.wrapping_add(1);
         self.first.store(next, Ordering::Relaxed);
@@ -117,8 +118,8 @@ impl Cluster {
         &self.masters
     }
 
-    /// Makes a call that changes something, at the leader. It has to name what is to be, not a step
-    /// from what is: if its answer is lost, it is asked again.
+    /// Makes a mutating call on the leader. The call must be idempotent, because it is retried if
+    /// its response is lost.
     ///
     /// # Errors
     /// The refusal, or `UNREACHABLE`, or `TIMED_OUT`.
@@ -129,8 +130,8 @@ impl Cluster {
         self.reach(Nature::Change, call).await
     }
 
-    /// Makes a call that changes nothing: it is asked again, at any master, while masters come and
-    /// go. A stream is opened in this way, and then has no time limit.
+    /// Makes a read-only call, retrying across masters. For a stream, the timeout covers only
+    /// opening it.
     ///
     /// # Errors
     /// As [`Cluster::call`].
@@ -152,7 +153,7 @@ impl Cluster {
             let mut error = CliError::new(Code::TimedOut, sentence);
             let is_open = reaching.is_open();
             match reaching.last {
-                // It was refused for now until the end: nothing was done.
+                // Every attempt was refused for lack of a leader, so nothing was changed.
                 Some(last) if last.is(Code::NoLeader) && !is_open => return Err(last),
                 Some(last) => error = error.fact(last.sentence),
                 None => {}
@@ -248,7 +249,7 @@ impl Cluster {
         Ok((response.revision, response.object.ok_or_else(missing)?))
     }
 
-    /// One object out of a list: the only way to one that a master without a leader has.
+    /// Finds an object by listing, which unlike `Get` works without a leader.
     async fn pick(&self, kind: Kind, name: &str) -> Outcome<(u64, Object)> {
         let filter = Filter {
             name: name.to_owned(),
@@ -276,8 +277,8 @@ impl Cluster {
         }
     }
 
-    /// The batch framework, found by the service address it gave to the master. One that has just
-    /// been started, or has just lost its master, is waited for.
+    /// Connects to the batch framework at the address that it registered. Waits briefly for a
+    /// framework that is starting or reconnecting.
     ///
     /// # Errors
     /// `FRAMEWORK_AWAY` when no batch framework is connected.
@@ -288,7 +289,7 @@ impl Cluster {
             .max_encoding_message_size(MOST_SENT_BYTES))
     }
 
-    /// The way to the batch framework, for whoever calls another service of it.
+    /// A channel to the batch framework, for its other services.
     ///
     /// # Errors
     /// As [`Cluster::batch`].
@@ -342,7 +343,7 @@ impl Cluster {
             })
     }
 
-    /// A call to the batch framework, within the time an answer may take.
+    /// Calls the batch framework within the request timeout.
     ///
     /// # Errors
     /// The refusal, `FRAMEWORK_AWAY` when there is no batch framework, `TIMED_OUT`.
@@ -365,12 +366,12 @@ impl Cluster {
     }
 }
 
-/// What a client command works with.
+/// The cluster client and output settings of one command.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// The cluster that is meant.
+    /// The selected cluster.
     pub cluster: Cluster,
-    /// Who said that it is.
+    /// How the cluster was selected.
     pub chosen: Chosen,
     /// How to print.
     pub style: Style,
@@ -378,11 +379,11 @@ pub struct Client {
     pub globals: Globals,
 }
 
-/// How long an answer may take when nothing is said.
+/// The request timeout without `--timeout`.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// A client of the cluster that flags, environment and contexts mean.
+    /// Creates a client for the cluster that the flags, environment or current context select.
     ///
     /// # Errors
     /// `NO_CONTEXT` when none is known.
@@ -397,7 +398,7 @@ impl Client {
         })
     }
 
-    /// For commands that wait: `--timeout` limits the waiting, not each answer.
+    /// Restores the default request timeout, for commands whose `--timeout` limits the whole wait.
     #[must_use]
     pub fn patient(mut self) -> Self {
         self.cluster.timeout = USUAL_TIMEOUT;

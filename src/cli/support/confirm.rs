@@ -1,4 +1,4 @@
-//! Asking before what cannot be undone.
+//! Confirmation prompts for irreversible commands and protected contexts.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal};
@@ -11,11 +11,11 @@ use super::context::{Chosen, ClientConfig, config_path};
 use super::error::{CliError, Outcome};
 use super::print::note;
 
-/// Says what will be done to which cluster, and goes on only with a yes; for a protected context
-/// only with its name.
+/// Prints the cluster and the planned action, then requires "yes", or the context's name if it is
+/// protected.
 ///
 /// # Errors
-/// `USAGE` when nobody can be asked, or when the answer is another.
+/// `USAGE` if stdin is not a terminal or the answer does not match.
 pub fn confirm(client: &Client, what: &[String]) -> Outcome {
     let protected = protected(&client.chosen)?;
     say(client, what);
@@ -33,7 +33,7 @@ pub fn confirm(client: &Client, what: &[String]) -> Outcome {
     }
 }
 
-/// For what is done often, and asks for nothing unless the context is protected.
+/// Like [`confirm`], but prompts only if the context is protected. For routine commands.
 ///
 /// # Errors
 /// As [`confirm`].
@@ -47,7 +47,7 @@ pub fn confirm_protected(client: &Client, what: &[String]) -> Outcome {
     }
 }
 
-/// Which cluster, who said so, and what will become of it.
+/// Prints the cluster, how it was selected, and the planned action.
 fn say(client: &Client, what: &[String]) {
     let chosen = &client.chosen;
     let masters = chosen.masters.join(", ");
@@ -61,7 +61,7 @@ fn say(client: &Client, what: &[String]) {
     }
 }
 
-/// The protected context that is meant, by its name or by one of its masters.
+/// The protected context that is selected, by name or through one of its masters.
 fn protected(chosen: &Chosen) -> Outcome<Option<String>> {
     let config = ClientConfig::load(&config_path())?;
     Ok(protected_in(&config, chosen))
@@ -78,13 +78,12 @@ fn protected_in(config: &ClientConfig, chosen: &Chosen) -> Option<String> {
     found.map(|(name, _)| name.clone())
 }
 
-/// By their texts, or by where these lead: one master's address has many spellings.
+/// Compares both the strings and the resolved addresses, since an address has many spellings.
 fn share_a_master(some: &[String], others: &[String]) -> bool {
     some.iter().any(|master| others.contains(master)) || !places(some).is_disjoint(&places(others))
 }
 
-/// Where these addresses lead. One that cannot be resolved leads nowhere, and is no place to do
-/// harm at.
+/// Resolves addresses. One that does not resolve is skipped, since no call can reach it.
 fn places(addresses: &[String]) -> BTreeSet<SocketAddr> {
     let found = addresses
         .iter()
@@ -94,7 +93,7 @@ fn places(addresses: &[String]) -> BTreeSet<SocketAddr> {
     found.flatten().map(folded).collect()
 }
 
-/// The name may be typed here, or have been typed before: `--context NAME --yes`.
+/// Requires the context's name, from the prompt or from `--context NAME --yes`.
 fn ask_name(client: &Client, name: &str) -> Outcome {
     let chosen = &client.chosen;
     let is_typed = chosen.context.as_deref() == Some(name) && chosen.by == "flag, --context";
@@ -108,7 +107,7 @@ fn ask_name(client: &Client, name: &str) -> Outcome {
     ask(name, refused)
 }
 
-/// Waits for this word; `refused` is said where there is nobody to type it.
+/// Prompts for `word`. Returns `refused` if stdin is not a terminal.
 fn ask(word: &str, refused: CliError) -> Outcome {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

@@ -1,4 +1,5 @@
-//! Which cluster is meant: flags, environment, contexts in the configuration file.
+//! The client configuration file, and selection of a cluster from flags, environment variables and
+//! named contexts (as in kubectl).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ pub struct ClientConfig {
     /// Clusters by name.
     #[serde(default)]
     pub contexts: BTreeMap<String, Context>,
-    /// Roles by the names of Slurm's partitions, accounts and qualities of service.
+    /// Maps Slurm partition, account and QOS names to roles.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slurm_roles: BTreeMap<String, String>,
 }
@@ -31,12 +32,12 @@ pub struct ClientConfig {
 pub struct Context {
     /// `host:port` of each master.
     pub masters: Vec<String>,
-    /// What cannot be undone is done only by those who name the context.
+    /// Irreversible commands require the context's name as confirmation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
 }
 
-/// Where the configuration of this user is.
+/// The path of the user's configuration file.
 #[must_use]
 pub fn config_path() -> PathBuf {
     let base = std::env::var_os("METE_CONFIG").map(PathBuf::from);
@@ -67,7 +68,7 @@ impl ClientConfig {
         toml::from_str(&text).map_err(|error| bad_toml(path, &text, &error))
     }
 
-    /// Writes the file anew: first beside it, then over it.
+    /// Replaces the file atomically by writing a temporary file and renaming it.
     ///
     /// # Errors
     /// `FILE`.
@@ -83,7 +84,8 @@ impl ClientConfig {
     }
 }
 
-/// Who said it: a variable of the environment, which the parser gives like the flag, or the flag.
+/// Describes whether a value came from the flag or its environment variable. clap does not
+/// distinguish them here.
 #[must_use]
 pub fn flag_or_variable(flag: &str, variable: &str, value: &str) -> String {
     match std::env::var(variable) {
@@ -92,18 +94,18 @@ pub fn flag_or_variable(flag: &str, variable: &str, value: &str) -> String {
     }
 }
 
-/// The cluster that is meant.
+/// The selected cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chosen {
     /// `host:port` of its masters.
     pub masters: Vec<String>,
-    /// Its name, unless its masters were named themselves.
+    /// The context's name; `None` if the masters were given directly.
     pub context: Option<String>,
-    /// Who said so: `flag, --master`.
+    /// The source of the selection, such as `flag, --master`.
     pub by: String,
 }
 
-/// The masters that are meant.
+/// The selected cluster's masters.
 ///
 /// # Errors
 /// As [`choose`].
@@ -111,12 +113,12 @@ pub fn masters(flags: &[String], context: Option<&str>) -> Outcome<Vec<String>> 
     choose(flags, context).map(|chosen| chosen.masters)
 }
 
-/// The cluster that is meant, and who said so.
+/// Selects the cluster.
 ///
 /// # Errors
-/// `NO_CONTEXT` with every place that was looked at.
+/// `NO_CONTEXT`, listing every source that was checked.
 pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<Chosen> {
-    // The parser takes METE_MASTER for the flag; a context that is named goes before the variable.
+    // clap reports METE_MASTER as the flag, but a named context overrides the variable.
     let variable = std::env::var("METE_MASTER").unwrap_or_default();
     let is_flag = variable.split(',').ne(flags.iter().map(String::as_str));
     if !flags.is_empty() && (is_flag || context.is_none()) {

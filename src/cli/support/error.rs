@@ -1,4 +1,5 @@
-//! What a user sees when something is refused or fails: a code, one sentence, facts, what to do.
+//! The error type of all commands, and the exit codes. An error has a reason code, a one-line
+//! message, details and suggested commands.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +20,7 @@ pub mod exit {
     pub const UNREACHABLE: u8 = 4;
     /// Not authenticated or not allowed.
     pub const DENIED: u8 = 5;
-    /// Conflict: something moved meanwhile.
+    /// Conflict with a concurrent change.
     pub const CONFLICT: u8 = 6;
     /// Timed out waiting; the work goes on.
     pub const TIMED_OUT: u8 = 7;
@@ -29,7 +30,7 @@ pub mod exit {
     pub const CHECK: u8 = 9;
     /// `--check` of a plan: there are changes.
     pub const CHANGES: u8 = 10;
-    /// `run`: failure on our side before the remote command ran.
+    /// `run`: mete failed before the remote command ran.
     pub const OURS: u8 = 125;
     /// `run`: the remote command cannot be executed.
     pub const NOT_EXECUTABLE: u8 = 126;
@@ -39,16 +40,16 @@ pub mod exit {
     pub const SIGNAL_BASE: u8 = 128;
 }
 
-/// An error as it is shown.
+/// A user-facing error.
 #[derive(Clone, Debug)]
 pub struct CliError {
     /// Stable code; boxed so that the error stays small.
     pub code: Box<str>,
-    /// One sentence with the thing and the numbers.
+    /// A one-line message that names the object and the values.
     pub sentence: String,
-    /// Further facts, in order.
+    /// Further details, in order.
     pub facts: Vec<String>,
-    /// People were told the facts before, each on its line: only programs get them with the error.
+    /// The details were already printed, so only JSON output repeats them.
     pub is_told: bool,
     /// Command lines that can be pasted, with what they do.
     pub next: Vec<(String, String)>,
@@ -58,7 +59,7 @@ pub struct CliError {
     pub cause: String,
 }
 
-/// What a command gives back.
+/// The result of a command.
 pub type Outcome<T = ()> = Result<T, CliError>;
 
 impl CliError {
@@ -103,8 +104,8 @@ impl CliError {
         self
     }
 
-    /// Of a command that was to run somewhere else: told apart from the command's own codes, unless
-    /// the call was not well formed.
+    /// Sets exit code 125, which distinguishes mete's failure from the remote command's own exit
+    /// codes. Usage errors keep their code.
     #[must_use]
     pub fn of_ours(self) -> Self {
         if self.exit == exit::USAGE {
@@ -120,7 +121,7 @@ impl CliError {
         Self::new(Code::File, format!("{what} {}: {error}", path.display()))
     }
 
-    /// A refusal that came over the wire.
+    /// Converts a gRPC error.
     #[must_use]
     pub fn from_status(status: &tonic::Status) -> Self {
         let info = status.get_details_error_info();
@@ -138,7 +139,7 @@ impl CliError {
         if is_broken {
             sentence = "the connection broke before the answer was complete".to_owned();
         }
-        // Programs are told how to go on (come again), people why: a code before the sentence.
+        // A reason code that prefixes the message is more specific than the one in the details.
         if let Some((exact, rest)) = sentence.split_once(": ")
             && exact.parse::<Code>().is_ok()
         {
@@ -169,13 +170,13 @@ impl CliError {
         error
     }
 
-    /// Says whether it has this code.
+    /// Returns whether the error has this code.
     #[must_use]
     pub fn is(&self, code: Code) -> bool {
         &*self.code == code.as_str()
     }
 
-    /// Says whether asking again later may help: nobody was there, or there was no time.
+    /// Returns whether the error is transient, so that a retry may succeed.
     #[must_use]
     pub fn is_passing(&self) -> bool {
         let code: Option<Code> = self.code.parse().ok();
@@ -184,7 +185,7 @@ impl CliError {
         })
     }
 
-    /// A refusal that came as a verdict.
+    /// Converts a per-item verdict that is not `OK`.
     #[must_use]
     pub fn from_verdict(code: &str, detail: &str) -> Self {
         let known: Option<Code> = code.parse().ok();
@@ -225,8 +226,7 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// A status without our details: from a proxy, or from the library below us.
-/// Nobody has answered so: the connection ended in the middle, whatever the transport calls it.
+/// Returns whether the status reports a broken connection rather than a server's response.
 fn is_broken(status: &tonic::Status) -> bool {
     let is_vague = matches!(status.code(), tonic::Code::Internal | tonic::Code::Unknown);
     is_vague && std::error::Error::source(status).is_some()

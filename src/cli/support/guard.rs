@@ -1,4 +1,4 @@
-//! Flags that every command takes and that not every command can keep: never ignored in silence.
+//! Rejects global flags, such as `--watch` and `--dry-run`, on commands that would ignore them.
 
 use mete_model::Code;
 
@@ -10,20 +10,20 @@ use crate::args::objects::{
 };
 use crate::args::{Cli, Command, batch};
 
-/// What a command is, as far as the flags of every command go.
+/// Classifies a command by the global flags that it supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Nature {
-    /// Shows something of the cluster that changes, and that can be as one wants it or not.
+    /// Shows cluster state; supports `--check` and `--watch`.
     Judged,
-    /// Works something out once, which can be as one wants it or not.
+    /// Computes a result once; supports `--check`.
     Weighed,
-    /// Shows something of the cluster that changes.
+    /// Shows cluster state; supports `--watch`.
     Shown,
-    /// Changes something; can be tried without doing it.
+    /// Changes something; supports `--dry-run`.
     Change,
-    /// Reads or writes what is here, or follows something until it ends.
+    /// Changes nothing, and supports neither `--check` nor `--watch`.
     Other,
-    /// Runs long or takes time, and cannot be tried without doing it.
+    /// Has effects that cannot be previewed; rejects `--dry-run` too.
     Work,
 }
 
@@ -59,13 +59,13 @@ pub fn guard(cli: &Cli) -> Outcome {
     Ok(())
 }
 
-/// Whether `--watch` does the whole command again and again, instead of following a stream.
+/// Returns whether `--watch` polls by rerunning the command, instead of following a stream.
 #[must_use]
 pub fn is_repeated(cli: &Cli) -> bool {
     let Some(pause) = cli.globals.watch else {
         return false;
     };
-    // These keep themselves up to date, the lists as long as nobody names a pause.
+    // These refresh themselves; the lists do so only if no interval is given.
     let always = matches!(cli.command, Command::Events(_) | Command::Top(_));
     let streamed = matches!(
         cli.command,
@@ -78,7 +78,7 @@ pub fn is_repeated(cli: &Cli) -> bool {
     !itself
 }
 
-/// Whether any master can answer it by itself.
+/// Returns whether the command supports `--local`.
 #[must_use]
 pub fn is_local(command: &Command) -> bool {
     matches!(
@@ -102,7 +102,7 @@ fn nature(command: &Command) -> Nature {
         | Command::Quota(Quota::Tree { .. } | Quota::Show { .. })
         | Command::Admin(Admin::Upgrade(_))
         | Command::Agent(Agent::Show(_)) => Nature::Judged,
-        // Of a node there is news, of files there is none.
+        // A cluster node can change; a captured machine cannot.
         Command::Node(Node::Topo(look)) if look.node.is_some() => Nature::Shown,
         Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => Nature::Judged,
         Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => Nature::Weighed,

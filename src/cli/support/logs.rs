@@ -1,5 +1,5 @@
-//! What tasks write, from their agents to this terminal: nothing lost, nothing twice, never a
-//! silent end.
+//! Streams a task's log from its agent to stdout and stderr. After a disconnect it resumes at the
+//! last position, so no line is lost or repeated. An incomplete log is an error.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use super::words;
 use crate::args::batch::Reading;
 use crate::args::globals::Progress as Mode;
 
-/// One run, and the agent that is asked about it.
+/// A run and the address of its agent.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// What people call it: "train-41/0".
+    /// The display name, such as "train-41/0".
     pub label: String,
     /// Its framework.
     pub framework_id: String,
@@ -35,10 +35,10 @@ pub struct Source {
 }
 
 impl Source {
-    /// A source from a message of the wire.
+    /// Builds a source from a protobuf run reference.
     ///
     /// # Errors
-    /// `UNSUPPORTED` when its node has no agent that answers, `INTERNAL` for a run without a name.
+    /// `UNSUPPORTED` if the node has no address, `INTERNAL` if the reference is invalid.
     pub fn new(label: &str, run: Option<&types::RunRef>, node_address: &str) -> Outcome<Self> {
         if node_address.is_empty() {
             let sentence = format!(
@@ -71,21 +71,21 @@ pub enum Target {
     Json,
 }
 
-/// How a log is copied.
+/// Options for streaming a log.
 #[derive(Clone, Debug, Default)]
 pub struct Copying {
-    /// What the flags say.
+    /// The log flags.
     pub reading: Reading,
-    /// Where to.
+    /// The destination.
     pub target: Target,
-    /// How it is said what a node does before its task begins.
+    /// How to report the task's preparation, such as an image pull.
     pub progress: Mode,
 }
 
 /// Copies a log to its end and gives back why it ended.
 ///
-/// A node out of reach is asked again for as long as its task is alive, when following; one that
-/// answers at another address by now is asked there.
+/// When following, it retries an unreachable node for as long as the task is alive. It also follows
+/// the agent to a new address.
 ///
 /// # Errors
 /// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
@@ -149,7 +149,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
     }
 }
 
-/// What the node does for a task that has not begun, if it takes long.
+/// The current preparation step of a task that has not started, if there is a slow one.
 pub async fn preparing(source: &Source) -> Option<String> {
     match open(source, &Copying::default(), None, Vec::new())
         .next()
@@ -160,7 +160,8 @@ pub async fn preparing(source: &Source) -> Option<String> {
     }
 }
 
-/// "pull the image python:3.12, 35 % of 120 MiB": in steps, each of which may be a line.
+/// Formats "pull the image python:3.12, 35 % of 120 MiB". The percentage moves in steps, because
+/// each change may print a line.
 fn state_of(preparing: &LogPreparing) -> String {
     const STEP: u64 = 5;
     let (done, total) = (preparing.done_bytes, preparing.total_bytes);
@@ -229,7 +230,7 @@ fn outcome(task: &Task) -> Option<String> {
     })
 }
 
-/// Writes lines in their order; `middle` says that the last one did not end.
+/// Writes lines in order. `middle` tracks whether the last line was partial.
 fn write(source: &Source, how: &Copying, lines: &[LogLine], middle: &mut bool) -> Outcome {
     let mut bytes = Vec::new();
     let mut to_stderr = false;
@@ -267,7 +268,7 @@ fn flush(bytes: &[u8], to_stderr: bool) -> Outcome {
         return out_bytes(bytes);
     }
     use std::io::Write;
-    // Nobody to tell is no reason to fail.
+    // A failed write to stderr cannot be reported.
     let _ = std::io::stderr().lock().write_all(bytes);
     Ok(())
 }
@@ -287,7 +288,7 @@ fn as_json(source: &Source, line: &LogLine) -> String {
     item.to_string() + "\n"
 }
 
-/// An error of the SDK about this source.
+/// Converts an SDK error.
 fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
         (
@@ -301,7 +302,7 @@ fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     CliError::new(code, sentence).fact(format!("asked the agent at {}", source.node_address))
 }
 
-/// The last word of a log, on stderr.
+/// Prints why the log ended, on stderr.
 pub fn say_end(label: &str, end: &LogEnd) {
     note(&format!("-- {label} {} --", last_word(end)));
 }

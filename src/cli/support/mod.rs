@@ -1,4 +1,4 @@
-//! What every client command shares: connecting, printing, failing, words for amounts.
+//! Code shared by all commands: the cluster client, errors, output and value formatting.
 
 pub mod checks;
 pub mod client;

@@ -1,6 +1,6 @@
-//! Names that the shell completes: asked of the cluster, quickly or not at all.
+//! Dynamic shell completion of object names, which are fetched from the cluster.
 //!
-//! A completion must never stand in the way of typing: whatever fails, there are no candidates.
+//! Completion must not block typing, so any error or timeout yields no candidates.
 
 use std::future::Future;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use mete_proto::batch::v1 as batch;
 use super::client::Cluster;
 use super::context::{self, ClientConfig, config_path};
 
-/// Longest time that a completion may take.
+/// Timeout for fetching candidates.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Candidates at the most: nobody reads more.
+/// Maximum number of candidates.
 const MOST: usize = 200;
 
 /// Names of nodes.

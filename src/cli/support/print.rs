@@ -1,4 +1,5 @@
-//! Output: data to stdout, all else to stderr; the same facts in every format.
+//! Renders command output as a table, JSON, YAML or names. Data goes to stdout and everything else
+//! to stderr.
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +32,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// For programs: never coloured, never cut, never changed by the environment.
+    /// Returns whether the format is machine-readable: never coloured, truncated or affected by the
+    /// environment.
     #[must_use]
     pub fn is_machine(self) -> bool {
         matches!(self, Self::Json | Self::Jsonl | Self::Yaml | Self::Name)
@@ -49,12 +51,12 @@ pub struct Style {
     pub filter: Vec<(String, String)>,
     /// Sorted by this field.
     pub sort: Option<String>,
-    /// What is not as wanted is an error.
+    /// `--check`: an unhealthy row is an error.
     pub check: bool,
 }
 
 impl Style {
-    /// What the flags of every command say.
+    /// The style that the global flags select.
     #[must_use]
     pub fn of(globals: &Globals) -> Self {
         let quiet = if globals.quiet {
@@ -64,7 +66,7 @@ impl Style {
         };
         let mut format = globals.output.unwrap_or(quiet);
         if globals.watch.is_some() && matches!(format, Format::Json | Format::Yaml) {
-            // What goes on has no end, so it has no envelope: one line for each item.
+            // A watch never ends, so it prints one line per item instead of an envelope.
             format = Format::Jsonl;
         }
         Self {
@@ -94,7 +96,7 @@ pub struct Listing {
     pub kind: &'static str,
     /// The revision it was read at; `None` where there is none.
     pub revision: Option<u64>,
-    /// Heads of the columns; those after the bar are for `wide`.
+    /// Column headers; those after the first `narrow` appear only with `-o wide`.
     pub columns: Vec<&'static str>,
     /// How many of the columns belong to the plain table.
     pub narrow: usize,
@@ -102,7 +104,7 @@ pub struct Listing {
     pub rows: Vec<Row>,
     /// A line below the table, for people.
     pub footer: String,
-    /// Said on stderr, and in the envelope.
+    /// Printed on stderr, and included in the envelope.
     pub warnings: Vec<String>,
 }
 
@@ -113,14 +115,14 @@ pub struct Row {
     pub name: String,
     /// In the order of the columns.
     pub cells: Vec<String>,
-    /// All facts by name; `name` is always one of them.
+    /// The JSON fields, which always include `name`.
     pub facts: Map<String, Value>,
-    /// Why it is not as one wants it, for `--check`; empty when it is.
+    /// Why the row fails `--check`; empty if it passes.
     pub amiss: String,
 }
 
 impl Row {
-    /// A row from a name, its cells, and an object of facts.
+    /// Creates a row from its name, table cells and JSON object.
     #[must_use]
     pub fn new(name: impl Into<String>, cells: Vec<String>, facts: Value) -> Self {
         let name = name.into();
@@ -138,7 +140,7 @@ impl Row {
         }
     }
 
-    /// With what is not as wanted about it; nothing when all is well.
+    /// Sets why the row fails `--check`; an empty string means that it passes.
     #[must_use]
     pub fn amiss(mut self, amiss: impl Into<String>) -> Self {
         self.amiss = amiss.into();
@@ -154,7 +156,7 @@ impl Row {
     }
 }
 
-/// `total.cpu_milli`: a fact, or one inside of it. The names of labels may hold dots themselves.
+/// Looks up a dotted path such as `total.cpu_milli`. Label names may contain dots themselves.
 fn find<'a>(facts: &'a Map<String, Value>, field: &str) -> Option<&'a Value> {
     if let Some(fact) = facts.get(field) {
         return Some(fact);
@@ -182,7 +184,7 @@ impl Listing {
         self.check(style)
     }
 
-    /// With `--check` whatever is shown has to be as one wants it.
+    /// With `--check`, fails if any row is unhealthy.
     fn check(&self, style: &Style) -> Outcome {
         let amiss = || self.rows.iter().filter(|row| !row.amiss.is_empty());
         let Some(first) = amiss().next().filter(|_| style.check) else {
@@ -200,7 +202,7 @@ impl Listing {
         Err(error)
     }
 
-    /// Keeps the rows that are wanted, in the order that is wanted.
+    /// Applies `--filter` and `--sort`.
     ///
     /// # Errors
     /// `USAGE` for a field that the rows do not have.
@@ -210,13 +212,13 @@ impl Listing {
             style
                 .filter
                 .iter()
-                // States are in capitals as facts and in small letters in tables.
+                // States are upper case in JSON and lower case in tables.
                 .all(|(field, wanted)| row.fact(field).eq_ignore_ascii_case(wanted))
         });
         if let Some(field) = &style.sort {
             self.rows.sort_by_key(|row| {
                 let number = find(&row.facts, field).and_then(Value::as_u64);
-                // Equal ones by name, so that a row stands where it stood the last time.
+                // Break ties by name to keep the order stable between runs.
                 (number, row.fact(field), row.name.clone())
             });
         }
@@ -247,7 +249,7 @@ impl Listing {
         })
     }
 
-    /// A field that no row of this kind has is refused, also when there is no row at all.
+    /// Rejects unknown fields. An empty listing is checked against the schema.
     fn check_fields(&self, style: &Style) -> Outcome {
         let known: Vec<&str> = match self.rows.first() {
             Some(first) => first.facts.keys().map(String::as_str).collect(),
@@ -366,8 +368,8 @@ fn yaml(value: &Value) -> Outcome<String> {
     })
 }
 
-/// Writes one thing: a block of text for people, or an object in an envelope. Its `name` is what
-/// `-q` prints.
+/// Prints a single object: `text` in table formats, otherwise `item` in an envelope. `-q` prints
+/// the item's `name`.
 ///
 /// # Errors
 /// `USAGE` for a field that it does not have; stdout is closed.
@@ -381,7 +383,7 @@ pub fn print_one(
     print_checked(style, kind, revision, item, text, "")
 }
 
-/// The same of something that `--check` judges: `amiss` says why it is not as one wants it.
+/// Like [`print_one`], with the reason why the object fails `--check`, if it does.
 ///
 /// # Errors
 /// As [`print_one`]; `CHECK_FAILED`.
@@ -413,23 +415,23 @@ pub fn print_checked(
     listing.check(style)
 }
 
-/// Columns of the terminal that stdout is; `None` when it is none.
+/// The terminal's width; `None` if stdout is not a terminal or is very narrow.
 fn terminal_width() -> Option<u16> {
     let stdout = std::io::stdout();
     let width = rustix::termios::tcgetwinsize(&stdout).ok()?.ws_col;
     (stdout.is_terminal() && width >= 40).then_some(width)
 }
 
-/// Set once nobody reads stdout any more.
+/// Set when a write to stdout fails with a broken pipe.
 static READER_GONE: AtomicBool = AtomicBool::new(false);
 
-/// Says whether whoever read stdout has gone away: an endless stream may end.
+/// Returns whether the reader of stdout has closed it, so that a stream can stop.
 #[must_use]
 pub fn reader_is_gone() -> bool {
     READER_GONE.load(Ordering::Relaxed)
 }
 
-/// The error in the shape that was asked for, on stderr.
+/// Prints an error on stderr, as text or JSON.
 pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
     if format.is_machine() && format != Format::Name {
         return note(&error.to_json().to_string());
@@ -443,7 +445,7 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
             stderr.is_terminal() && !plain
         }
     };
-    // Names and contents of files may be in it, and what a terminal would do with them.
+    // Replace control characters: the message may quote names and file contents.
     let is_plain = |letter: char| !letter.is_control() || matches!(letter, '\n' | '\t');
     let text = error.to_string();
     let mut text = text.replace(|letter| !is_plain(letter), "\u{fffd}");
@@ -456,7 +458,7 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
     note(&text);
 }
 
-/// Writes data to stdout. A reader that has gone away is no error: it had enough.
+/// Writes to stdout. A broken pipe is not an error.
 ///
 /// # Errors
 /// stdout cannot be written.
@@ -464,15 +466,15 @@ pub fn out(text: &str) -> Outcome {
     out_bytes(text.as_bytes())
 }
 
-/// What is written while a frame is open; it appears at once when the frame is closed.
+/// Buffers the output of one `--watch` refresh.
 static FRAME: Mutex<Option<Vec<u8>>> = Mutex::new(None);
 
-/// Opens a frame: what is written from now on waits until [`close_frame`].
+/// Buffers all output until [`close_frame`].
 pub fn open_frame() {
     *FRAME.lock().unwrap_or_else(PoisonError::into_inner) = Some(Vec::new());
 }
 
-/// Writes what was kept; on a terminal in place of the frame before.
+/// Writes the buffered output, first clearing the screen if stdout is a terminal.
 ///
 /// # Errors
 /// stdout cannot be written.
@@ -486,7 +488,7 @@ pub fn close_frame() -> Outcome {
     out_bytes(&bytes)
 }
 
-/// Clears a terminal and goes to its first place.
+/// Clears the terminal and moves the cursor to the top left.
 pub const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
 /// Writes bytes to stdout as they are.
@@ -519,7 +521,7 @@ pub fn out_bytes(bytes: &[u8]) -> Outcome {
     }
 }
 
-/// Says something to the person at the terminal, on stderr.
+/// Prints a line on stderr.
 pub fn note(text: &str) {
     super::stderr::write(format!("{text}\n").into_bytes());
 }
@@ -532,7 +534,8 @@ pub fn nearest<'a>(text: &str, known: &[&'a str]) -> Option<&'a str> {
         .min_by_key(|word| (strsim::damerau_levenshtein(text, word), *word))
 }
 
-/// Whether `word` with a slip or two is `text`. Few slip in the first letter: `port` is not `sort`.
+/// Returns whether `text` is a plausible typo of `word`. Typos in the first letter are rare, so
+/// `port` does not match `sort`.
 #[must_use]
 pub fn is_near(text: &str, word: &str) -> bool {
     let length = text.chars().count();

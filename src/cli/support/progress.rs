@@ -1,4 +1,5 @@
-//! What is waited for, said on stderr while it lasts: what, how it stands, how long, how to leave.
+//! A progress line on stderr that shows the subject, its state, the elapsed time and how to stop
+//! waiting.
 
 use std::io::{IsTerminal, Write};
 use std::time::Instant;
@@ -10,7 +11,7 @@ use super::print::note;
 use super::schema;
 use crate::args::globals::Progress as Mode;
 
-/// How it is said here and now.
+/// The progress mode, with `auto` resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum How {
     /// One line, drawn again over itself.
@@ -23,21 +24,21 @@ enum How {
     Silent,
 }
 
-/// One wait.
+/// The progress of one operation.
 #[derive(Debug)]
 pub struct Progress {
     how: How,
     what: String,
     leave: &'static str,
     began: Instant,
-    /// How it stood when it was said last.
+    /// The last state reported.
     state: String,
-    /// The line stands on the terminal now.
+    /// The line is currently on the terminal.
     drawn: bool,
 }
 
 impl Progress {
-    /// Begins to wait for `what`; `leave` says how to stop waiting, and what that leaves behind.
+    /// Starts reporting on `what`. `leave` is the hint on how to stop waiting.
     #[must_use]
     pub fn new(mode: Mode, what: impl Into<String>, leave: &'static str) -> Self {
         let how = match mode {
@@ -56,7 +57,7 @@ impl Progress {
         }
     }
 
-    /// Says how it stands, if that has changed; a redrawn line shows the time too.
+    /// Reports the state if it has changed. A redrawn line is always refreshed.
     pub fn say(&mut self, state: &str) {
         let new = state != self.state;
         state.clone_into(&mut self.state);
@@ -68,17 +69,17 @@ impl Progress {
         }
     }
 
-    /// Lets the time go on in a redrawn line.
+    /// Refreshes the elapsed time of a redrawn line.
     pub fn tick(&mut self) {
         if self.how == How::Redrawn && !self.state.is_empty() {
             self.draw();
         }
     }
 
-    /// The wait is over, or something else is about to be written: no half line stays.
+    /// Erases the redrawn line. Call it before writing other output.
     pub fn clear(&mut self) {
         if std::mem::take(&mut self.drawn) {
-            // Nobody to tell is no reason to fail.
+            // A failed write to stderr cannot be reported.
             let _ = write!(std::io::stderr().lock(), "\r\u{1b}[2K");
         }
     }
@@ -91,7 +92,7 @@ impl Progress {
         self.line_within(usize::MAX)
     }
 
-    /// The line in so many columns: the state is cut, never the time or how to leave.
+    /// Fits the line into `columns` by truncating only the state.
     fn line_within(&self, columns: usize) -> String {
         // Whole seconds: it is read, not measured.
         let elapsed = Span::seconds(self.elapsed() / 1000).rough();
@@ -122,7 +123,7 @@ impl Progress {
         let line = self.line_within(width.saturating_sub(1));
         let line: String = line.chars().take(width.saturating_sub(1)).collect();
         let mut stderr = std::io::stderr().lock();
-        // Nobody to tell is no reason to fail.
+        // A failed write to stderr cannot be reported.
         let _ = write!(stderr, "\r\u{1b}[2K{line}");
         let _ = stderr.flush();
         self.drawn = true;

@@ -1,8 +1,7 @@
-//! One call to a cluster of several masters, of which some may be gone: which one is asked next,
-//! what is asked again, and when that ends.
+//! Leader discovery and retries for one call to the masters.
 //!
-//! A failover is a pause, not an error: whoever is gone is passed over, whoever does not lead is
-//! asked where to go, and an election is waited for.
+//! The call skips unreachable masters, follows redirects to the leader and waits for an election,
+//! so a failover causes a delay rather than an error.
 
 use std::future::Future;
 use std::time::Duration;
@@ -22,67 +21,66 @@ use super::error::{CliError, Outcome};
 /// Redirects followed in a row before pausing: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
-/// Between two attempts where nobody leads.
+/// Backoff between attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How long an election is waited for: many times the longest.
+/// How long to keep retrying; many times the longest election.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// How long one of several masters may take to answer a read before another one is asked; doubled
-/// each time. Above the 2 s that a master holds a call while nobody leads.
+/// Initial timeout for a read when there are other masters to try; it doubles on each attempt. It
+/// exceeds the 2 s for which a master holds a call while there is no leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long one of several masters may take to show that it lives; doubled each time that one does
-/// not, as all may be slow.
+/// Initial timeout of the liveness probe. It doubles after each failure, as all masters may be
+/// slow.
 const SIGN_WITHIN: Duration = Duration::from_millis(500);
 
 /// Longest time to connect.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 
-/// Whether a call whose answer is lost may have changed something. It is asked again in any case:
-/// what operators ask for names what is to be, so doing it twice is doing it once. But the second
-/// answer may be about the first: that something is gone already, or there already.
+/// Whether a call changes state. Both kinds are retried, since admin calls are idempotent. But a
+/// retried change may fail because of its own first attempt, for example with "already exists".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Nature {
     Read,
     Change,
 }
 
-/// What became of one attempt.
+/// The result of one attempt.
 enum Attempt<T> {
     Done(T),
-    /// The leader is there.
+    /// A redirect to the leader at this address.
     Elsewhere(String),
-    /// Nobody there.
+    /// The master is unreachable.
     Absent(String),
-    /// Somebody is there, and the call had no effect, or needs none.
+    /// A transient failure.
     Passing(CliError),
-    /// The answer.
+    /// A final error.
     Over(CliError),
 }
 
-/// One call, from master to master.
+/// The retry state of one call.
 pub(super) struct Reaching<'a> {
     cluster: &'a Cluster,
     nature: Nature,
     begun: Instant,
-    /// The place of the master that is asked; `None` if it was found otherwise.
+    /// Index of the current master; `None` if a cached connection is used.
     turn: Option<usize>,
     hint: Option<String>,
     redirects: u32,
     answer_within: Duration,
     sign_within: Duration,
-    /// Where the last attempt went; nothing where an earlier call had been.
+    /// Address of the last attempt; empty if it used the cached connection.
     asked: String,
-    /// Where nobody has shown that he lives. Others may still send us there: they are asked first.
+    /// Addresses that failed the liveness probe. Each is skipped once, even on a redirect.
     silent: Vec<String>,
-    /// Masters in a row that were not there, with why.
+    /// The errors of consecutive unreachable masters.
     absent: Vec<String>,
-    /// Why it is not done yet, if somebody has said so.
+    /// The last transient error.
     pub(super) last: Option<CliError>,
-    /// The call is on its way, and nobody can tell what becomes of it.
+    /// A request is in flight.
     is_sent: bool,
-    /// The answer to an attempt that may have had its effect was lost.
+    /// The response to an earlier attempt was lost.
     is_lost: bool,
 }
 
@@ -106,12 +104,12 @@ impl<'a> Reaching<'a> {
         }
     }
 
-    /// An attempt to change something may have had its effect, or may still have it.
+    /// Returns whether a change may have taken effect, or still may.
     pub(super) fn is_open(&self) -> bool {
         self.nature == Nature::Change && (self.is_sent || self.is_lost)
     }
 
-    /// What is said in the end of a call that was not answered well.
+    /// Adds a warning to a final error if the change may have taken effect.
     fn conclude(&self, error: CliError) -> CliError {
         if self.is_open() {
             let fact =
@@ -121,7 +119,7 @@ impl<'a> Reaching<'a> {
         error
     }
 
-    /// Asks until there is an answer, or nobody left to ask.
+    /// Retries until the call succeeds, fails for good or runs out of masters.
     pub(super) async fn run<T, F>(&mut self, call: impl Fn(Channel) -> F) -> Outcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -218,7 +216,7 @@ impl<'a> Reaching<'a> {
         Attempt::Passing(error)
     }
 
-    /// Whoever was just asked is of no use at the moment.
+    /// Moves on from the master that was just tried.
     fn pass_over(&mut self) {
         self.cluster.keep(None);
         if let Some(turn) = self.turn.take() {
@@ -230,7 +228,8 @@ impl<'a> Reaching<'a> {
         self.cluster.masters().len() > 1
     }
 
-    /// To where the leader was said to be, where an answer came from before, or the next in turn.
+    /// Connects to the redirect target, else reuses the cached connection, else tries the next
+    /// master.
     async fn channel<T>(&mut self) -> Result<Channel, Attempt<T>> {
         self.asked.clear();
         if let Some(leader) = self.hint.take() {
@@ -240,7 +239,7 @@ impl<'a> Reaching<'a> {
             self.asked.clone_from(&leader);
             return dial(&leader).await.map_err(|why| {
                 let sentence = format!("the leader at {leader} cannot be reached");
-                // Whoever has sent us there does not know yet that it is gone.
+                // The redirecting master has not yet noticed that the leader is gone.
                 Attempt::Passing(CliError::new(Code::Unreachable, sentence).fact(why))
             });
         }
@@ -263,8 +262,7 @@ impl<'a> Reaching<'a> {
             .map_err(|why| Attempt::Absent(format!("{master} {why}")))
     }
 
-    /// Says whether nobody has shown that he lives there when it was asked last; the next time it
-    /// is asked again.
+    /// Returns whether the address failed its last liveness probe, and forgets the failure.
     fn was_silent(&mut self, address: &str) -> bool {
         let before = self.silent.len();
         self.silent.retain(|silent| silent != address);
@@ -293,13 +291,13 @@ async fn dial(address: &str) -> Result<Channel, String> {
     dialled.map_err(|error| root_cause(&error))
 }
 
-/// A process that is stopped still accepts connections, and swallows what is sent: one of several
-/// shows first that it lives.
+/// Checks that a master responds. A stopped process still accepts connections and would swallow the
+/// real call.
 async fn sign_of_life(channel: Channel, within: Duration) -> Result<(), CliError> {
     let mut admin = admin(channel);
     match tokio::time::timeout(within, admin.get_raft(GetRaftRequest {})).await {
         Ok(Ok(_)) => Ok(()),
-        // Something else than a broken connection: the call itself brings what there is to say.
+        // The master answered. The real call will report any error.
         Ok(Err(status)) if !is_broken(&status) => Ok(()),
         Ok(Err(status)) => Err(CliError::from_status(&status)),
         Err(_late) => Err(silent(within)),
@@ -313,7 +311,7 @@ fn silent(within: Duration) -> CliError {
     )
 }
 
-/// The connection broke, or what answered is no master: not an answer of ours.
+/// Returns whether the status came from the transport or from something that is not a master.
 fn is_broken(status: &Status) -> bool {
     let info = status.get_details_error_info();
     info.is_none_or(|info| info.reason.is_empty())

@@ -1,8 +1,7 @@
-//! What programs read, as a JSON Schema: every kind of output and every field of its items.
+//! The JSON Schema of all command output, generated from a compact table.
 //!
-//! Written down once, in a short form, and published from here (`mete help schema`,
-//! `docs/schema/mete.cli.v1.json`). Fields are only ever added. A story of the command line holds
-//! the output of every command against it.
+//! `mete help schema` prints it, and `docs/schema/mete.cli.v1.json` is a checked copy. Fields are
+//! only ever added. An end-to-end test validates every command's output against it.
 
 use serde_json::{Map, Value, json};
 
@@ -448,7 +447,7 @@ const OBJECTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// What is written without an envelope: each is a line of its own.
+/// Objects that are printed on their own line, without an envelope.
 const BARE: &[(&str, &str)] = &[
     (
         "DevReady",
@@ -471,7 +470,7 @@ const BARE: &[(&str, &str)] = &[
 #[derive(Clone, Copy, Debug)]
 struct Field {
     name: &'static str,
-    /// Without the marks behind it.
+    /// The type, without `[]` and `?`.
     kind: &'static str,
     list: bool,
     nullable: bool,
@@ -483,7 +482,7 @@ fn object(name: &str) -> Option<&'static str> {
         .map(|(_, fields)| *fields)
 }
 
-/// The fields of an object, those that it takes from others included; and whether it may have more.
+/// Parses an object's fields, expanding `@name`, and returns whether it allows further fields.
 fn read(text: &'static str) -> (Vec<Field>, bool) {
     let mut fields = Vec::new();
     let mut open = false;
@@ -593,7 +592,7 @@ fn envelope(kind: &str, item: &str) -> Value {
     })
 }
 
-/// The whole schema, or that of one kind with all it refers to.
+/// The schema document.
 ///
 /// `--fields` leaves fields out; readers of later releases must expect further ones.
 #[must_use]

@@ -1,4 +1,4 @@
-//! Files that people write: read within bounds, and every mistake named with its line.
+//! Reads user-written text and TOML files with a size limit, and reports every error with its line.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -9,16 +9,16 @@ use toml::de::{DeTable, DeValue};
 use super::error::{CliError, Outcome, exit};
 use super::print::{nearest, note};
 
-/// Largest file.
+/// Maximum file size.
 const MOST_BYTES: u64 = 256 << 10;
 
-/// Mistakes that are said to people at the most; programs get all.
+/// Maximum number of errors in text output; JSON output has all.
 const MOST_SHOWN: usize = 20;
 
-/// Reads a file of this kind.
+/// Reads a text file. `kind` names it in errors, such as "job file".
 ///
 /// # Errors
-/// `FILE` when it cannot be read, `USAGE` when it is too long or no text.
+/// `FILE` if it cannot be read, `USAGE` if it is too large or not UTF-8.
 pub fn read(path: &Path, kind: &str) -> Outcome<String> {
     let unreadable = |error: std::io::Error| CliError::file("read", path, &error).exit(exit::USAGE);
     // Not by its size: a pipe or a device has none, and may never end.
@@ -37,7 +37,7 @@ pub fn read(path: &Path, kind: &str) -> Outcome<String> {
     text_of(path, bytes, kind)
 }
 
-/// The file's text. Editors of some systems put a mark before it that says UTF-8: it means nothing.
+/// Decodes UTF-8 and strips a byte order mark.
 fn text_of(path: &Path, bytes: Vec<u8>, kind: &str) -> Outcome<String> {
     let wrong = |what: &str| {
         let sentence = format!("{} {what}, so it is no {kind}", path.display());
@@ -55,14 +55,14 @@ fn text_of(path: &Path, bytes: Vec<u8>, kind: &str) -> Outcome<String> {
     }
 }
 
-/// The line of a place in a text, counted from 1.
+/// The 1-based line of a byte offset.
 #[must_use]
 pub fn line_of(text: &str, at: usize) -> usize {
     let before = text.get(..at).unwrap_or_default();
     before.matches('\n').count().saturating_add(1)
 }
 
-/// The column of a place in its line, in characters, counted from 1.
+/// The 1-based column of a byte offset, in characters.
 fn column_of(text: &str, at: usize) -> usize {
     let before = text.get(..at).unwrap_or_default();
     let line = before.rsplit('\n').next().unwrap_or_default();
@@ -86,23 +86,23 @@ pub fn plain(value: &DeValue<'_>) -> Result<String, String> {
     }
 }
 
-/// All that is wrong in one file: whoever reads it notes a mistake and goes on.
+/// Collects all errors in one file, so that they can be reported together.
 #[derive(Debug)]
 pub struct Mistakes<'a> {
     text: &'a str,
-    /// Each with its place in the text.
+    /// The byte offset and message of each error.
     found: Vec<(usize, String)>,
 }
 
 impl<'a> Mistakes<'a> {
-    /// None yet, in this text.
+    /// Creates an empty collection for `text`.
     #[must_use]
     pub fn new(text: &'a str) -> Self {
         let found = Vec::new();
         Self { text, found }
     }
 
-    /// The document, as far as it is one; what keeps it from being one is noted.
+    /// Parses the text as TOML. On syntax errors it records them and returns an empty table.
     pub fn document(&mut self) -> DeTable<'a> {
         let (document, errors) = DeTable::parse_recoverable(self.text);
         for error in &errors {
@@ -112,23 +112,23 @@ impl<'a> Mistakes<'a> {
         if errors.is_empty() {
             document.into_inner()
         } else {
-            // What stands behind a missing quote would be misread.
+            // Text after a missing quote would be misread.
             DeTable::new()
         }
     }
 
-    /// The line of a place in the text.
+    /// The line of a byte offset.
     #[must_use]
     pub fn line(&self, at: usize) -> usize {
         line_of(self.text, at)
     }
 
-    /// Notes a mistake at a place of the text.
+    /// Records an error at a byte offset.
     pub fn say(&mut self, at: usize, what: impl std::fmt::Display) {
         self.found.push((at, what.to_string()));
     }
 
-    /// Notes a key that means nothing, with what was probably meant.
+    /// Records an unknown key, and suggests the nearest known one.
     pub fn unknown(&mut self, at: usize, key: &str, known: &[&str]) {
         let near = nearest(key, known)
             .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
@@ -136,13 +136,13 @@ impl<'a> Mistakes<'a> {
         self.say(at, format!("unknown key '{key}'{near} (known: {known})"));
     }
 
-    /// All of them in the order of their lines, each with its line.
+    /// The errors in file order, each prefixed with its line.
     #[must_use]
     pub fn all(self) -> Vec<String> {
         self.placed(|text, at| format!("line {}", line_of(text, at)))
     }
 
-    /// The same, each with its line and column: for files whose lines say much.
+    /// The errors in file order, each prefixed with its line and column.
     #[must_use]
     pub fn all_with_columns(self) -> Vec<String> {
         self.placed(|text, at| {
@@ -159,7 +159,8 @@ impl<'a> Mistakes<'a> {
     }
 }
 
-/// Refuses something for all its mistakes. `before` goes before each when people read it.
+/// Builds one error from a list, and prints the entries if there are several. `before` prefixes
+/// each printed entry.
 #[must_use]
 pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
     if let [only] = wrong.as_slice() {
@@ -169,7 +170,7 @@ pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
     if wrong.len() > MOST_SHOWN {
         sentence = format!("{sentence}; the first {MOST_SHOWN} of them");
     }
-    // A list of mistakes, however long, is what was asked for: -o json has them all.
+    // JSON output includes the whole list.
     for one in wrong.iter().take(MOST_SHOWN) {
         note(&format!("{before}{one}"));
     }
@@ -178,7 +179,7 @@ pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
     error
 }
 
-/// A TOML file that cannot be read: which line, what is wrong, what was meant.
+/// Converts a TOML error, adding the file, the line and a hint.
 #[must_use]
 pub fn bad_toml(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
     let line = error.span().map(|span| line_of(text, span.start));
@@ -206,7 +207,7 @@ fn toml_fault(text: &str, error: &toml::de::Error) -> String {
     sentence
 }
 
-/// What was probably meant, from the line at fault: slips that the parser's words do not explain.
+/// A hint for common mistakes that the parser's message does not explain.
 fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
     let before = text
         .get(..at)?

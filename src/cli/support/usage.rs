@@ -1,4 +1,4 @@
-//! Wrong usage, in the shape of every other error.
+//! Converts clap's errors to [`CliError`], with suggestions for mistyped commands and flags.
 
 use std::ffi::OsString;
 
@@ -21,7 +21,7 @@ const LATER: [(&str, &str, &str); 3] = [
     ("topo", "mete node show NODE", "what a node has"),
 ];
 
-/// Commands under the name that other systems give them.
+/// Command names that users may guess, and the commands that they probably mean.
 const MEANT: [(&str, &str); 5] = [
     ("drain", "node drain"),
     ("undrain", "node reactivate"),
@@ -30,10 +30,10 @@ const MEANT: [(&str, &str); 5] = [
     ("quota get", "quota tree"),
 ];
 
-/// Makes an error of what the parser says; help and version are printed and are none.
+/// Converts a clap error. A request for help or the version is printed and succeeds.
 ///
 /// # Errors
-/// `USAGE`, or `UNSUPPORTED` for commands that come later.
+/// `USAGE`.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the parser's list of kinds may grow; what is not named is said in its own words"
@@ -74,7 +74,7 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     }
     let meant = MEANT.iter().find(|(said, _)| *said == path);
     let near = meant.map(|(_, meant)| (*meant).to_owned()).or(near);
-    // What another family has of this name is not what was meant below this one.
+    // Suggest a command from another group only at the top level.
     let near = near.or_else(|| family.is_empty().then(|| below(&unknown))?);
     let argument = text(ContextKind::InvalidArg);
     let sentence = match error.kind() {
@@ -112,7 +112,7 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     with_help(refused, arguments)
 }
 
-/// What was probably meant. The parser takes for near what shares some letters.
+/// clap's suggestion, if it is a plausible typo. clap alone accepts any similar spelling.
 fn suggested(text: impl Fn(ContextKind) -> String) -> Option<String> {
     let kinds = [
         (ContextKind::InvalidArg, ContextKind::SuggestedArg),
@@ -130,7 +130,7 @@ fn suggested(text: impl Fn(ContextKind) -> String) -> Option<String> {
     })
 }
 
-/// Points at the help of the command that was typed, as far as there is one.
+/// Adds a pointer to the help of the command that was typed.
 fn with_help(error: CliError, arguments: &[OsString]) -> CliError {
     let mut root = Cli::command();
     root.build();
@@ -164,7 +164,7 @@ fn family(arguments: &[OsString]) -> String {
     typed.join(" ")
 }
 
-/// What a family of commands has, in the order of its help.
+/// The visible subcommands of a group, in help order.
 fn subcommands(family: &str) -> Vec<String> {
     let root = Cli::command();
     let mut at = Some(&root);
@@ -185,7 +185,7 @@ fn below(word: &str) -> Option<String> {
     Some(format!("{} {word}", found.get_name()))
 }
 
-/// The parser's sentence, without what it prints around it.
+/// clap's message without its usage line and tips.
 fn first_sentence(shown: &str) -> String {
     let lines = shown.lines().take_while(|line| {
         !line.starts_with("Usage:") && !line.starts_with("For more") && !line.contains("tip:")

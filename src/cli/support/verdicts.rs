@@ -1,4 +1,4 @@
-//! Answers that carry a verdict for each thing: what was done, what was refused and why.
+//! Prints the per-item results of a call that acts on several objects.
 
 use mete_proto::types::v1::Verdict;
 use serde_json::json;

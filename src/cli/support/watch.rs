@@ -1,4 +1,4 @@
-//! Lists of the broker's objects, read once or kept up to date (`--watch`).
+//! Lists the broker's objects once, or with `--watch` keeps the list current from a change stream.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -18,7 +18,7 @@ use super::error::Outcome;
 use super::print::{CLEAR, Format, Listing, note, out, reader_is_gone};
 use crate::cli::quota::tree::ROOT;
 
-/// How long after a broken stream it is opened again.
+/// Delay before reopening a broken stream.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Shows the rows of a kind that pass the filter; with `--watch` until Ctrl-C.
@@ -33,11 +33,11 @@ pub async fn show(
 ) -> Outcome {
     let (revision, mut objects) = client.cluster.list(kind, filter.clone()).await?;
     if kind == Kind::Role && !client.globals.local {
-        // No role, and in no list of them; a master of an earlier release does not know it.
+        // Role lists omit the root, and older masters do not have it.
         let root = client.cluster.get(kind, ROOT).await;
         objects.extend(root.map(|(_, root)| root));
     }
-    // With a number of seconds the whole command is done again and again instead.
+    // With an interval, the caller reruns the whole command instead.
     if client.globals.watch != Some(Span::ZERO) {
         let mut listing = shape(revision, objects);
         listing.warnings.extend(client.cluster.behind());
@@ -78,8 +78,7 @@ pub async fn show(
     }
 }
 
-/// What is told of changes. Numbers of roles follow from everything else: they have a stream of
-/// their own.
+/// A change stream. Roles have their own, because their figures are derived rather than logged.
 enum Changes {
     Log(Streaming<WatchResponse>),
     Roles(Streaming<WatchRolesResponse>),
@@ -163,15 +162,14 @@ impl Table {
         listing.print(&client.style)
     }
 
-    /// Takes a change and shows it: people at a terminal see the whole table, all others what
-    /// changed.
+    /// Applies a change. On a terminal it redraws the table; otherwise it prints the changed rows.
     fn take(
         &mut self,
         client: &Client,
         mut change: WatchResponse,
         shape: &impl Fn(u64, Vec<Object>) -> Listing,
     ) -> Outcome {
-        // What is told again as it was is no news.
+        // Skip rows that did not change.
         change.put.retain(|object| {
             let known = key(object).and_then(|key| self.rows.get(&key));
             known.is_none_or(|known| known.object != object.object)

@@ -1,4 +1,4 @@
-//! A file that is written whole or not at all: under a name for the time being first.
+//! Atomic file output: writes a temporary file, syncs it and renames it into place.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -9,13 +9,13 @@ use mete_model::Code;
 
 use super::error::{CliError, Outcome};
 
-/// Where something goes.
+/// An output file or stdout.
 #[derive(Debug)]
 pub struct Target {
     /// `None` = stdout.
     path: Option<PathBuf>,
     force: bool,
-    /// The command that writes it, for what to do next.
+    /// The command line to use in suggestions.
     command: &'static str,
 }
 
@@ -23,7 +23,7 @@ impl Target {
     /// A file, or `-` for stdout.
     ///
     /// # Errors
-    /// `ALREADY_EXISTS` unless it may be written over; `FILE` for what is no file.
+    /// `ALREADY_EXISTS` without `force`; `FILE` if the path is not a regular file.
     pub fn new(file: &Path, force: bool, command: &'static str) -> Outcome<Self> {
         let path = (file.as_os_str() != "-").then(|| file.to_owned());
         let target = Self {
@@ -41,17 +41,17 @@ impl Target {
         self.path.is_none()
     }
 
-    /// What it is called in sentences.
+    /// The name to use in messages.
     #[must_use]
     pub fn name(&self) -> String {
         let path = self.path.as_ref();
         path.map_or("stdout".to_owned(), |path| path.display().to_string())
     }
 
-    /// Nothing that is there is written over unless that was asked for.
+    /// Refuses to overwrite an existing file without `force`.
     fn check(&self) -> Outcome {
         match &self.path {
-            // Forced or not: a pipe or a device is nothing to put a file in the place of.
+            // Never replace a pipe or a device, even with `force`.
             Some(path) if path.metadata().is_ok_and(|there| !there.is_file()) => {
                 let sentence = format!("{} is there, and no file", path.display());
                 Err(CliError::new(Code::File, sentence)
@@ -77,8 +77,8 @@ impl Target {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.new", std::process::id()));
         let unfinished = path.with_file_name(name);
-        // What it tells of a cluster is for its owner only.
-        // Never through a link, or into a file, that somebody else has put there.
+        // The contents are sensitive: use mode 0600, and never write through an existing link or
+        // file.
         drop(std::fs::remove_file(&unfinished));
         let file = OpenOptions::new()
             .write(true)
@@ -95,16 +95,16 @@ impl Target {
     }
 }
 
-/// What is being written.
+/// An output in progress.
 #[derive(Debug)]
 pub enum Output<'a> {
-    /// Passed on as it comes.
+    /// Written directly.
     Stdout,
-    /// Not there under its own name yet.
+    /// Written under a temporary name.
     File(Unfinished<'a>),
 }
 
-/// A file under a name for the time being, which goes unless it is finished.
+/// A temporary file that is deleted on drop unless it was finished.
 #[derive(Debug)]
 pub struct Unfinished<'a> {
     file: File,
@@ -114,7 +114,7 @@ pub struct Unfinished<'a> {
 }
 
 impl Output<'_> {
-    /// Writes more of it.
+    /// Appends bytes.
     ///
     /// # Errors
     /// `FILE`.
@@ -126,10 +126,10 @@ impl Output<'_> {
         result.map_err(|error| CliError::file("write", path, &error))
     }
 
-    /// On disk under its own name when this returns.
+    /// Syncs the file and renames it into place.
     ///
     /// # Errors
-    /// `FILE`; `ALREADY_EXISTS` for one that has come meanwhile.
+    /// `FILE`; `ALREADY_EXISTS` if the target appeared in the meantime.
     pub fn finish(self) -> Outcome {
         let mut file = match self {
             Self::Stdout => {
@@ -162,7 +162,7 @@ impl Output<'_> {
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.done {
-            // What stays says by its name that it is not finished.
+            // If this fails, the name still marks the file as unfinished.
             drop(std::fs::remove_file(&self.path));
         }
     }

@@ -1,4 +1,4 @@
-//! Amounts, times and states as people read them, and as programs do.
+//! Formats amounts, times and states for text and JSON output.
 
 use mete_model::quota::Kind;
 use mete_model::{Bytes, MilliCpu, Span, Timestamp};
@@ -58,7 +58,7 @@ pub fn span(ms: u64) -> String {
     Span(ms).rough()
 }
 
-/// Bytes as they would be typed: exactly, in the largest unit that leaves no rest.
+/// Formats bytes as a flag value, in the largest unit that divides them exactly.
 #[must_use]
 pub fn typed(bytes: u64) -> String {
     let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
@@ -71,7 +71,7 @@ pub fn typed(bytes: u64) -> String {
     }
 }
 
-/// Resources by name, units last.
+/// Resources as JSON.
 #[must_use]
 pub fn resources(resources: &Option<types::Resources>) -> Value {
     let resources = resources.clone().unwrap_or_default();
@@ -143,7 +143,7 @@ pub fn shape(shape: &types::Shape) -> Value {
     })
 }
 
-/// Huge pages and wishes for a layout: `512 pages of 2 MiB`, `whole cores`, `in one numa`.
+/// Huge pages and layout requirements: `512 pages of 2 MiB`, `whole cores`, `in one numa`.
 pub fn layout(shape: &types::Shape) -> Vec<String> {
     let pages = shape.pages.iter();
     let pages = pages.map(|of| format!("{} pages of {}", of.count, Bytes(of.size_bytes)));
@@ -163,7 +163,7 @@ pub fn layout(shape: &types::Shape) -> Vec<String> {
     words
 }
 
-/// What no node has, for programs: numbers by kind.
+/// Cluster-wide counted resources as JSON.
 #[must_use]
 pub fn counts(amounts: &[types::Amount]) -> Value {
     let amounts = amounts.iter();
@@ -173,7 +173,7 @@ pub fn counts(amounts: &[types::Amount]) -> Value {
         .into()
 }
 
-/// What no node has, for people: `2 matlab`.
+/// Cluster-wide counted resources as text: `2 matlab`.
 pub fn counted(amounts: &[types::Amount]) -> impl Iterator<Item = String> {
     amounts.iter().map(|it| {
         let amount = it.amount.unwrap_or(0);
@@ -208,7 +208,7 @@ pub fn devices_of(used: &Option<types::Resources>, total: &Option<types::Resourc
     words.join(", ")
 }
 
-/// What devices have in common, and how much of it is drawn: `3 of 7 gpu0`.
+/// Usage of the counters that partitioned devices share: `3 of 7 gpu0`.
 #[must_use]
 pub fn counters(granted: &Option<types::Resources>, total: &Option<types::Resources>) -> String {
     let counters = |of: &Option<types::Resources>| of.as_ref()?.counters.clone();
@@ -252,7 +252,7 @@ pub fn known(text: &str) -> Value {
     }
 }
 
-/// A number, or null when it is nothing.
+/// A number, or null if it is zero.
 #[must_use]
 pub fn known_number(number: u64) -> Value {
     if number == 0 {
@@ -308,7 +308,7 @@ pub fn exit(exit: &Option<types::Exit>) -> String {
     }
 }
 
-/// Exit code and signal as facts, null where there is none.
+/// The exit code and signal as JSON, each null if absent.
 #[must_use]
 pub fn exit_facts(exit: &Option<types::Exit>) -> (Value, Value) {
     match exit.as_ref().and_then(|exit| exit.how.as_ref()) {
@@ -342,7 +342,7 @@ pub fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) ->
     list.join(",")
 }
 
-/// By which names are sorted as people count: `f2` before `f10`.
+/// A natural sort key: `f2` sorts before `f10`.
 #[must_use]
 pub fn natural(name: &str) -> (Vec<(String, u64)>, String) {
     let mut parts = Vec::new();

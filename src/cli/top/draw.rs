@@ -1,4 +1,4 @@
-//! A look as text: for a pipe in full, for a terminal cut to its size. ASCII only.
+//! Renders the panes of `mete top` as ASCII text.
 
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{GetStatusResponse, Node, Role, RoleNumbers};
@@ -8,7 +8,7 @@ use super::{Frame, Waiting};
 use crate::cli::quota::bar;
 use crate::cli::support::words;
 
-/// Cells of a strip in a line when nobody says how wide it may be.
+/// Cells per line of the node map in plain output.
 const STRIP: usize = 60;
 
 /// Cells of a role's bar, without its end.
@@ -20,7 +20,7 @@ const SHADES: [char; 6] = ['.', ':', '-', '=', '+', '#'];
 /// The parts of the view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pane {
-    /// Who shares the cluster.
+    /// The roles.
     #[default]
     Roles,
     /// One cell for each node, and the nodes below.
@@ -29,7 +29,7 @@ pub(super) enum Pane {
     Waiting,
 }
 
-/// What a line of a pane can be asked about: kind and name, as `mete why` takes them.
+/// The object on a line, as the kind and name that `mete why` takes.
 pub(super) type Subject = (&'static str, String);
 
 /// A line of a pane.
@@ -39,7 +39,7 @@ pub(super) struct Line {
     pub(super) subject: Option<Subject>,
 }
 
-/// Everything, for a pipe or a test.
+/// Renders all panes, for non-interactive output.
 pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     let mut text = head(&frame.status).join("\n") + "\n";
     let mut part = |lines: Vec<Line>| {
@@ -61,7 +61,7 @@ pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     text
 }
 
-/// The first lines: what there is and what is granted of it.
+/// The header: totals and granted amounts.
 pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
     let total = status.total.clone().unwrap_or_default();
     let granted = status.granted.clone().unwrap_or_default();
@@ -115,7 +115,7 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
     lines
 }
 
-/// A role and its numbers of the kind of which it has, or owns, the largest part.
+/// The role's figures for its dominant resource, and the cluster's capacity of it.
 fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNumbers, u64)> {
     let devices = words::by_class(total);
     let all = |kind: &str| match kind {
@@ -134,12 +134,12 @@ fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNum
         let has = u128::from(numbers.used.max(numbers.guarantee));
         has.saturating_mul(1_000_000) / u128::from(all(&numbers.kind).max(1))
     };
-    // Of equal parts the first kind.
+    // Ties go to the first kind.
     let numbers = role.numbers.iter().rev().max_by_key(|it| part(it))?;
     Some((numbers, all(&numbers.kind)))
 }
 
-/// The roles, each with what it owns, uses, has borrowed and lent of its scarcest kind.
+/// One line per role, showing its dominant resource.
 pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
     let mut lines = vec![Line {
         text: format!(
@@ -186,7 +186,7 @@ pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
     lines
 }
 
-/// How much of a node is granted: of what is scarcest on it, in percent.
+/// The larger of a node's granted CPU and memory percentages.
 pub(super) fn granted_percent(node: &Node) -> u64 {
     let total = node.total.clone().unwrap_or_default();
     let granted = node.granted.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The live view: a terminal of its own, keys, and one pane at a time.
+//! The interactive view of `mete top`: the alternate screen, key handling and pane selection.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{CLEAR, out};
 use crate::cli::why;
 
-/// Keys that wait for the screen at the most.
+/// Capacity of the key queue.
 const MOST_KEYS: usize = 64;
 
-/// Where the terminal was, put back when this is dropped.
+/// The saved terminal settings, restored on drop.
 struct Terminal(Termios);
 
 impl Terminal {
@@ -29,12 +29,12 @@ impl Terminal {
         let before = tcgetattr(std::io::stdin()).map_err(failed)?;
         let mut raw = before.clone();
         raw.make_raw();
-        // Ctrl-C goes on to end the program; output keeps its line ends.
+        // Keep Ctrl-C and newline translation working.
         raw.local_modes |= rustix::termios::LocalModes::ISIG;
         raw.output_modes |= rustix::termios::OutputModes::OPOST;
         tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).map_err(failed)?;
         let taken = Self(before);
-        // A screen of its own, without a cursor; what stood there comes back at the end.
+        // Switch to the alternate screen and hide the cursor.
         out("\u{1b}[?1049h\u{1b}[?25l")?;
         Ok(taken)
     }
@@ -50,7 +50,7 @@ impl Drop for Terminal {
     }
 }
 
-/// What a key means.
+/// A decoded key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Key {
     Up,
@@ -61,7 +61,7 @@ enum Key {
     Escape,
 }
 
-/// Reads keys on a thread of its own: a terminal cannot be asked without waiting.
+/// Reads keys on a separate thread, because terminal reads block.
 fn keys() -> mpsc::Receiver<Key> {
     let (sender, receiver) = mpsc::channel(MOST_KEYS);
     std::thread::spawn(move || {
@@ -97,7 +97,7 @@ fn read_keys(bytes: &[u8]) -> Vec<Key> {
     }
 }
 
-/// What is seen besides the figures.
+/// The state of the user interface.
 #[derive(Clone, Debug, Default)]
 struct View {
     pane: Pane,
@@ -105,9 +105,9 @@ struct View {
     filter: String,
     /// The filter is being typed.
     typing: bool,
-    /// A text over everything: help, or an answer to why.
+    /// An overlay: the help or a `why` answer.
     over: Option<String>,
-    /// What went wrong last.
+    /// The last transient error.
     trouble: String,
 }
 
@@ -117,7 +117,7 @@ n nodes   q roles   j what waits   up/down choose   w why (of the chosen line)
 
 Only looks: nothing is changed from here.";
 
-/// What a key asks for.
+/// The action that a key triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wish {
     Draw,
@@ -216,7 +216,7 @@ impl View {
             }
             rows.push(text);
         }
-        // The chosen line is always seen, the head of the pane while there is room.
+        // Scroll just enough to keep the selected line visible.
         let room = height.saturating_sub(lines.len() + 1).max(1);
         let skipped = chosen.saturating_add(1).saturating_sub(room);
         lines.extend(rows.into_iter().skip(skipped).take(room));
@@ -260,7 +260,7 @@ fn cut(lines: &[String], width: usize, height: usize) -> String {
 /// Shows the live view until `x`.
 ///
 /// # Errors
-/// What does not pass: a refusal, or a terminal that is none.
+/// A permanent error from the leader, or a terminal failure.
 pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
     let mut frame = look(client).await?;
     let _terminal = Terminal::take()?;

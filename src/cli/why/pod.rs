@@ -1,5 +1,5 @@
-//! `mete why pod`: where a pod runs and with what, by its task; what a pod waits for, by its claim
-//! and by what the Kubernetes framework knows of it.
+//! `mete why pod`: combines the leader's explanation of a pod's task or claim with what the
+//! Kubernetes framework knows about the pod.
 
 use mete_kubernetes::why::{self, Known, Unknown};
 use mete_model::Code;
@@ -13,7 +13,7 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::words;
 use crate::cli::task::run_name;
 
-/// The namespace of a pod that is named alone.
+/// The namespace of a pod that is named without one.
 const USUAL: &str = "default";
 
 /// Explains the pod `NAMESPACE/NAME`, or `NAME`.
@@ -26,7 +26,7 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
         let mut answer = placed(client, task, &title).await?;
-        // The masters know nothing of its containers, and answer without the framework too.
+        // Only the framework knows the containers' state. Its absence is not an error here.
         let known = known(client, namespace, name).await.unwrap_or_default();
         let troubles = known
             .obstacles
@@ -39,7 +39,7 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
     }
     let known = match known(client, namespace, name).await {
         Ok(known) => known,
-        // Its end is known still.
+        // The ended task can still be explained.
         Err(error) => match &task {
             Some(task) => return placed(client, task, &title).await,
             None => return Err(error),
@@ -88,7 +88,7 @@ fn reason(code: &str, layer: &str, detail: String) -> Reason {
     }
 }
 
-/// What the framework says that has the cluster's pods.
+/// Asks the connected Kubernetes frameworks about the pod.
 async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
     let (label, value) = why::SERVES;
     let filter = Filter {
@@ -151,7 +151,7 @@ async fn waiting(
     }
     let mut answer = match &known.claim {
         Some(claim) if known.node.is_none() => {
-            // There is none when nothing is asked of the cluster for it.
+            // The claim does not exist if the framework has requested nothing for the pod.
             let asked = ask(client, Subject::Claim, claim, nodes).await;
             asked.unwrap_or_default()
         }
@@ -159,7 +159,7 @@ async fn waiting(
     };
     let is_telling = |reason: &Reason| reason.code != Code::NothingWaits.as_str();
     answer.reasons.retain(is_telling);
-    // What the pod itself asks for stands in the way whatever is free.
+    // Problems of the pod itself come first, since free resources would not help.
     let own = [Code::Held, Code::Unsupported, Code::Invalid, Code::Ending].map(Code::as_str);
     let is_own = |reason: &Reason| own.contains(&reason.code.as_str());
     let (mut first, rest): (Vec<_>, Vec<_>) = reasons.into_iter().partition(is_own);

@@ -1,4 +1,4 @@
-//! What the flags of `mete quota plan` ask for, as one change.
+//! Builds the request of `mete quota plan` from its flags and roles file.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// What roles are guaranteed at the moment; a kind that is absent is not set.
+/// The current guarantees by role and kind; unset kinds are absent.
 pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;
 
-/// Puts together what is to be planned.
+/// Builds the request.
 ///
 /// # Errors
 /// What is wrong with the flags or the file; the refusal of the list of roles.
@@ -89,8 +89,8 @@ async fn guarantees(client: &Client) -> Outcome<(u64, Guarantees)> {
     Ok((revision, roles.collect()))
 }
 
-/// What changes of the guarantees when parts of them move. A role above that has a guarantee of its
-/// own takes part, unless it is above both.
+/// The new guarantees after the `--move` flags. An ancestor with an explicit guarantee changes too,
+/// unless it is an ancestor of both roles.
 pub(super) fn moved(
     mut guarantees: Guarantees,
     moves: &[String],
@@ -126,7 +126,7 @@ pub(super) fn moved(
             let Some(known) = guarantees.get_mut(path) else {
                 continue;
             };
-            // Unset above is the sum of what is below: it follows by itself.
+            // An ancestor without its own guarantee uses the sum of its children's.
             if !is_end && !known.contains_key(&kind) {
                 continue;
             }
@@ -150,7 +150,7 @@ pub(super) fn moved(
     Ok(changes)
 }
 
-/// The role and all above it.
+/// The role and its ancestors.
 fn above(path: &str) -> impl Iterator<Item = &str> {
     let ends = path.match_indices('/').map(|(at, _)| at);
     let ends = ends.chain([path.len()]);

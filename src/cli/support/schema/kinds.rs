@@ -1,4 +1,4 @@
-//! Which kinds of output there are.
+//! Maps each output kind to the schema object of its items.
 
 /// Kinds of output in an envelope, and what their items are.
 pub(super) const KINDS: &[(&str, &str)] = &[
