@@ -15,6 +15,7 @@ pub mod bench;
 #[cfg(test)]
 mod compatibility;
 pub mod daemon;
+mod examples;
 pub mod fake_size;
 pub mod globals;
 pub mod moments;
@@ -27,7 +28,7 @@ pub mod values;
 
 pub use globals::Globals;
 
-/// A two-level resource broker: frameworks share a cluster through offers.
+/// A two-level resource broker that lets batch jobs, services and Kubernetes pods share a cluster
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "mete",
@@ -38,7 +39,8 @@ pub use globals::Globals;
     arg_required_else_help = true,
     infer_long_args = false,
     max_term_width = 100,
-    after_help = "First steps: mete dev, then in another terminal: mete run -- echo hello"
+    mut_subcommands = examples::add(),
+    after_help = "Get started: run `mete dev`, then in another terminal: mete run -- echo hello"
 )]
 pub struct Cli {
     /// Flags that every command takes.
@@ -95,88 +97,87 @@ fn is_long_flag(word: &str) -> bool {
 /// Top-level commands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Run a whole cluster in one process, for trying and for tests
+    /// Run a whole cluster in one process, for experiments and tests
     Dev(daemon::Dev),
-    /// Show two frameworks sharing a cluster; ends by itself
+    /// Run a short demonstration of two frameworks sharing a cluster
     Demo(daemon::Demo),
-    /// The process that holds the cluster's truth
+    /// Initialize or run a master
     #[command(subcommand)]
     Master(daemon::Master),
-    /// The process on each node
+    /// Run, check or inspect a node's agent
     #[command(subcommand)]
     Agent(daemon::Agent),
-    /// The service framework: keeps tasks running
+    /// Run the service framework, which keeps N copies of a command running
     #[command(subcommand)]
     Service(daemon::Service),
-    /// The Kubernetes framework: pods of an API server run on agents
+    /// Run the Kubernetes framework, which runs pods on mete's nodes
     #[command(subcommand)]
     Kube(daemon::Kube),
-    /// Jobs, and the framework that runs them
+    /// Submit and manage batch jobs, or run the batch framework
     #[command(subcommand)]
     Batch(batch::Batch),
-    /// Submit a job, stream its output, exit with its code: batch run
+    /// Run a job, stream its output and exit with its code (same as `batch run`)
     Run(batch::Run),
-    /// Submit a job and return at once: batch submit
+    /// Submit a job without waiting for it (same as `batch submit`)
     Submit(batch::Submit),
-    /// Jobs and their states: batch list
+    /// List jobs (same as `batch list`)
     Ps(batch::List),
-    /// What a job writes: batch logs
+    /// Print a job's output (same as `batch logs`)
     Logs(batch::Logs),
-    /// The cluster on one screen
+    /// Show a summary of the cluster
     Status,
-    /// A live view: roles, nodes, and what waits
+    /// Show a live view of roles, nodes and waiting claims
     Top(objects::Top),
-    /// Why something waits, runs, or gets nothing
+    /// Explain the state of a job, task, pod, framework, node, role or claim
     Why(objects::Why),
-    /// What happened, in order
+    /// List or follow cluster events
     Events(objects::Events),
-    /// Nodes
+    /// Inspect, drain and remove nodes
     #[command(subcommand)]
     Node(node::Node),
-    /// Frameworks
+    /// Inspect, suppress and remove frameworks
     #[command(subcommand)]
     Framework(objects::Framework),
-    /// Open offers
+    /// Inspect and rescind resource offers
     #[command(subcommand)]
     Offer(objects::Offer),
-    /// Capacity that is taken back from those who borrowed it, or from a node
+    /// Inspect and cancel preemptions
     #[command(subcommand)]
     Ticket(objects::Ticket),
-    /// Tasks of all frameworks
+    /// Inspect, kill and connect to the tasks of any framework
     #[command(subcommand)]
     Task(objects::Task),
-    /// Roles: who shares the cluster, and how
+    /// Manage roles and their guarantees, limits and weights
     #[command(subcommand)]
     Quota(objects::Quota),
-    /// Operating the masters
+    /// Manage the masters: Raft membership, backups and upgrades
     #[command(subcommand)]
     Admin(objects::Admin),
-    /// Measurements
+    /// Run a benchmark
     #[command(subcommand)]
     Bench(bench::Bench),
-    /// Simulated clusters with everything going wrong, out of a seed
+    /// Test simulated clusters with deterministic fault injection
     Simulate(simulate::Simulate),
-    /// Clusters this user knows
+    /// Manage the named clusters in your configuration file
     #[command(subcommand)]
     Context(objects::Context),
-    /// The configuration of the command line
+    /// Print, inspect and validate configuration files
     #[command(subcommand)]
     Config(objects::Config),
-    /// Print a script that makes the shell complete commands, flags and names
+    /// Print a shell completion script
     Completion(Completion),
-    /// Write the manual pages into a directory
+    /// Write the man pages to a directory
     Man(Man),
-    /// Explain a command or a reason code
+    /// Show help for a command or a reason code
     Help(Help),
-    /// The version of this program
+    /// Print the version
     Version,
 }
 
 /// `completion`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "For bash: source <(mete completion bash)")]
 pub struct Completion {
-    /// The shell
+    /// The shell to generate the script for
     #[arg(value_name = "SHELL", value_parser = ["bash", "zsh", "fish", "elvish", "powershell"])]
     pub shell: String,
 }
@@ -184,7 +185,7 @@ pub struct Completion {
 /// `man`.
 #[derive(Clone, Debug, Args)]
 pub struct Man {
-    /// Where to; made when it is missing
+    /// Output directory; created if it does not exist
     #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub directory: PathBuf,
 }
@@ -192,8 +193,8 @@ pub struct Man {
 /// `help`.
 #[derive(Clone, Debug, Args)]
 pub struct Help {
-    /// A reason code such as NO_CAPACITY, `codes` for all of them, a command such as `batch run`,
-    /// or `schema` for the JSON Schema of all output
+    /// A command such as `batch run`, a reason code such as NO_CAPACITY, `codes` to list all reason
+    /// codes, or `schema` for the JSON Schema of the output
     #[arg(value_name = "CODE|TOPIC", add = crate::cli::support::names::codes())]
     pub topic: Vec<String>,
 }

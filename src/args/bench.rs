@@ -7,54 +7,54 @@ use clap::{Args, Subcommand, ValueEnum};
 /// `bench …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Bench {
-    /// Committed launches per second through a master, with fake agents
+    /// Measure committed task launches per second, with simulated agents
     Launches(Launches),
-    /// Rounds of the allocator alone, full and after one change
+    /// Time full and incremental allocation rounds
     Allocator(Allocator),
-    /// An array of tasks that do nothing, end to end, beside Slurm and xargs
+    /// Measure the throughput of a no-op job array, compared with Slurm and xargs
     Batch(Batch),
-    /// Tasks behind a long start, by programs that stay and by one for each
+    /// Compare persistent executors with one process per task, for a slow-starting program
     Sessions(Sessions),
-    /// Whom to take units from, so that a gang gets its room back
+    /// Time preemption planning for a gang in a full cluster
     Reclaim(Reclaim),
-    /// Small durable writes through three masters, beside etcd
+    /// Measure small durable writes through three masters, compared with etcd
     Commit(Commit),
-    /// The leading master killed under load: how long until tasks start again, and what is lost
+    /// Kill the leader under load; measure the time to the next launch and any lost writes
     Failover(Failover),
-    /// The leading master killed with many agents and tasks: how long until all have been heard of
+    /// Kill the leader of a large cluster; measure the time until all tasks are confirmed
     Recover(Recover),
-    /// Records written over and over, tasks that come and go: whether disk and memory stay bounded
+    /// Check that the masters' disk and memory use stay bounded under sustained writes
     Churn(Churn),
-    /// Starts of real tasks on this machine, beside a bare fork and exec and beside runc
+    /// Measure task start latency on this machine, compared with fork/exec and runc
     Node(Node),
-    /// A task with a core of its own, alone and beside one that burns all others
+    /// Measure a pinned task's latency with and without a noisy neighbour
     Neighbour(Neighbour),
-    /// Pods on a node of ours beside a kubelet's, for the same control plane
+    /// Measure pod start latency, compared with a kubelet on the same control plane
     Kubernetes(Kubernetes),
-    /// A real cluster's nodes and tasks through master, allocator and SDK in virtual time
+    /// Replay a real cluster's nodes and tasks through the master in virtual time
     Replay(Replay),
-    /// Many roles that share a cluster under quota, beside plain schedulers
+    /// Measure how many roles share a cluster under quota, compared with simple schedulers
     #[command(name = "tenants")]
     Sharing(Sharing),
-    /// The jobs of a real cluster in one queue, beside first come first served and EASY backfill
+    /// Schedule a job trace in one queue, compared with FCFS and EASY backfill
     Swf(Swf),
-    /// How long a snapshot of a large state stops the loop, beside a copy; what a backup takes
+    /// Measure how long a snapshot or backup of a large state pauses the master
     Snapshot(Snapshot),
 }
 
 /// `bench launches`.
 #[derive(Clone, Debug, Args)]
 pub struct Launches {
-    /// Fake agents
+    /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub agents: u32,
-    /// Tasks to launch
+    /// Number of tasks to launch
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub tasks: u64,
-    /// Clients that list everything once a second: how much later offers come beside them
+    /// Number of clients that list all objects once a second, to measure their effect on offers
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub readers: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long = "masters", value_name = "N", default_value_t = 1)]
     pub master_count: u32,
 }
@@ -62,10 +62,10 @@ pub struct Launches {
 /// `bench batch`.
 #[derive(Clone, Debug, Args)]
 pub struct Batch {
-    /// Elements of the array
+    /// Number of array elements
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub tasks: u32,
-    /// Simulated agents in place of a real one with real processes
+    /// Use this many simulated agents instead of one real agent
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub agents: u32,
 }
@@ -73,7 +73,7 @@ pub struct Batch {
 /// `bench sessions`.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Sessions {
-    /// Tasks of a second each
+    /// Number of one-second tasks
     #[arg(long, value_name = "N", default_value_t = 120)]
     pub tasks: u32,
 }
@@ -81,22 +81,22 @@ pub struct Sessions {
 /// `bench allocator`.
 #[derive(Clone, Debug, Args)]
 pub struct Allocator {
-    /// Agents
+    /// Number of agents
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub agents: u32,
-    /// Roles
+    /// Number of roles
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub roles: u32,
-    /// Frameworks
+    /// Number of frameworks
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub frameworks: u32,
-    /// Rounds that are timed
+    /// Number of timed rounds
     #[arg(long, value_name = "N", default_value_t = 10)]
     pub rounds: u32,
-    /// Roles are guaranteed and limited
+    /// Give the roles guarantees and limits
     #[arg(long)]
     pub quota: bool,
-    /// Levels of the role tree, whose leaves are the roles
+    /// Depth of the role tree; --roles counts its leaves
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=6))]
     pub depth: u32,
 }
@@ -104,13 +104,13 @@ pub struct Allocator {
 /// `bench reclaim`.
 #[derive(Clone, Debug, Args)]
 pub struct Reclaim {
-    /// Agents, all full
+    /// Number of fully allocated agents
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub agents: u32,
-    /// Members of the gang that waits
+    /// Number of tasks in the waiting gang
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub gang: u32,
-    /// Plans that are timed
+    /// Number of timed plans
     #[arg(long, value_name = "N", default_value_t = 10)]
     pub rounds: u32,
 }
@@ -118,13 +118,13 @@ pub struct Reclaim {
 /// `bench tenants`.
 #[derive(Clone, Debug, Args)]
 pub struct Sharing {
-    /// 640 nodes in racks, and tasks that start together close to one another
+    /// Use 640 nodes in racks, with gangs that must be placed close together
     #[arg(long, conflicts_with = "trace")]
     pub topology: bool,
-    /// Seconds in which tasks are asked for
+    /// Seconds during which tasks are submitted
     #[arg(long, value_name = "N", default_value_t = 60, conflicts_with = "trace")]
     pub seconds: u64,
-    /// Jobs of a real cluster in the Standard Workload Format, in virtual time, instead
+    /// Replay this Standard Workload Format trace in virtual time instead
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub trace: Option<PathBuf>,
 }
@@ -132,7 +132,7 @@ pub struct Sharing {
 /// `bench snapshot`.
 #[derive(Clone, Debug, Args)]
 pub struct Snapshot {
-    /// Running tasks in the state
+    /// Number of running tasks in the state
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     pub tasks: u32,
 }
@@ -140,13 +140,13 @@ pub struct Snapshot {
 /// `bench commit`.
 #[derive(Clone, Debug, Args)]
 pub struct Commit {
-    /// Writes under way at once
+    /// Number of concurrent writes
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub clients: u32,
-    /// How long one round writes
+    /// Duration of each round in seconds
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub seconds: u64,
-    /// Rounds of each, alternating
+    /// Number of alternating rounds per system
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub rounds: u32,
 }
@@ -154,13 +154,13 @@ pub struct Commit {
 /// `bench failover`.
 #[derive(Clone, Debug, Args)]
 pub struct Failover {
-    /// Leaders killed, one after another
+    /// Number of times to kill the leader
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub rounds: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long = "masters", value_name = "N", default_value_t = 3)]
     pub master_count: u32,
-    /// Simulated agents
+    /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub agents: u32,
 }
@@ -168,13 +168,13 @@ pub struct Failover {
 /// `bench recover`.
 #[derive(Clone, Debug, Args)]
 pub struct Recover {
-    /// Simulated agents
+    /// Number of simulated agents
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub agents: u32,
-    /// Tasks that run on them
+    /// Number of running tasks
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub tasks: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long = "masters", value_name = "N", default_value_t = 3)]
     pub master_count: u32,
 }
@@ -182,13 +182,13 @@ pub struct Recover {
 /// `bench churn`.
 #[derive(Clone, Debug, Args)]
 pub struct Churn {
-    /// Records written, at least
+    /// Minimum number of records to write
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     pub writes: u64,
-    /// Writes under way at once
+    /// Number of concurrent writes
     #[arg(long, value_name = "N", default_value_t = 256)]
     pub clients: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long = "masters", value_name = "N", default_value_t = 1)]
     pub master_count: u32,
 }
@@ -196,13 +196,13 @@ pub struct Churn {
 /// `bench node`.
 #[derive(Clone, Debug, Args)]
 pub struct Node {
-    /// Starts one after another
+    /// Number of sequential starts
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub starts: u32,
-    /// Starts at once
+    /// Number of concurrent starts
     #[arg(long = "at-once", value_name = "N", default_value_t = 100)]
     pub at_once: u32,
-    /// Containers too, of this image, which containerd has and which has the command `sleep`
+    /// Also start containers from this image; it must be in containerd and contain `sleep`
     #[arg(long, value_name = "IMAGE")]
     pub image: Option<String>,
 }
@@ -210,7 +210,7 @@ pub struct Node {
 /// `bench neighbour`.
 #[derive(Clone, Debug, Args)]
 pub struct Neighbour {
-    /// Pairs of phases, one second alone and one beside the other
+    /// Number of rounds; each is one second alone and one second with the neighbour
     #[arg(long, value_name = "N", default_value_t = 15)]
     pub rounds: u32,
 }
@@ -218,13 +218,13 @@ pub struct Neighbour {
 /// `bench kubernetes`.
 #[derive(Clone, Debug, Args)]
 pub struct Kubernetes {
-    /// Imagine so many nodes, and measure the scheduler instead
+    /// Simulate this many nodes and measure the scheduler instead
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5_000))]
     pub fake_nodes: Option<u32>,
-    /// Pods made at once
+    /// Number of pods created at once
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub pods: u32,
-    /// Rounds of each, by turns
+    /// Number of alternating rounds per system
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub rounds: u32,
 }
@@ -232,10 +232,10 @@ pub struct Kubernetes {
 /// `bench swf`.
 #[derive(Clone, Debug, Args)]
 pub struct Swf {
-    /// Jobs in the Standard Workload Format
+    /// Job trace in the Standard Workload Format
     #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub trace: PathBuf,
-    /// Processors of the cluster
+    /// Number of processors in the cluster
     #[arg(long, value_name = "N", default_value_t = 128)]
     pub processors: u64,
 }
@@ -243,28 +243,28 @@ pub struct Swf {
 /// How a replay submits tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ReplayMode {
-    /// All of them in the order of the file; none ends
+    /// Submit all tasks in file order and never end them
     Fill,
-    /// Arrivals and departures, on a sample of the nodes
+    /// Replay arrivals and departures on a sample of the nodes
     Live,
 }
 
 /// `bench replay`.
 #[derive(Clone, Debug, Args)]
 pub struct Replay {
-    /// Table of nodes
+    /// CSV file of nodes
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub nodes: PathBuf,
-    /// Table of tasks
+    /// CSV file of tasks
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub pods: PathBuf,
-    /// How tasks come and go
+    /// How tasks are submitted
     #[arg(long, value_name = "MODE", value_enum, default_value_t = ReplayMode::Fill)]
     pub mode: ReplayMode,
-    /// GPUs of the sample in mode live
+    /// Size of the node sample in GPUs, for --mode live
     #[arg(long, value_name = "N")]
     pub sample: Option<u32>,
-    /// Chooses the sample
+    /// Random seed for the node sample
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }

@@ -13,7 +13,7 @@ use crate::settings::{self, flags::Flags};
 /// `dev`.
 #[derive(Clone, Debug, Args)]
 pub struct Dev {
-    /// Agents that run real processes; the machine is divided among them
+    /// Number of real agents; they divide this machine among them
     #[arg(
         long,
         value_name = "N",
@@ -21,7 +21,7 @@ pub struct Dev {
         value_parser = clap::value_parser!(u32).range(0..=64)
     )]
     pub nodes: u32,
-    /// Agents that only pretend, for trying large clusters
+    /// Number of simulated agents, which start no processes
     #[arg(
         long,
         value_name = "N",
@@ -33,23 +33,22 @@ pub struct Dev {
     /// and 4 GPUs on every fourth node]
     #[arg(long, value_name = "KIND=AMOUNT,…", requires = "fake")]
     pub fake_size: Option<FakeSize>,
-    /// Keep all state here; without it everything is gone when this stops
+    /// Keep the state in this directory; by default it is deleted on exit
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
-    /// Where the master listens; port 0 takes any free one
+    /// Address that the master listens on; port 0 picks a free port
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
     pub listen: String,
-    /// Permit addresses that are not loopback, although nothing is encrypted yet
+    /// Allow non-loopback addresses, although connections are not encrypted
     #[arg(long)]
     pub insecure: bool,
-    /// Print nothing for people and leave the contexts alone
+    /// Print no banner or hints, and do not change your contexts
     #[arg(long)]
     pub headless: bool,
-    /// Print one line of JSON on stdout once the cluster is ready: its masters, and the protocols
-    /// that it speaks, for a client to compare with its own
+    /// When the cluster is ready, print one JSON line with its masters and protocol versions
     #[arg(long)]
     pub ready_json: bool,
-    /// A role that the batch framework serves; may be repeated, the first is the default
+    /// A role for the batch framework to serve; may be repeated, and the first is the default
     #[arg(long = "role", value_name = "NAME")]
     pub roles: Vec<String>,
 }
@@ -57,17 +56,17 @@ pub struct Dev {
 /// `demo`.
 #[derive(Clone, Debug, Args)]
 pub struct Demo {
-    /// How long the frameworks share and compete
+    /// Seconds for which the frameworks compete for resources
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: Option<u64>,
-    /// Agents that run real processes; the machine is divided among them
+    /// Number of real agents; they divide this machine among them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: Option<u32>,
-    /// Keep all state here
+    /// Keep the state in this directory
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
-    /// Another story: pods of a real Kubernetes share the agents with batch jobs. Needs root,
-    /// containerd, and the programs of Kubernetes
+    /// Show Kubernetes pods sharing the nodes with batch jobs instead; needs root, containerd and
+    /// the Kubernetes binaries
     #[arg(long, conflicts_with_all = ["seconds", "state_dir"])]
     pub kubernetes: bool,
 }
@@ -75,28 +74,24 @@ pub struct Demo {
 /// `master …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Master {
-    /// Found a cluster in an empty directory, or join one
+    /// Initialize a master's state directory, for a new cluster or to join an existing one
     Init(MasterInit),
-    /// Run a master until it is told to stop
+    /// Run a master in the foreground
     Start(Flags<settings::master::Master>),
 }
 
 /// `master init`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-One master:
-  mete master init --state-dir DIR
-Three masters, each on its machine; the first prints the cluster's ID:
-  mete master init --state-dir DIR --masters A,B,C --node 1
-  mete master init --state-dir DIR --masters A,B,C --node 2 --cluster ID
-  mete master init --state-dir DIR --masters A,B,C --node 3 --cluster ID
-One more master for a running cluster:
-  mete master init --state-dir DIR --join A --advertise D")]
+#[command(
+    after_help = "To bootstrap several masters, run this on each host with the same --masters and \
+                  its own --node. The first prints the cluster ID; pass it to the others with \
+                  --cluster."
+)]
 pub struct MasterInit {
-    /// Where its log and snapshots shall live; without it where `master start` looks for them
+    /// Directory for the log and snapshots; defaults to that of `master start`
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
-    /// Where all founders will listen, in the order of their numbers
+    /// Addresses of all initial masters, in the order of their numbers
     #[arg(
         long = "masters",
         value_name = "HOST:PORT,…",
@@ -105,22 +100,22 @@ pub struct MasterInit {
         conflicts_with = "join"
     )]
     pub founders: Vec<String>,
-    /// The number of this master
+    /// This master's number, counted from 1
     #[arg(long, value_name = "N", value_parser = values::master, conflicts_with = "join")]
     pub node: Option<u64>,
-    /// The id of the cluster, as the first founder or `admin member add` has printed it
+    /// The cluster ID, as printed by the first `master init` or by `admin member add`
     #[arg(long, value_name = "ID", conflicts_with = "join", value_parser = values::cluster)]
     pub cluster: Option<uuid::Uuid>,
-    /// A master of the cluster to join; it is asked to take this one in
+    /// Join the existing cluster that this master belongs to
     #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port, requires = "advertise")]
     pub join: Option<String>,
-    /// Where this master will be dialled by the others
+    /// Address at which the other masters reach this one
     #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port)]
     pub advertise: Option<String>,
-    /// Join without a vote
+    /// Join as a non-voting learner
     #[arg(long, requires = "join")]
     pub learner: bool,
-    /// The master whose place this one takes
+    /// The master that this one replaces
     #[arg(long, value_name = "MASTER", value_parser = values::master, requires = "join")]
     pub replaces: Option<u64>,
 }
@@ -128,25 +123,25 @@ pub struct MasterInit {
 /// `agent …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Agent {
-    /// Run an agent until it is told to stop; its tasks go on
+    /// Run an agent in the foreground; its tasks keep running when it stops
     Start(Flags<settings::agent::Agent>),
-    /// Try everything an agent needs on this host
+    /// Check that this host can run an agent
     Check(Flags<settings::agent::Agent>),
-    /// What an agent holds: grants and runs
+    /// Show an agent's own record of its grants and runs
     Show(AgentShow),
 }
 
 /// `agent show`.
 #[derive(Clone, Debug, Args)]
 pub struct AgentShow {
-    /// The node; without it the agent at --address
+    /// Node name; by default the agent at --address is queried
     #[arg(
         value_name = "NODE",
         conflicts_with = "address",
         add = crate::cli::support::names::nodes()
     )]
     pub node: Option<String>,
-    /// The node API of the agent
+    /// Address of the agent's node API
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -159,36 +154,31 @@ pub struct AgentShow {
 /// `service …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Service {
-    /// Keep N tasks of a command running until this is told to stop; the tasks go on
+    /// Keep N copies of a command running; they keep running when the framework stops
     Start(Flags<settings::service::Service>),
 }
 
 /// `kube …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Kube {
-    /// Run the Kubernetes framework until it is told to stop; its pods go on
+    /// Run the Kubernetes framework in the foreground; its pods keep running when it stops
     Start(Flags<settings::kube::Kube>),
-    /// Print what a cluster is told before the framework can work there
+    /// Print the Kubernetes objects or scheduler configuration that the framework needs
     Manifests(KubeManifests),
-    /// Look whether the framework can work in a cluster
+    /// Check that a Kubernetes cluster is set up for the framework
     Check(Flags<settings::kube::Kube>),
 }
 
 /// `kube manifests`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-The framework's account:
-  mete kube manifests | kubectl apply -f -
-The configuration of the scheduler, for its flag --config:
-  mete kube manifests scheduler > scheduler.yaml")]
 pub struct KubeManifests {
-    /// The account and its rights, or the scheduler's configuration
+    /// What to print
     #[arg(value_enum, value_name = "WHICH", default_value_t = Manifests::Objects)]
     pub which: Manifests,
-    /// Where the scheduler reaches the framework
+    /// URL at which kube-scheduler reaches the framework
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7446")]
     pub extender: String,
-    /// The scheduler's own credentials, where it runs
+    /// Path of the scheduler's kubeconfig on the scheduler's host
     #[arg(
         long,
         value_name = "FILE",
@@ -200,8 +190,8 @@ pub struct KubeManifests {
 /// What `kube manifests` prints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Manifests {
-    /// Objects for `kubectl apply`
+    /// The framework's account and permissions, for `kubectl apply`
     Objects,
-    /// The configuration of the kube-scheduler
+    /// The file for kube-scheduler's --config flag
     Scheduler,
 }

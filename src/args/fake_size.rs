@@ -53,7 +53,7 @@ impl FromStr for FakeSize {
             }
             let within = |range: RangeInclusive<u64>| {
                 let (min, max) = (kind.amount(*range.start()), kind.amount(*range.end()));
-                let fault = || format!("{part}: a node has between {min} and {max}");
+                let fault = || format!("{part}: must be between {min} and {max}");
                 range.contains(&amount).then_some(amount).ok_or_else(fault)
             };
             match &kind {
@@ -65,14 +65,14 @@ impl FromStr for FakeSize {
                 Kind::Device(class) if class.as_str().split('/').next() == Some("gpu") => {
                     let total = (amount / 1000).saturating_add(size.gpus.len() as u64);
                     if !amount.is_multiple_of(1000) || total > MAX_GPUS {
-                        return Err(format!("{part}: a node has up to {MAX_GPUS} whole GPUs"));
+                        return Err(format!(
+                            "{part}: a node can have up to {MAX_GPUS} whole GPUs"
+                        ));
                     }
                     size.gpus.extend((0..amount / 1000).map(|_| class.clone()));
                 }
                 Kind::Device(_) | Kind::PinnedCpu | Kind::Counted(_) => {
-                    return Err(format!(
-                        "{part}: the kinds are cpu, mem, disk, gpu and gpu/MODEL"
-                    ));
+                    return Err(format!("{part}: expected cpu, mem, disk, gpu or gpu/MODEL"));
                 }
             }
         }

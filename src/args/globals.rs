@@ -22,14 +22,14 @@ pub enum Color {
 /// How to report progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Progress {
-    /// One line that is redrawn on a terminal, else a line for each change
+    /// A redrawn line on a terminal, otherwise one line per change
     #[default]
     Auto,
-    /// A line for each change
+    /// One line per change
     Plain,
-    /// The same as JSON
+    /// One JSON object per change
     Json,
-    /// Nothing
+    /// No progress output
     None,
 }
 
@@ -37,62 +37,61 @@ pub enum Progress {
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Globals {
-    /// The cluster, by its name in the configuration
+    /// Name of the cluster in the configuration file
     #[arg(
         long, global = true, value_name = "NAME", env = "METE_CONTEXT", hide_env_values = true,
         add = names::contexts()
     )]
     pub context: Option<String>,
-    /// A master to ask; may be repeated, or several with commas
+    /// Address of a master; may be repeated or comma-separated
     #[arg(
         long = "master", global = true, value_name = "HOST:PORT", env = "METE_MASTER",
         hide_env_values = true, value_delimiter = ',', value_parser = values::host_port
     )]
     pub masters: Vec<String>,
-    /// How to print
+    /// Output format
     #[arg(short, long, global = true, value_name = "FORMAT", value_enum)]
     pub output: Option<Format>,
-    /// Bare names: the same as -o name
+    /// Print only names (same as -o name)
     #[arg(short, long, global = true, conflicts_with = "output")]
     pub quiet: bool,
-    /// Say more on stderr; repeat for still more
+    /// Log more detail to stderr; repeat for more
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub verbose: u8,
-    /// Take what one master has, though it may lag behind: works while nobody leads
+    /// Read one master's own state, which may be stale; works without a leader
     #[arg(long, global = true)]
     pub local: bool,
-    /// How long to wait for an answer (30s); for `wait`, how long to wait at all
+    /// Request timeout (30s by default); for `batch wait`, the total time to wait
     #[arg(long, global = true, value_name = "SPAN", value_parser = values::some_time)]
     pub timeout: Option<Span>,
-    /// Keep it up to date until Ctrl-C: a list at every change, all else (or with SECS) from time
-    /// to time
+    /// Refresh until Ctrl-C: every SECS, or by default on each change or every 2 seconds
     #[arg(
         long, global = true, value_name = "SECS", num_args = 0..=1, require_equals = true,
         default_missing_value = "0", value_parser = values::pause
     )]
     pub watch: Option<Span>,
-    /// Exit with 9 when what is shown is not as one wants it: not ready, not connected, waiting
+    /// Exit with code 9 if anything shown is unhealthy, such as not ready, disconnected or waiting
     #[arg(long, global = true)]
     pub check: bool,
-    /// How to say on stderr what is waited for
+    /// How to report progress on stderr
     #[arg(long, global = true, value_name = "HOW", value_enum, default_value_t)]
     pub progress: Progress,
-    /// Do not ask before doing what cannot be undone
+    /// Do not ask for confirmation
     #[arg(short = 'y', long, global = true)]
     pub yes: bool,
-    /// Say what would be done, and do nothing
+    /// Show what would be done without doing it
     #[arg(long, global = true)]
     pub dry_run: bool,
     /// When to use colour
     #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
     pub color: Color,
-    /// Only these fields, in this order; a dot goes deeper: total.cpu_milli, labels.rack
+    /// Print only these fields, in this order; use dots for nested fields, as in labels.rack
     #[arg(long, global = true, value_name = "A,B", value_delimiter = ',')]
     pub fields: Vec<String>,
-    /// Only rows whose field has this value; may be repeated
+    /// Print only rows whose field has this value; may be repeated
     #[arg(long, global = true, value_name = "FIELD=VALUE", value_parser = values::key_value)]
     pub filter: Vec<(String, String)>,
-    /// Order of the rows
+    /// Sort rows by this field
     #[arg(long, global = true, value_name = "FIELD")]
     pub sort: Option<String>,
 }

@@ -19,7 +19,8 @@ impl FromStr for Moment {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        read(text, &ZonedDateTime::now()).ok_or_else(|| format!("'{text}' is no time; {FORMS}"))
+        read(text, &ZonedDateTime::now())
+            .ok_or_else(|| format!("'{text}' is not a valid time; {FORMS}"))
     }
 }
 

@@ -12,60 +12,48 @@ use crate::cli::support::names;
 /// `node …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Node {
-    /// All nodes
+    /// List nodes
     List(NodeList),
-    /// One node, and what runs on it
+    /// Show a node and its tasks
     Show {
-        /// Its name, or a unique prefix
+        /// Node name or unique prefix
         #[arg(value_name = "NODE", add = names::nodes())]
         node: String,
     },
-    /// How a machine's cores, caches, memory and devices lie, and who has them
-    #[command(after_help = "\
-mete node topo n7                              a node of the cluster
-mete node topo                                 this machine
-mete node topo --sysroot n7.tar                one that `mete node capture` has seen")]
+    /// Show a machine's cores, caches, NUMA nodes and devices, and which are granted
     Topo(Look),
-    /// What a task would get on a machine: which cores, memory and devices, or why nothing
-    #[command(after_help = "\
-mete node fit --cpus 8 --pinned --align numa
-mete node fit n7 --cpus 8 --pinned --whole-cores --device gpu=1 --pages 1GiB=4
-mete node fit --sysroot n7.tar --granted cpus=0-15 --cpus 16 --pinned --check")]
+    /// Show which cores, memory and devices a task would get on a machine, or why it does not fit
     Fit(NodeFit),
-    /// Write what an agent reads of this machine into a file, to look at it elsewhere
-    #[command(after_help = "\
-It holds files of /sys and /proc about hardware, and no names: tar tf FILE lists them.
-
-mete node capture n7.tar
-mete node topo --sysroot n7.tar")]
+    /// Save this machine's hardware description for `node topo` and `node fit`
+    #[command(after_help = "The archive holds only hardware files from /sys and /proc.")]
     Capture {
-        /// Where to; - writes it to stdout
+        /// Output file, or - for stdout
         #[arg(value_name = "FILE.tar", value_hint = FilePath)]
         file: PathBuf,
-        /// Write over a file that is there
+        /// Overwrite an existing file
         #[arg(long)]
         force: bool,
     },
-    /// Give a node no new work; what runs there goes on
+    /// Stop placing new tasks on a node; its running tasks continue
     Deactivate {
-        /// Its name, or a unique prefix
+        /// Node name or unique prefix
         #[arg(value_name = "NODE", add = names::nodes())]
         node: String,
-        /// Why, for whoever looks at the node later
+        /// Reason to show in `node show`
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
     },
-    /// Give a node new work again
+    /// Allow new tasks on a node again
     Reactivate {
-        /// Its name, or a unique prefix
+        /// Node name or unique prefix
         #[arg(value_name = "NODE", add = names::nodes())]
         node: String,
     },
-    /// Move work away from a node: nothing new starts there, and what runs is told to leave
+    /// Stop placing new tasks on a node and evict its running tasks by a deadline
     Drain(NodeDrain),
-    /// Say that a node never comes back: what ran on it is lost. Cannot be undone
+    /// Remove a node permanently and mark its tasks as lost
     Rm {
-        /// Its name, or a unique prefix
+        /// Node name or unique prefix
         #[arg(value_name = "NODE", add = names::nodes())]
         node: String,
     },
@@ -74,16 +62,16 @@ mete node topo --sysroot n7.tar")]
 /// `node drain`.
 #[derive(Clone, Debug, Args)]
 pub struct NodeDrain {
-    /// Its name, or a unique prefix
+    /// Node name or unique prefix
     #[arg(value_name = "NODE", add = names::nodes())]
     pub node: String,
-    /// What still runs after so long is evicted
+    /// Evict tasks that are still running after this time
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub deadline: Span,
-    /// The longest time from SIGTERM to SIGKILL then
+    /// Maximum time from SIGTERM to SIGKILL for evicted tasks
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub grace: Span,
-    /// Stop draining: what still runs there goes on, and new work comes
+    /// Cancel the drain: remaining tasks continue and new tasks may start
     #[arg(long, conflicts_with_all = ["deadline", "grace"])]
     pub cancel: bool,
 }
@@ -102,16 +90,16 @@ pub struct NodeList {
 /// Selects the machine to inspect.
 #[derive(Clone, Debug, Args)]
 pub struct Look {
-    /// A node of the cluster, by its name or a unique prefix; without it --sysroot is looked at
+    /// Node name or unique prefix; by default the machine at --sysroot is inspected
     #[arg(value_name = "NODE", add = names::nodes(), conflicts_with = "sysroot")]
     pub node: Option<String>,
-    /// Files of a machine: a directory that holds its sys and proc, or a capture; / is this one
+    /// Directory that contains a machine's sys and proc, or a file from `node capture`
     #[arg(long, value_name = "DIR|FILE.tar", default_value = "/", value_hint = AnyPath)]
     pub sysroot: PathBuf,
-    /// CPUs that are kept for the host, such as 0-1; without it as an agent chooses them
+    /// CPUs reserved for the host, such as 0-1; defaults to those an agent would reserve
     #[arg(long, value_name = "SET", conflicts_with = "node", value_parser = cpus)]
     pub reserved: Option<CpuSet>,
-    /// What others have already: cpus=4-7, device=ID, memory=8GiB, and of one NUMA node
+    /// Treat these as already granted: cpus=4-7, device=ID, memory=8GiB, or on one NUMA node
     /// memory@1=8GiB or 2MiB@1=64; may be repeated
     #[arg(long, value_name = "WHAT=AMOUNT", value_parser = granted)]
     pub granted: Vec<Granted>,
@@ -123,28 +111,28 @@ pub struct NodeFit {
     /// The machine.
     #[command(flatten)]
     pub look: Look,
-    /// CPUs, such as 2, 0.5 or 500m; whole ones with --pinned
+    /// CPUs, such as 2, 0.5 or 500m; a whole number with --pinned
     #[arg(long, value_name = "CPUS", value_parser = values::some_cpus)]
     pub cpus: Option<MilliCpu>,
-    /// CPUs by name, which nobody else uses
+    /// Request exclusive CPUs
     #[arg(long, requires = "cpus")]
     pub pinned: bool,
-    /// Whole physical cores: nobody on the thread beside
+    /// Request whole physical cores, so that no other task uses a sibling thread
     #[arg(long, requires = "pinned")]
     pub whole_cores: bool,
     /// Memory, such as 16GiB
     #[arg(long, value_name = "SIZE", value_parser = values::bytes)]
     pub memory: Option<Bytes>,
-    /// Devices; may be repeated. Those of a machine that is read from files are gpu and nic
+    /// Devices; may be repeated. Without NODE, the classes are gpu and nic
     #[arg(long = "device", value_name = "CLASS=N", value_parser = values::device_count)]
     pub devices: Vec<DeviceCount>,
     /// Huge pages; may be repeated
     #[arg(long, value_name = "SIZE=N", value_parser = values::pages)]
     pub pages: Vec<(Bytes, u64)>,
-    /// All of it in one core, cache, numa or socket; with ? behind it only if that can be had
+    /// Place everything within one core, cache, numa or socket; append ? to make it a preference
     #[arg(long, value_name = "LEVEL[?]", value_parser = align)]
     pub align: Option<Align>,
-    /// CPUs evenly over places of this level: core, cache, numa or socket
+    /// Spread the CPUs evenly over this level: core, cache, numa or socket
     #[arg(long, value_name = "LEVEL", requires = "pinned", value_parser = level)]
     pub spread: Option<Level>,
 }
@@ -163,20 +151,20 @@ pub enum Granted {
 }
 
 fn cpus(text: &str) -> Result<CpuSet, String> {
-    let form = || "it is a list of CPUs such as 0-3,8".to_owned();
+    let form = || "expected a list of CPUs such as 0-3,8".to_owned();
     let cpus: CpuSet = text.parse().map_err(|_| form())?;
     (!cpus.is_empty()).then_some(cpus).ok_or_else(form)
 }
 
 fn align(text: &str) -> Result<Align, String> {
     text.parse().map_err(|_| {
-        "it is core, cache, numa or socket, with ? behind it if it is only preferred".to_owned()
+        "expected core, cache, numa or socket, followed by ? for a preference".to_owned()
     })
 }
 
 fn level(text: &str) -> Result<Level, String> {
     text.parse()
-        .map_err(|_| "it is core, cache, numa or socket".to_owned())
+        .map_err(|_| "expected core, cache, numa or socket".to_owned())
 }
 
 fn page_size(text: &str) -> Option<Bytes> {
@@ -185,7 +173,7 @@ fn page_size(text: &str) -> Option<Bytes> {
 }
 
 fn granted(text: &str) -> Result<Granted, String> {
-    let form = "it is cpus=4-7, device=ID, memory=8GiB, memory@1=8GiB or 2MiB@1=64";
+    let form = "expected cpus=4-7, device=ID, memory=8GiB, memory@1=8GiB or 2MiB@1=64";
     let read = || {
         let (what, amount) = text.split_once('=')?;
         Some(match what.split_once('@') {

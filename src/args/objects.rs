@@ -16,11 +16,11 @@ use crate::cli::support::names;
 /// The kind of object that `why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Subject {
-    /// A job of the batch framework
+    /// A batch job
     Job,
     /// A task
     Task,
-    /// A pod of Kubernetes, as NAMESPACE/NAME or by its name alone
+    /// A Kubernetes pod, as NAMESPACE/NAME or NAME
     Pod,
     /// A framework
     Framework,
@@ -35,23 +35,25 @@ pub enum Subject {
 /// `why`.
 #[derive(Clone, Debug, Args)]
 pub struct Why {
-    /// What kind of thing
+    /// Kind of object
     #[arg(value_name = "KIND", value_enum)]
     pub subject: Subject,
-    /// Its name, or a unique prefix
+    /// Name or unique prefix
     #[arg(value_name = "NAME", add = names::anything())]
     pub name: String,
-    /// Of a job, task or claim: all nodes, grouped by why they do not serve
+    /// For a job, task or claim, also list the nodes, grouped by why they do not fit
     #[arg(long)]
     pub nodes: bool,
 }
 
 /// `top`.
 #[derive(Clone, Debug, Default, Args)]
-#[command(after_help = "\
-Keys: n nodes, q roles, j what waits, arrows choose, w why, / filter, ? help, x leaves.")]
+#[command(
+    after_help = "Keys: n nodes, q roles, j waiting claims, up/down select, w why, / filter, ? \
+                  help, x exit."
+)]
 pub struct Top {
-    /// One plain frame, as in a pipe
+    /// Print one plain-text frame and exit
     #[arg(long)]
     pub once: bool,
 }
@@ -59,10 +61,10 @@ pub struct Top {
 /// `events`.
 #[derive(Clone, Debug, Args)]
 pub struct Events {
-    /// Go on with what happens from now on
+    /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// After this revision, or not older than this, such as 5m; without it 1h, with -f from now
+    /// Start after this revision or this long ago, such as 5m; defaults to 1h, or to now with -f
     #[arg(long, value_name = "REV|SPAN", value_parser = values::since)]
     pub since: Option<Since>,
 }
@@ -70,24 +72,24 @@ pub struct Events {
 /// `ticket …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Ticket {
-    /// Capacity that is being taken back: for whom, by which rule, by when
+    /// List preemptions in progress, with their beneficiary, rule and deadline
     List {
-        /// Also those that are over
+        /// Include tickets that have ended
         #[arg(long)]
         all: bool,
     },
-    /// One ticket, and what has become of each task
+    /// Show a ticket and the state of each victim
     Show {
-        /// The ticket, such as t-17
+        /// Ticket ID, such as t-17
         #[arg(value_name = "TICKET")]
         ticket: String,
     },
-    /// End a ticket: tasks that are not stopping yet go on
+    /// Cancel a preemption; victims that are not yet stopping keep running
     Cancel {
-        /// The ticket, such as t-17
+        /// Ticket ID, such as t-17
         #[arg(value_name = "TICKET")]
         ticket: String,
-        /// Why, for whoever reads the ticket later
+        /// Reason to record in the ticket
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
     },
@@ -96,19 +98,19 @@ pub enum Ticket {
 /// `framework …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Framework {
-    /// All frameworks
+    /// List frameworks
     List,
-    /// One framework, its claims and why they wait
+    /// Show a framework, its claims and why they are waiting
     Show {
-        /// Its name, id, or a unique prefix
+        /// Framework name, ID or unique prefix
         #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
         framework: String,
     },
-    /// Suppress or revive roles of a framework
+    /// Suppress or revive offers to a framework
     Set(FrameworkSet),
-    /// Tear a framework down: all its tasks end. Cannot be undone
+    /// Remove a framework permanently and kill all its tasks
     Rm {
-        /// Its name, id, or a unique prefix
+        /// Framework name, ID or unique prefix
         #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
         framework: String,
     },
@@ -117,16 +119,16 @@ pub enum Framework {
 /// `framework set`.
 #[derive(Clone, Debug, Args)]
 pub struct FrameworkSet {
-    /// Its name, id, or a unique prefix
+    /// Framework name, ID or unique prefix
     #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
     pub framework: String,
-    /// Make no offers in this role, or in all its roles when none is named; may be repeated
+    /// Stop offers for this role, or for all roles if none is given; may be repeated
     #[arg(
         long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
         default_missing_value = "", add = names::roles()
     )]
     pub suppress: Vec<String>,
-    /// Make offers again and forget what was declined, as for --suppress
+    /// Resume offers and forget earlier declines; takes a role like --suppress
     #[arg(
         long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
         default_missing_value = "", add = names::roles()
@@ -137,21 +139,21 @@ pub struct FrameworkSet {
 /// `offer …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Offer {
-    /// Offers that are out, and who holds them for long
+    /// List outstanding offers, and the frameworks that are slow to answer them
     List(OfferList),
-    /// Offers that are over, the newest first, and how they ended
+    /// List ended offers and their outcomes, newest first
     ///
-    /// The leader remembers the last 10 000 since it took over.
+    /// The leader keeps the last 10,000 offers of its term.
     History(OfferHistory),
-    /// One offer in full
+    /// Show an offer
     Show {
-        /// The offer, such as o-3-17
+        /// Offer ID, such as o-3-17
         #[arg(value_name = "OFFER")]
         offer: String,
     },
-    /// Take open offers back
+    /// Withdraw open offers
     Rescind {
-        /// The offers, such as o-3-17
+        /// Offer IDs, such as o-3-17
         #[arg(value_name = "OFFER", required = true)]
         offers: Vec<String>,
     },
@@ -163,10 +165,10 @@ pub struct OfferList {
     /// Only offers to this framework
     #[arg(long, value_name = "NAME", add = names::frameworks())]
     pub framework: Option<String>,
-    /// Only offers of this node
+    /// Only offers on this node
     #[arg(long, value_name = "NODE", add = names::nodes())]
     pub node: Option<String>,
-    /// Only offers that nobody has answered yet
+    /// Only unanswered offers
     #[arg(long)]
     pub open: bool,
 }
@@ -177,14 +179,14 @@ pub struct OfferHistory {
     /// Only offers to this framework
     #[arg(long, value_name = "NAME", add = names::frameworks())]
     pub framework: Option<String>,
-    /// Only offers of this node
+    /// Only offers on this node
     #[arg(long, value_name = "NODE", add = names::nodes())]
     pub node: Option<String>,
-    /// Only offers that ended so: accepted, declined, rescinded, expired
+    /// Only offers with these outcomes
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',',
         value_parser = ["accepted", "declined", "rescinded", "expired"])]
     pub states: Vec<String>,
-    /// So many at the most
+    /// Maximum number of offers
     #[arg(long, value_name = "N", default_value_t = 100,
         value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub limit: u32,
@@ -193,25 +195,25 @@ pub struct OfferHistory {
 /// `task …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Task {
-    /// Tasks of all frameworks
+    /// List the tasks of all frameworks
     List(TaskList),
-    /// One task in full
+    /// Show a task
     Show {
         /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
         #[arg(value_name = "TASK")]
         task: String,
     },
-    /// End tasks; their frameworks may start others
+    /// Kill tasks; their frameworks may start replacements
     Kill(TaskKill),
-    /// What a task writes
+    /// Print a task's output
     Logs(TaskLogs),
-    /// Run a command beside a task, in what it sees and within its limits
+    /// Run a command inside a running task's environment and limits
     Exec(sessions::TaskExec),
-    /// The input and output of a task itself, from now on
+    /// Attach to a running task's input and output
     Attach(sessions::TaskAttach),
-    /// Reach ports of a task from here
+    /// Forward local ports to a task
     PortForward(sessions::TaskForward),
-    /// Copy files out of a task or into it
+    /// Copy files to or from a task
     Cp(sessions::TaskCopy),
 }
 
@@ -241,17 +243,17 @@ pub struct TaskKill {
     /// The tasks: TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK", required_unless_present = "labels")]
     pub tasks: Vec<String>,
-    /// All tasks with this label that have not ended, after asking; may be repeated
+    /// Kill all live tasks with this label, after confirmation; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value,
         conflicts_with = "tasks")]
     pub labels: Vec<(String, String)>,
-    /// Of these, only tasks of this framework
+    /// With --label, only tasks of this framework
     #[arg(long, value_name = "NAME", requires = "labels", add = names::frameworks())]
     pub framework: Option<String>,
-    /// From SIGTERM to SIGKILL; the task's own by default
+    /// Time from SIGTERM to SIGKILL; defaults to the task's own grace period
     #[arg(long, value_name = "SPAN")]
     pub grace: Option<Span>,
-    /// Kept with the end, for whoever asks later
+    /// Reason to record with the task
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub reason: String,
 }
@@ -270,80 +272,73 @@ pub struct TaskLogs {
 /// `quota …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Quota {
-    /// Roles: what each owns, uses, has borrowed and lent, and waits for
+    /// Show the role tree with each role's guarantee, usage, borrowing and waiting demand
     Tree {
-        /// Only this kind, such as cpu, mem or gpu
+        /// Only this resource kind, such as cpu, mem or gpu
         #[arg(long, value_name = "KIND", value_parser = values::quota_kind)]
         resource: Option<Kind>,
     },
-    /// One role, and what waits in it
+    /// Show a role's settings, usage and claims
     Show {
-        /// The role
+        /// Role path, such as ml/vision; / is the root
         #[arg(value_name = "ROLE", add = names::roles())]
         role: String,
     },
-    /// Make a role, or change it; what is not named stays as it is
+    /// Create or change a role; omitted settings keep their values
     #[command(after_help = SET_HELP)]
     Set(Box<QuotaSet>),
-    /// See what a change would come to: who starts, who has to make room, who waits then
+    /// Preview a quota change: which tasks would start, be preempted or wait
     #[command(after_help = PLAN_HELP)]
     Plan(Box<QuotaPlan>),
-    /// Make the changes of a plan in one step, if it still holds
+    /// Apply a plan atomically, unless it is out of date
     Apply {
-        /// The plan, such as p-3-17
+        /// Plan ID, such as p-3-17
         #[arg(long, value_name = "PLAN", required_unless_present = "file")]
         plan: Option<String>,
-        /// Plan a roles file and apply it at once
+        /// Plan and apply this roles file in one step
         #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath,
               conflicts_with = "plan")]
         file: Option<PathBuf>,
     },
     /// Print all roles and the root's settings as a file for `plan -f` and `apply -f`
     Export,
-    /// Who changed what, the newest first
+    /// List quota changes and who made them, newest first
     ///
-    /// The last 1 000 changes are kept, a change of several roles once for each.
+    /// The last 1,000 changes are kept. A change to several roles counts once per role.
     History(QuotaHistory),
-    /// Remove a role that no framework holds
+    /// Remove a role that no framework uses
     Rm {
-        /// The role
+        /// Role path, such as ml/vision
         #[arg(value_name = "ROLE", add = names::roles())]
         role: String,
     },
-    /// Play a scenario without a cluster: who gets what, who gives back, what waits and why
+    /// Simulate a quota scenario without a cluster
     #[command(after_help = SIMULATE_HELP)]
     Simulate {
-        /// The scenario: nodes, roles, and what happens when
+        /// Scenario file with nodes, roles and timed events
         #[arg(value_name = "FILE.toml")]
         file: PathBuf,
     },
 }
 
 const SIMULATE_HELP: &str = "\
-The real master decides, on simulated nodes and in simulated time. What a file looks like is in
-docs/quota-scenarios.md; docs/operate/scenarios has some to begin with.";
+The scenario runs the real master code on simulated nodes in virtual time.
+docs/quota-scenarios.md describes the file format, and docs/operate/scenarios has samples.";
 
 const PLAN_HELP: &str = "\
-The leader tries the change on a copy of everything it knows, until nothing moves any more. Nothing
-changes. --check: 0 = nothing would change, 10 = something would, 8 = it is not possible.
-
-  mete quota plan ml/vision --guarantee gpu=24
-  mete quota plan --move gpu=8 ml/lab ml/vision
-  mete quota plan -f roles.toml --check";
+The leader simulates the change on a copy of its state; the cluster is not changed.
+Exit code with --check: 0 if nothing would change, 10 if something would, 8 if it is impossible.";
 
 const SET_HELP: &str = "\
-Amounts: cpu=8, mem=16GiB, disk=1TiB, gpu=4, gpu/a100=2, xcpu=8 (pinned CPUs), count/NAME=10;
-KIND=none unsets one. Several with commas. cpu=25% is a part of the parent's guarantee or limit, or
-of the cluster if no ancestor sets one; in --reserve, of the role's own guarantee.
-
-  mete quota set ml --guarantee cpu=50,gpu=8 --limit cpu=100
-  mete quota set ml/vision --weight 2 --grace 1m
-  mete quota set / --count matlab=20          what no node has is counted at the root";
+Amounts are comma-separated: cpu=8, mem=16GiB, disk=1TiB, gpu=4, gpu/a100=2, xcpu=8 (exclusive
+CPUs), count/NAME=10. KIND=none unsets one. A percentage such as cpu=25% refers to the parent's
+guarantee or limit, or to the cluster if no ancestor sets one. In --reserve it refers to the role's
+own guarantee.";
 
 /// `quota set`.
 #[derive(Clone, Debug, Args)]
 pub struct QuotaSet {
-    /// The role, such as ml/vision; / is the root
+    /// Role path, such as ml/vision; / is the root
     #[arg(value_name = "ROLE", add = names::roles())]
     pub role: String,
     /// The settings to change.
@@ -354,10 +349,10 @@ pub struct QuotaSet {
 /// `quota history`.
 #[derive(Clone, Debug, Args)]
 pub struct QuotaHistory {
-    /// Only this role and those below it; / is the root
+    /// Only this role and its descendants; / is the root
     #[arg(value_name = "ROLE", add = names::roles())]
     pub role: Option<String>,
-    /// So many at the most
+    /// Maximum number of changes
     #[arg(long, value_name = "N", default_value_t = 100,
         value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub limit: u32,
@@ -366,27 +361,27 @@ pub struct QuotaHistory {
 /// `quota plan`.
 #[derive(Clone, Debug, Args)]
 pub struct QuotaPlan {
-    /// The role that would be changed, such as ml/vision; / is the root
+    /// Role to change, such as ml/vision; / is the root
     #[arg(value_name = "ROLE", add = names::roles(),
           required_unless_present_any = ["moves", "file", "remove", "again"])]
     pub role: Option<String>,
     /// The settings to change.
     #[command(flatten)]
     pub flags: RoleFlags,
-    /// Give a part of one role's guarantee to another one; may be repeated
+    /// Move part of one role's guarantee to another role; may be repeated
     #[arg(long = "move", num_args = 3, value_names = ["KIND=AMOUNT", "FROM", "TO"],
           action = clap::ArgAction::Append)]
     pub moves: Vec<String>,
     /// Remove a role; may be repeated
     #[arg(long = "remove", value_name = "ROLE", add = names::roles())]
     pub remove: Vec<String>,
-    /// Roles in a file, as a scenario has them: tables named roles.NAME, and root
+    /// Read the roles from a file, in the format of `quota export`
     #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath)]
     pub file: Option<PathBuf>,
-    /// Guarantees may pass what there is from then on
+    /// Allow guarantees to exceed the cluster's capacity from now on
     #[arg(long)]
     pub allow_overcommit: bool,
-    /// The changes of an earlier plan, as things are now
+    /// Plan the changes of an earlier plan again, against the current state
     #[arg(long, value_name = "PLAN",
           conflicts_with_all = ["role", "moves", "remove", "file", "allow_overcommit"])]
     pub again: Option<String>,
@@ -395,10 +390,10 @@ pub struct QuotaPlan {
 /// The settings of a role or of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct RoleFlags {
-    /// Its part of what is idle: twice the weight, twice the share; 0 = what nobody else wants
+    /// Relative share of idle capacity; 0 gets only what no other role wants
     #[arg(long, value_name = "NUMBER", value_parser = values::weight)]
     pub weight: Option<u32>,
-    /// Owned: what is lent of it comes back within the grace
+    /// Resources that the role owns; the unused part is lent and reclaimed within --grace
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
           value_parser = values::quota_entry)]
     pub guarantee: Vec<QuotaEntry>,
@@ -406,26 +401,27 @@ pub struct RoleFlags {
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
           value_parser = values::quota_entry)]
     pub reserve: Vec<QuotaEntry>,
-    /// Never passed
+    /// Maximum usage of the role and its descendants
     #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
           value_parser = values::quota_entry)]
     pub limit: Vec<QuotaEntry>,
-    /// Higher tiers fill first from what is idle
+    /// Roles in higher tiers receive idle capacity first
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     pub tier: Option<i32>,
-    /// Time within which lent guarantee is back
+    /// Time that borrowers get to return this role's resources
     #[arg(long, value_name = "TIME")]
     pub grace: Option<Span>,
-    /// A fresh task is not taken back before it ran so long, except for an owner
+    /// Exempt tasks younger than this from fair-share preemption
     #[arg(long, value_name = "TIME")]
     pub min_runtime: Option<Span>,
-    /// What the role may take back: never, guarantee, fair
+    /// What the role may preempt for: never, guarantee, or fair (also its fair share)
     #[arg(long, value_name = "POLICY", value_parser = values::reclaim_policy)]
     pub reclaim: Option<ReclaimPolicy>,
     /// The highest band its claims may use: spill, batch, production, system
     #[arg(long, value_name = "BAND", value_parser = values::band)]
     pub max_band: Option<Band>,
-    /// Never push the role below its guarantee, not even for a lump
+    /// Never take the role below its guarantee by preempting a task or gang that only partly
+    /// borrows
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub strict_owner: Option<bool>,
     /// To reclaim its guarantee, preempt a whole task or gang that only partly borrows: true, false,
@@ -433,22 +429,22 @@ pub struct RoleFlags {
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true",
           value_parser = values::insist)]
     pub insist: Option<Insist>,
-    /// Its tasks may be ended to begin again elsewhere, where that makes room for a larger one
+    /// Allow its tasks to be restarted elsewhere to make room for a larger task
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub movable: Option<bool>,
-    /// From a lowered limit to the taking back of what is above it
+    /// Delay before usage above a lowered limit is preempted
     #[arg(long, value_name = "TIME")]
     pub limit_delay: Option<Span>,
-    /// Waiting time after which capacity is kept for a claim
+    /// Make a backfill reservation for a claim that has waited this long
     #[arg(long, value_name = "TIME")]
     pub starve_after: Option<Span>,
-    /// Claims that may have capacity kept for them at a time
+    /// Maximum number of claims with a backfill reservation
     #[arg(long, value_name = "NUMBER")]
     pub reserve_depth: Option<u32>,
-    /// Of the root: guarantees may pass what there is
+    /// Root only: allow guarantees to exceed the cluster's capacity
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub overcommit: Option<bool>,
-    /// Of the root: how many there are of what no node has, such as licences
+    /// Root only: the amount of a cluster-wide resource, such as floating licences
     #[arg(long, value_name = "NAME=NUMBER", value_delimiter = ',',
           value_parser = values::counted)]
     pub count: Vec<(Kind, Option<u64>)>,
@@ -457,19 +453,19 @@ pub struct RoleFlags {
 /// `admin …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Admin {
-    /// The log that the masters share
+    /// Inspect Raft or transfer leadership
     #[command(subcommand)]
     Raft(Raft),
-    /// Who the masters are
+    /// List, add, promote and remove masters
     #[command(subcommand)]
     Member(Member),
-    /// Backups of everything that the masters know
+    /// Back up and restore the cluster state
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Before another release goes onto the masters
+    /// Prepare a rolling upgrade of the masters
     #[command(subcommand)]
     Upgrade(Upgrade),
-    /// For whoever looks into a problem
+    /// Collect diagnostics
     #[command(subcommand)]
     Debug(Debug),
 }
@@ -477,19 +473,19 @@ pub enum Admin {
 /// `admin upgrade …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Upgrade {
-    /// Say whether one master after another can be stopped now; --check makes it an exit code
+    /// Check that it is safe to stop one master; with --check, exit with code 9 if not
     Check,
 }
 
 /// `admin debug …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Debug {
-    /// Write what the cluster says of itself into one file, without what tasks are started with
+    /// Write a diagnostic bundle; it omits the commands and environments of tasks
     Bundle {
-        /// Where to; - is stdout
+        /// Output file, or - for stdout
         #[arg(value_name = "FILE", value_hint = FilePath)]
         file: PathBuf,
-        /// Write over a file that is there
+        /// Overwrite an existing file
         #[arg(long)]
         force: bool,
     },
@@ -498,25 +494,25 @@ pub enum Debug {
 /// `admin snapshot …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Snapshot {
-    /// Write a backup into a file; the cluster goes on meanwhile
+    /// Save a backup of the running cluster's state
     Save(SnapshotSave),
-    /// Check a backup and say what it holds; needs no cluster
+    /// Verify a backup and summarize its contents; needs no cluster
     Inspect {
-        /// Which
+        /// Backup file
         #[arg(value_name = "FILE", value_hint = FilePath)]
         file: PathBuf,
     },
-    /// Found a cluster of one master with what a backup holds
+    /// Bootstrap a new single-master cluster from a backup
     Restore(SnapshotRestore),
 }
 
 /// `admin snapshot save`.
 #[derive(Clone, Debug, Args)]
 pub struct SnapshotSave {
-    /// Where to; - is stdout
+    /// Output file, or - for stdout
     #[arg(value_name = "FILE", value_hint = FilePath)]
     pub file: PathBuf,
-    /// Write over a file that is there
+    /// Overwrite an existing file
     #[arg(long)]
     pub force: bool,
 }
@@ -524,13 +520,13 @@ pub struct SnapshotSave {
 /// `admin snapshot restore`.
 #[derive(Clone, Debug, Args)]
 pub struct SnapshotRestore {
-    /// The backup
+    /// Backup file
     #[arg(value_name = "FILE", value_hint = FilePath)]
     pub file: PathBuf,
-    /// Where log and snapshots of the new cluster's first master shall live; empty or not there
+    /// State directory for the new master; must be empty or absent
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: PathBuf,
-    /// Do not ask the masters of the backup whether they are still there
+    /// Do not check whether the backup's masters are still running
     #[arg(long)]
     pub force: bool,
 }
@@ -538,11 +534,11 @@ pub struct SnapshotRestore {
 /// `admin raft …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Raft {
-    /// Who leads, who follows, how far
+    /// Show each master's Raft role, term and replication lag
     Status,
-    /// Give the leadership to another voter
+    /// Transfer leadership to another voter
     Transfer {
-        /// To whom, such as m2; without it any voter that has everything
+        /// The new leader, such as m2; defaults to any up-to-date voter
         #[arg(long, value_name = "MASTER", value_parser = values::master)]
         to: Option<u64>,
     },
@@ -551,19 +547,19 @@ pub enum Raft {
 /// `admin member …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Member {
-    /// Who the masters are
+    /// List the masters
     List,
-    /// Take a master in; it gets its vote by itself once it has caught up
+    /// Add a master; it becomes a voter when it has caught up
     Add(MemberAdd),
-    /// Give a learner its vote, once it has caught up
+    /// Promote a learner to voter when it has caught up
     Promote {
-        /// Which, such as m4
+        /// The learner, such as m4
         #[arg(value_name = "MASTER", value_parser = values::master)]
         master: u64,
     },
-    /// Take a master out, for ever; refused where the others would be no majority
+    /// Remove a master permanently; refused if the rest would lose quorum
     Rm {
-        /// Which, such as m2
+        /// The master, such as m2
         #[arg(value_name = "MASTER", value_parser = values::master)]
         master: u64,
     },
@@ -572,13 +568,13 @@ pub enum Member {
 /// `admin member add`.
 #[derive(Clone, Debug, Args)]
 pub struct MemberAdd {
-    /// Where the new master will listen
+    /// Address that the new master will listen on
     #[arg(value_name = "HOST:PORT", value_parser = values::host_port)]
     pub address: String,
-    /// Let it receive the log without a vote
+    /// Add it as a non-voting learner
     #[arg(long)]
     pub learner: bool,
-    /// The master that leaves in the step in which the new one gets its vote
+    /// Remove this master in the same step that makes the new one a voter
     #[arg(long, value_name = "MASTER", value_parser = values::master)]
     pub replaces: Option<u64>,
 }
@@ -586,35 +582,35 @@ pub struct MemberAdd {
 /// `context …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Context {
-    /// Clusters this user knows
+    /// List contexts
     List,
-    /// Choose the cluster that is meant when none is named
+    /// Set the current context
     Use {
-        /// Its name
+        /// Context name
         #[arg(value_name = "NAME", add = names::contexts())]
         name: String,
     },
-    /// Add or change a cluster; its masters are given with --master
+    /// Create or change a context; give its masters with --master
     Set {
-        /// Its name
+        /// Context name
         #[arg(value_name = "NAME", add = names::contexts())]
         name: String,
-        /// Ask for its name before anything is done that cannot be undone; =false takes that back
+        /// Require the context's name to confirm irreversible commands; =false turns this off
         #[arg(
             long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
             default_missing_value = "true"
         )]
         protected: Option<bool>,
     },
-    /// One cluster
+    /// Show a context
     Show {
-        /// Its name; without it the current one
+        /// Context name; defaults to the current context
         #[arg(value_name = "NAME", add = names::contexts())]
         name: Option<String>,
     },
-    /// Forget a cluster
+    /// Remove a context
     Rm {
-        /// Its name
+        /// Context name
         #[arg(value_name = "NAME", add = names::contexts())]
         name: String,
     },
@@ -623,30 +619,30 @@ pub enum Context {
 /// `config …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Config {
-    /// Print a configuration file with every key explained
+    /// Print a default configuration file with every key documented
     Default {
-        /// The file of this daemon; without it the user's own
+        /// Print this daemon's file instead of the command line's
         #[arg(value_name = "DAEMON", value_parser = daemons())]
         daemon: Option<String>,
     },
-    /// What is set, and where that was said
+    /// Show the effective configuration
     Show {
-        /// What this daemon would be told here; without it what the command line goes by
+        /// Show this daemon's settings instead of the command line's
         #[arg(value_name = "DAEMON", value_parser = daemons())]
         daemon: Option<String>,
-        /// The daemon's file, if it is not the usual one
+        /// Read the daemon's settings from this file instead of the default one
         #[arg(long, value_name = "FILE", requires = "daemon", value_hint = FilePath)]
         config: Option<PathBuf>,
-        /// Say where each value comes from
+        /// Show where each value comes from
         #[arg(long)]
         origin: bool,
     },
-    /// Read a configuration file and name every mistake
+    /// Check a configuration file and report every error
     Validate {
-        /// The file; the user's own by default
+        /// File to check; defaults to the command line's configuration
         #[arg(value_name = "FILE", value_hint = FilePath)]
         file: Option<PathBuf>,
-        /// It is the file of this daemon; without it the file's name says so, such as agent.toml
+        /// The daemon that the file is for; inferred from a file name such as agent.toml
         #[arg(long, value_name = "DAEMON", value_parser = daemons(), requires = "file")]
         daemon: Option<String>,
     },

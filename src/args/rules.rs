@@ -11,26 +11,25 @@ use super::values;
 /// When a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[command(next_help_heading = "When it runs")]
+#[command(next_help_heading = "Scheduling")]
 pub struct When {
-    /// Other jobs that go before it: afterok:train-41,afterany:prep-3/0-4 waits for both, with ? in
-    /// place of the comma for either. Also after, afternotok, aftercorr and singleton
+    /// Wait for other jobs: afterok:train-41,afterany:prep-3/0-4 waits for both, and ? instead of
+    /// the comma for either. Other types: after, afternotok, aftercorr, singleton
     #[arg(short = 'd', long, value_name = "SPEC", value_parser = values::some_text)]
     pub dependency: Option<String>,
-    /// A job that goes before it: JOB or JOB:ok, JOB:notok, JOB:any, JOB:begun, JOB:each; may be
-    /// repeated
+    /// Wait for a job: JOB or JOB:ok, JOB:notok, JOB:any, JOB:begun, JOB:each; may be repeated
     #[arg(long, value_name = "JOB[:HOW]", value_parser = values::after)]
     pub after: Vec<After>,
-    /// Wait on when other jobs have ended so that it can never run; else it is cancelled
+    /// Keep the job pending instead of cancelling it if a dependency can never be met
     #[arg(long)]
     pub keep_unmet: bool,
-    /// Wait until it is released
+    /// Hold the job until `batch release`
     #[arg(long)]
     pub hold: bool,
-    /// Not before: now+2h, 16:00 or 2026-07-01T08:00
+    /// Do not start before this time: now+2h, 16:00 or 2026-07-01T08:00
     #[arg(long, value_name = "WHEN")]
     pub begin: Option<Moment>,
-    /// Over by then, or not at all
+    /// Cancel the job if it cannot finish by this time
     #[arg(long, value_name = "WHEN")]
     pub deadline: Option<Moment>,
 }
@@ -38,23 +37,22 @@ pub struct When {
 /// How a job ends and when it is retried.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[command(next_help_heading = "How it ends")]
+#[command(next_help_heading = "Termination and retries")]
 pub struct Ends {
-    /// Send the command a signal some time before its time limit, and before it is evicted:
-    /// USR1@60s
+    /// Signal the command this long before its time limit or eviction, such as USR1@60s
     #[arg(long, value_name = "SIGNAL@SPAN")]
     pub signal: Option<SignalAhead>,
-    /// Only these failures are tried again: exit codes, signals such as SIGKILL, reasons such as
-    /// OUT_OF_MEMORY or TIME_LIMIT
+    /// Retry only these failures: exit codes, signals such as SIGKILL, or reasons such as
+    /// OUT_OF_MEMORY and TIME_LIMIT
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = values::some_text)]
     pub retry_on: Vec<String>,
-    /// Exit codes that are a success, beside 0
+    /// Exit codes that count as success in addition to 0
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub success_codes: Vec<u8>,
-    /// Do not run it again when its node is lost or its resources are taken back
+    /// Do not requeue the job after a node failure or preemption
     #[arg(long)]
     pub no_requeue: bool,
-    /// End an attempt when a device of it fails, as if its node were lost; else it goes on
+    /// Treat the failure of one of its devices as a node failure; by default the job continues
     #[arg(long)]
     pub end_with_device: bool,
 }
@@ -62,16 +60,16 @@ pub struct Ends {
 /// Where output goes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[command(next_help_heading = "Its output")]
+#[command(next_help_heading = "Output")]
 pub struct Files {
-    /// A file on the node in place of its log, such as %x-%j.out: %x name, %j number, %A and %a
-    /// array and index, %N node, %u user, %t rank
+    /// Write output to this file on the node instead of the log, such as %x-%j.out (%x name, %j job
+    /// number, %A array, %a index, %N node, %u user, %t rank)
     #[arg(long, value_name = "PATTERN", value_parser = values::some_text)]
     pub out: Option<String>,
-    /// Another file for what is written to stderr
+    /// Write stderr to a separate file
     #[arg(long, value_name = "PATTERN", value_parser = values::some_text)]
     pub err: Option<String>,
-    /// Write behind what the files hold
+    /// Append to the files instead of truncating them
     #[arg(long)]
     pub append: bool,
 }
@@ -79,19 +77,20 @@ pub struct Files {
 /// Where a job may run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[command(next_help_heading = "Where it runs")]
+#[command(next_help_heading = "Placement")]
 pub struct Places {
-    /// Only on nodes, or with devices, of which this is so: gpu=a100, zone!=a|b, rack, !old,
-    /// node=n1|n2, dev/gpu:memory_gib>=40; may be repeated
+    /// Require matching nodes or devices: gpu=a100, zone!=a|b, rack, !old, node=n1|n2,
+    /// dev/gpu:memory_gib>=40; may be repeated
     #[arg(long, value_name = "TEST", value_delimiter = ',', value_parser = values::some_text)]
     pub constraint: Vec<String>,
-    /// All of it where one label has one value, such as rack; rack? where that is only preferred
+    /// Place all tasks on nodes with the same value of this label, such as rack; rack? makes it a
+    /// preference
     #[arg(long, value_name = "LABEL", value_parser = values::some_text)]
     pub together: Vec<String>,
-    /// Spread over the values of a label: zone evenly, node:2 two at a node at the most
+    /// Spread tasks over a label's values: zone spreads evenly, node:2 allows at most 2 per node
     #[arg(long, value_name = "LABEL[:MOST]", value_parser = values::some_text)]
     pub spread: Option<String>,
-    /// A taint that does not matter; may be repeated
+    /// Allow nodes with this taint; may be repeated
     #[arg(long, value_name = "TAINT", value_parser = values::some_text)]
     pub tolerate: Vec<String>,
 }
@@ -145,7 +144,7 @@ pub fn signal_number(text: &str) -> Result<u8, String> {
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let named = signal::number_of(&format!("SIG{name}"));
     let number = named.or_else(|| name.parse().ok().filter(|number| (1..=64).contains(number)));
-    number.ok_or_else(|| format!("'{text}' is no signal; use a name such as USR1, or a number"))
+    number.ok_or_else(|| format!("'{text}' is not a signal; use a name such as USR1, or a number"))
 }
 
 #[cfg(test)]

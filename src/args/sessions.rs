@@ -9,35 +9,31 @@ use crate::cli::support::names;
 /// Options shared by `task exec` and `batch exec`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Beside {
-    /// Send what is read here to the command
+    /// Pass stdin to the command
     #[arg(short = 'i', long)]
     pub stdin: bool,
-    /// Give the command a terminal; with -i, this one
+    /// Allocate a terminal for the command; use -it for an interactive shell
     #[arg(short = 't', long)]
     pub tty: bool,
-    /// A container of a task that is several
+    /// The container, if the task has several
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub container: Option<String>,
-    /// A variable of the command's environment, over the task's own; may be repeated
+    /// Set an environment variable, overriding the task's; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
     pub environment: Vec<(String, String)>,
 }
 
 /// Help text shared by `task exec` and `batch exec`.
 const EXEC_HELP: &str = "\
-The command sees what the task sees, and what it uses counts in the task's limits. It ends with the
-task at the latest, and when this call ends.
-Exit code: the command's own; 128 + n if signal n ended it; 127 if it was not found, 126 if it could
-not be executed, 125 if mete failed or the task ended first. With -o json the output of the command
-goes to stderr, and how it ended to stdout.
-";
+The command shares the task's environment and counts against its limits. It is stopped when the
+task ends or when you disconnect.
+Exit code: the command's own; 128 + n if signal n killed it; 127 if it was not found; 126 if it
+could not be executed; 125 if mete failed or the task ended first.
+With -o json, the command's output goes to stderr and the result goes to stdout.";
 
 /// `task exec`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = format!("{EXEC_HELP}
-  mete task exec web-1 -- ps aux
-  mete task exec web-1 -it -- bash
-  mete task exec web-1 -i -- sh -c 'cat > /tmp/input' < input"))]
+#[command(after_help = EXEC_HELP)]
 pub struct TaskExec {
     /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK")]
@@ -45,24 +41,22 @@ pub struct TaskExec {
     /// The exec options.
     #[command(flatten)]
     pub beside: Beside,
-    /// The command, after `--`, as it is
+    /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
 }
 
 /// `batch exec`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = format!("{EXEC_HELP}
-  mete batch exec train-41/0 -- nvidia-smi
-  mete batch wait train-41 --for running && mete batch exec train-41 -it -- bash"))]
+#[command(after_help = EXEC_HELP)]
 pub struct BatchExec {
-    /// The job, by its id or a unique prefix; JOB/INDEX for one element
+    /// Job ID or unique prefix; JOB/INDEX selects one element
     #[arg(value_name = "JOB[/INDEX]", add = names::jobs())]
     pub job: String,
     /// The exec options.
     #[command(flatten)]
     pub beside: Beside,
-    /// The command, after `--`, as it is
+    /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
 }
@@ -70,33 +64,29 @@ pub struct BatchExec {
 /// `task attach`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Shows what the task writes from now on; what it wrote before is in `mete task logs`. What is typed
-goes to a task that was started with an open input. Leaving ends nothing: Ctrl-C, or Ctrl-] where
-the task has a terminal, which gets every other key. Exit code: the task's, if it ends meanwhile.")]
+Shows new output only; `mete task logs` has the earlier output. Input is forwarded if the task was
+started with stdin open. Detach with Ctrl-C, or with Ctrl-] if the task has a terminal; the task
+keeps running. Exit code: the task's, if it ends while attached.")]
 pub struct TaskAttach {
     /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK")]
     pub task: String,
-    /// Send what is read here, though it is no terminal; its end is the end of the task's input
+    /// Forward stdin even if it is not a terminal; end of file closes the task's input
     #[arg(short = 'i', long)]
     pub stdin: bool,
-    /// A container of a task that is several
+    /// The container, if the task has several
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub container: Option<String>,
 }
 
 /// `task port-forward`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Listens on this machine's loopback address until Ctrl-C. Says first where.
-
-  mete task port-forward web-1 8080            the same port here
-  mete task port-forward web-1 9000:8080 0:22  port 9000 here, and any free one")]
+#[command(after_help = "Prints the local addresses, then listens on 127.0.0.1 until Ctrl-C.")]
 pub struct TaskForward {
     /// TASK, TASK#ATTEMPT, FRAMEWORK/TASK#ATTEMPT, or a unique prefix
     #[arg(value_name = "TASK")]
     pub task: String,
-    /// Port here and port of the task
+    /// Local port and task port; local port 0 picks a free port
     #[arg(value_name = "[LOCAL:]REMOTE", required = true, value_parser = values::port_pair)]
     pub ports: Vec<PortPair>,
 }
@@ -104,21 +94,17 @@ pub struct TaskForward {
 /// `task cp`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Copies files and directories with modes, times and links, through `tar` in the task. Into a
-directory that is there, else under the new name. - is a tar archive on stdin or stdout. A path with
-a colon that is meant here begins with ./ or /.
-
-  mete task cp web-1:/var/log/app ./logs
-  mete task cp model.bin web-1:/tmp/
-  mete task cp web-1:/data - | tar t")]
+Copies files and directories with their modes, times and links. The task must have `tar`.
+If the destination is an existing directory, the source is copied into it. - is a tar archive on
+stdin or stdout. Start a local path with ./ or / if it contains a colon.")]
 pub struct TaskCopy {
-    /// From where
+    /// Source
     #[arg(value_name = "[TASK:]PATH", value_hint = clap::ValueHint::AnyPath)]
     pub from: String,
-    /// Where to
+    /// Destination
     #[arg(value_name = "[TASK:]PATH", value_hint = clap::ValueHint::AnyPath)]
     pub to: String,
-    /// A container of a task that is several
+    /// The container, if the task has several
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub container: Option<String>,
 }

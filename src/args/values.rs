@@ -15,7 +15,7 @@ use super::rules::After;
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        Some(_) | None => Err("it has the form NAME=VALUE".to_owned()),
+        Some(_) | None => Err("expected NAME=VALUE".to_owned()),
     }
 }
 
@@ -27,7 +27,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     };
     let (source, target) = paths.split_once(':').unwrap_or((paths, paths));
     if !source.starts_with('/') || !target.starts_with('/') || target.contains(':') {
-        return Err("it has the form /ON/THE/NODE[:/IN/THE/CONTAINER][:ro]".to_owned());
+        return Err("expected /NODE/PATH[:/CONTAINER/PATH][:ro]".to_owned());
     }
     Ok(Mount {
         source: source.to_owned(),
@@ -40,7 +40,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
 /// A non-empty string, so that an unset shell variable does not silently select the default.
 pub fn some_text(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        return Err("it is empty; leave the flag out for the default".to_owned());
+        return Err("the value is empty; omit the flag to use the default".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -90,7 +90,7 @@ pub fn bytes(text: &str) -> Result<Bytes, String> {
 
 /// `host:port`.
 pub fn host_port(text: &str) -> Result<String, String> {
-    let bad = || "it has the form HOST:PORT, such as 127.0.0.1:7443".to_owned();
+    let bad = || "expected HOST:PORT, such as 127.0.0.1:7443".to_owned();
     let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
     let plain = !host.is_empty() && !host.contains(['/', ' ', '@', '?', '#']);
     match port.parse::<u16>() {
@@ -114,8 +114,8 @@ pub fn port_pair(text: &str) -> Result<PortPair, String> {
     match (local.parse(), remote.parse()) {
         (Ok(local), Ok(remote)) if remote != 0 => Ok(PortPair { local, remote }),
         _ => Err(
-            "it has the form PORT or LOCAL:PORT, such as 9000:8080; ports are 1 to 65535, \
-                  and LOCAL may be 0 for any that is free"
+            "expected PORT or LOCAL:PORT, such as 9000:8080; ports are 1 to 65535, and LOCAL may \
+             be 0 to pick a free port"
                 .to_owned(),
         ),
     }
@@ -132,13 +132,13 @@ pub struct Share {
 
 /// `500m,1GiB`; the minimum is `10m,64MiB`.
 pub fn share(text: &str) -> Result<Share, String> {
-    let form = || "it has the form CPUS,MEMORY, such as 500m,1GiB".to_owned();
+    let form = || "expected CPUS,MEMORY, such as 500m,1GiB".to_owned();
     let (cpu, memory) = text.split_once(',').ok_or_else(form)?;
     let cpu: MilliCpu = cpu.trim().parse().map_err(|error| format!("{error}"))?;
     let memory = bytes(memory.trim())?;
     if cpu.0 < LEAST_CPU_MILLI || memory.0 < LEAST_MEMORY_BYTES {
         return Err(format!(
-            "the smallest part of a machine is {} CPUs and {}, such as 10m,64MiB",
+            "the minimum share is {} CPUs and {} (10m,64MiB)",
             MilliCpu(LEAST_CPU_MILLI),
             Bytes(LEAST_MEMORY_BYTES)
         ));
@@ -150,14 +150,14 @@ pub fn share(text: &str) -> Result<Share, String> {
 pub fn some_time(text: &str) -> Result<Span, String> {
     let span: Span = text.parse().map_err(|error| format!("{error}"))?;
     if span == Span::ZERO {
-        return Err("it must be more than nothing: at least 1ms, such as 30s or 5m".to_owned());
+        return Err("must be at least 1ms, such as 30s or 5m".to_owned());
     }
     Ok(span)
 }
 
 /// The `--watch` interval: `2`, `0.5` or `500ms`. `0` means "on every change".
 pub fn pause(text: &str) -> Result<Span, String> {
-    let form = || "it is a number of seconds such as 2 or 0.5, or a time such as 500ms".to_owned();
+    let form = || "expected seconds, such as 2 or 0.5, or a duration such as 500ms".to_owned();
     let milli = text
         .parse::<MilliCpu>()
         .map(|seconds| Span(seconds.0))
@@ -165,7 +165,7 @@ pub fn pause(text: &str) -> Result<Span, String> {
         .filter(|_| !text.ends_with('m'));
     let span = milli.or_else(|| text.parse().ok()).ok_or_else(form)?;
     if span.0 != 0 && span.0 < 100 || span.0 > 86_400_000 {
-        return Err("two looks are 0.1 seconds to a day apart".to_owned());
+        return Err("the interval must be between 0.1 seconds and one day".to_owned());
     }
     Ok(span)
 }
@@ -181,7 +181,7 @@ pub fn master(text: &str) -> Result<u64, String> {
     match number.parse() {
         Ok(0) => Err("masters are numbered from 1, such as m1".to_owned()),
         Ok(id) => Ok(id),
-        Err(_) => Err("a master is named by its number, such as m2".to_owned()),
+        Err(_) => Err("expected a master's number, such as m2".to_owned()),
     }
 }
 
@@ -196,12 +196,12 @@ pub fn cluster(text: &str) -> Result<uuid::Uuid, String> {
     let example = "such as 3f0c2a9e-5d1b-4c7e-9f60-1a2b3c4d5e6f";
     match text.parse::<uuid::Uuid>() {
         Ok(id) if id.is_nil() => Err(format!(
-            "no cluster has the id of zeros; give the one that the first founder has printed, \
+            "a cluster ID cannot be all zeros; use the ID that the first `master init` printed, \
              {example}"
         )),
         Ok(id) => Ok(id),
         Err(_) => Err(format!(
-            "the id of a cluster has 32 hexadecimal digits, {example}"
+            "expected a cluster ID of 32 hexadecimal digits, {example}"
         )),
     }
 }
@@ -209,7 +209,7 @@ pub fn cluster(text: &str) -> Result<uuid::Uuid, String> {
 /// A positive CPU amount.
 pub fn some_cpus(text: &str) -> Result<MilliCpu, String> {
     match text.parse() {
-        Ok(MilliCpu(0)) => Err("it must be more than nothing, such as 2, 0.5 or 500m".to_owned()),
+        Ok(MilliCpu(0)) => Err("must be greater than zero, such as 2, 0.5 or 500m".to_owned()),
         Ok(cpus) => Ok(cpus),
         Err(error) => Err(format!("{error}")),
     }
@@ -218,9 +218,9 @@ pub fn some_cpus(text: &str) -> Result<MilliCpu, String> {
 /// A positive count.
 pub fn some(text: &str) -> Result<u32, String> {
     match text.parse() {
-        Ok(0) => Err("it is a whole number from 1; leave the flag out for none".to_owned()),
+        Ok(0) => Err("expected a whole number from 1; omit the flag for none".to_owned()),
         Ok(number) => Ok(number),
-        Err(_) => Err("it is a whole number from 1".to_owned()),
+        Err(_) => Err("expected a whole number from 1".to_owned()),
     }
 }
 
@@ -235,7 +235,8 @@ pub struct DeviceCount {
 
 impl DeviceCount {
     fn read(class: String, count: &str) -> Result<Self, String> {
-        let bad = || format!("'{count}' is no number of devices: 1, 2, … or a part such as 0.5");
+        let bad =
+            || format!("'{count}' is not a device count; use 1, 2, … or a fraction such as 0.5");
         let MilliCpu(milli) = count.parse().map_err(|_| bad())?;
         let whole = milli >= 1000 && milli.is_multiple_of(1000);
         if milli == 0 || (milli > 1000 && !whole) {
@@ -256,7 +257,7 @@ pub fn gpus(text: &str) -> Result<DeviceCount, String> {
 
 /// `CLASS=N`.
 pub fn device_count(text: &str) -> Result<DeviceCount, String> {
-    let form = || "it has the form CLASS=N, such as gpu/a100=2".to_owned();
+    let form = || "expected CLASS=N, such as gpu/a100=2".to_owned();
     let (class, count) = text.split_once('=').ok_or_else(form)?;
     if class.is_empty() {
         return Err(form());
@@ -270,7 +271,7 @@ pub fn device_id(text: &str) -> Result<(String, String), String> {
         Some((class, id)) if !class.is_empty() && !id.is_empty() => {
             Ok((class.to_owned(), id.to_owned()))
         }
-        Some(_) | None => Err("it has the form CLASS=ID, such as gpu/a100=GPU-7f3a".to_owned()),
+        Some(_) | None => Err("expected CLASS=ID, such as gpu/a100=GPU-7f3a".to_owned()),
     }
 }
 
@@ -348,13 +349,13 @@ pub fn insist(text: &str) -> Result<Insist, String> {
         "true" => Ok(Insist::On),
         "false" => Ok(Insist::Off),
         "inherit" | "none" => Ok(Insist::Inherit),
-        _ => Err("it is true, false or inherit".to_owned()),
+        _ => Err("expected true, false or inherit".to_owned()),
     }
 }
 
 /// An amount of a kind, or `none` to unset it: `cpu=8`, `mem=16GiB`, `gpu/a100=2`, `xcpu=4`.
 pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
-    let form = "it has the form KIND=AMOUNT, such as cpu=8, mem=16GiB, gpu=4, gpu/a100=2, \
+    let form = "expected KIND=AMOUNT, such as cpu=8, mem=16GiB, gpu=4, gpu/a100=2, \
                 count/licence=10, or KIND=none";
     let (kind, amount) = text.split_once('=').ok_or(form)?;
     let kind = quota_kind(kind)?;
@@ -376,7 +377,7 @@ pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
 
 /// `matlab=20` or `matlab=none`.
 pub fn counted(text: &str) -> Result<(Kind, Option<u64>), String> {
-    let form = "it has the form NAME=NUMBER, such as matlab=20, or NAME=none";
+    let form = "expected NAME=NUMBER, such as matlab=20, or NAME=none";
     if text.starts_with("count/") || !text.contains('=') {
         return Err(form.to_owned());
     }
@@ -386,7 +387,7 @@ pub fn counted(text: &str) -> Result<(Kind, Option<u64>), String> {
 /// `2MiB=512`: huge pages of a size.
 pub fn pages(text: &str) -> Result<(Bytes, u64), String> {
     let form =
-        "it has the form SIZE=N, such as 2MiB=512: a size that is a power of two, and how many";
+        "expected SIZE=N, such as 2MiB=512, where SIZE is a power of two and N is at least 1";
     let (size, count) = text.split_once('=').ok_or(form)?;
     let size: Bytes = size.parse().map_err(|bad: BadText| bad.to_string())?;
     match count.parse() {
@@ -403,7 +404,7 @@ pub fn licence(text: &str) -> Result<(CountedName, u64), String> {
     let name = CountedName::new(name).map_err(|bad| bad.to_string())?;
     match count.parse() {
         Ok(count) if (1..=LARGEST).contains(&count) => Ok((name, count)),
-        _ => Err("it has the form NAME=N, such as matlab=2, with a whole number from 1".to_owned()),
+        _ => Err("expected NAME=N, such as matlab=2, with a whole number from 1".to_owned()),
     }
 }
 
@@ -411,14 +412,14 @@ pub fn licence(text: &str) -> Result<(CountedName, u64), String> {
 pub fn reclaim_policy(text: &str) -> Result<ReclaimPolicy, String> {
     let mut all = ReclaimPolicy::ALL.into_iter();
     all.find(|policy| policy.as_str() == text)
-        .ok_or_else(|| "it is never, guarantee or fair".to_owned())
+        .ok_or_else(|| "expected never, guarantee or fair".to_owned())
 }
 
 /// A band by its name.
 pub fn band(text: &str) -> Result<Band, String> {
     let mut all = Band::ALL.into_iter();
     all.find(|band| band.as_str() == text)
-        .ok_or_else(|| "it is spill, batch, production or system".to_owned())
+        .ok_or_else(|| "expected spill, batch, production or system".to_owned())
 }
 
 /// Where a stream of events begins.
@@ -439,7 +440,7 @@ pub fn since(text: &str) -> Result<Since, String> {
         return Ok(Since::Revision(revision));
     }
     let ago = text.parse::<mete_model::Span>();
-    let form = "it is a revision such as 88213 or a length of time such as 5m";
+    let form = "expected a revision such as 88213 or a duration such as 5m";
     ago.map(|ago| Since::Ago(ago.0))
         .map_err(|_| form.to_owned())
 }
@@ -472,7 +473,7 @@ mod tests {
         }
         for text in ["0", "0m", "0.0"] {
             let fault = some_cpus(text).expect_err(text);
-            assert!(fault.contains("more than nothing"), "{fault}");
+            assert!(fault.contains("greater than zero"), "{fault}");
         }
         let fault = master("0").expect_err("no master");
         assert!(fault.contains("from 1"), "{fault}");

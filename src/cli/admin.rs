@@ -72,11 +72,11 @@ async fn transfer(client: &Client, to: Option<u64>) -> Outcome {
     let call = |channel| async move { admin(channel).transfer_leadership(request).await };
     let answer = client.cluster.call(call).await?;
     let word = if client.globals.dry_run {
-        "would go"
+        "would be transferred"
     } else {
-        "goes"
+        "is being transferred"
     };
-    let text = format!("the leadership {word} to {}", name(answer.to));
+    let text = format!("leadership {word} to {}", name(answer.to));
     let item = json!({
         "name": name(answer.to),
         "id": answer.to,
@@ -106,9 +106,9 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
         "dry_run": client.globals.dry_run,
     });
     let text = if client.globals.dry_run {
-        format!("{address} would be taken in")
+        format!("{address} would be added")
     } else {
-        format!("{} at {address} is taken in", name(id))
+        format!("added {} at {address}", name(id))
     };
     print_one(
         &client.style,
@@ -119,13 +119,14 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
     )?;
     if !client.globals.dry_run {
         note(&format!(
-            "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node {id}"
+            "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node \
+             {id}"
         ));
         note(&format!(
             "                      mete master start --state-dir DIR --listen {address}"
         ));
         if !add.learner {
-            note("it gets its vote by itself once it has caught up: mete admin raft status");
+            note("it becomes a voter when it has caught up; see mete admin raft status");
         }
     }
     Ok(())
@@ -138,7 +139,7 @@ async fn promote(client: &Client, master: u64) -> Outcome {
     };
     let call = |channel| async move { admin(channel).promote_master(request).await };
     let answer = client.cluster.call(call).await?;
-    let text = format!("{} gets its vote once it has caught up", name(master));
+    let text = format!("{} becomes a voter when it has caught up", name(master));
     let item = json!({
         "name": name(master),
         "id": master,
@@ -157,9 +158,9 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     let raft = raft(client).await?;
     let known = raft.masters.iter().find(|known| known.id == master);
     let Some(known) = known else {
-        let detail = format!("no master {} is known", name(master));
+        let detail = format!("master {} is not a member of this cluster", name(master));
         return Err(CliError::new(Code::NotFound, detail)
-            .next("mete admin member list".to_owned(), "who they are"));
+            .next("mete admin member list".to_owned(), "list the masters"));
     };
     let request = |dry_run| RemoveMasterRequest {
         id: master,
@@ -172,18 +173,18 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     // Do a dry run first, so that the user is not asked to confirm a call that would fail.
     ask(request(true)).await?;
     let what = format!(
-        "master {} at {} leaves for ever; its number is never used again",
+        "master {} at {} will be removed permanently; its number is never reused",
         name(master),
         known.address,
     );
     confirm(client, &[what])?;
     let answer = ask(request(client.globals.dry_run)).await?;
     let word = if client.globals.dry_run {
-        "would leave"
+        "would be removed"
     } else {
-        "leaves"
+        "is being removed"
     };
-    let text = format!("master {} {word} the cluster", name(master));
+    let text = format!("master {} {word} from the cluster", name(master));
     let item = json!({
         "name": name(master),
         "id": master,
@@ -254,22 +255,22 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
         )
     } else {
         format!(
-            "{voters} voters, {needed} are needed; {} answers and does not lead, so it does not \
-             know who else does",
+            "{voters} voters, {needed} are needed; {} is not the leader, so it cannot tell which \
+             voters answer",
             name(raft.answered_by)
         )
     };
     let mut warnings = Vec::new();
     if raft.changing {
-        warnings.push("a change of the members is not finished".to_owned());
+        warnings.push("a membership change is in progress".to_owned());
     }
     if raft.voters == 2 {
-        warnings.push("two voters can lose none: add a third one".to_owned());
+        warnings.push("a cluster with two voters cannot survive a failure: add a third".to_owned());
     }
     let full = raft.masters.iter().filter(|master| master.takes_no_entries);
     warnings.extend(full.map(|master| {
         let name = name(master.id);
-        format!("the disk of {name} is full: it takes nothing of the log until there is room")
+        format!("the disk of {name} is full: it accepts no log entries until space is freed")
     }));
     let slow = raft.masters.iter().filter(|master| master.disk_slow);
     warnings.extend(slow.map(|master| {
@@ -411,6 +412,6 @@ mod tests {
         assert!(warning.contains("disk of m3 is full"), "{warning}");
         raft.answered_by = 2;
         let text = shown(&raft).expect("a table");
-        assert!(text.contains("m2 answers and does not lead"), "{text}");
+        assert!(text.contains("m2 is not the leader"), "{text}");
     }
 }

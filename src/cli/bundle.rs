@@ -33,7 +33,7 @@ const EVENTS: usize = 20_000;
 const LEFT_OUT: [&str; 4] = [
     "commands and environments of tasks",
     "job files",
-    "what frameworks keep in their stores",
+    "the contents of framework stores",
     "logs of tasks and of mete's own processes (journalctl -u 'mete-*' on their machines)",
 ];
 
@@ -44,11 +44,7 @@ const LEFT_OUT: [&str; 4] = [
 pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let target = Target::new(file, force, "mete admin debug bundle")?;
     let status = status::at_present(client).await?;
-    let mut progress = Progress::new(
-        client.globals.progress,
-        target.name(),
-        "Ctrl-C leaves no file behind",
-    );
+    let mut progress = Progress::new(client.globals.progress, target.name(), "Ctrl-C to cancel");
     let mut lines = Lines {
         out: target.begin()?,
         count: 0,
@@ -58,7 +54,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let written = tokio::select! {
         written = gather(client, &status, &mut lines, &mut progress) => written,
         () = crate::daemon::stop_signal(), if !target.is_stdout() => {
-            let sentence = format!("left; {} is not written", target.name());
+            let sentence = format!("interrupted; {} was not written", target.name());
             Err(CliError::new(Code::TimedOut, sentence).exit(exit::SIGNAL_BASE.saturating_add(2)))
         }
     };
@@ -72,7 +68,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     } = lines;
     out.finish()?;
     let mut text = format!(
-        "{} holds {count} lines, {}: read it before you send it on",
+        "wrote {} ({count} lines, {}); review it before sharing it",
         target.name(),
         mete_model::Bytes(bytes)
     );
@@ -169,10 +165,10 @@ async fn gather(
         let all = listed.map(|(revision, objects)| rows(kind, revision, objects));
         lines.put_all(part, all)?;
     }
-    progress.say(&format!("{} lines, now the events", lines.count));
+    progress.say(&format!("{} lines written, fetching events", lines.count));
     let latest = events::latest(client, EVENTS_BACK_MS, EVENTS);
     let latest = tokio::time::timeout(client.cluster.timeout(), latest).await;
-    let late = || CliError::new(Code::TimedOut, "they did not come in time");
+    let late = || CliError::new(Code::TimedOut, "timed out fetching events");
     lines.put_all("event", latest.unwrap_or_else(|_late| Err(late())))?;
     // The trailer marks the bundle as complete.
     let count = lines.count;

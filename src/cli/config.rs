@@ -53,19 +53,18 @@ fn known(name: &str) -> Option<&'static Known> {
 
 /// The documented default configuration file.
 const DEFAULT: &str = "\
-# Configuration of the command line of mete: which clusters there are, and which one is meant.
-# A flag goes before the environment, the environment before this file.
-# Kept by `mete context set|use|rm`; held against its form by `mete config validate`.
+# Configuration of the mete command line: the known clusters and the current one.
+# Flags override environment variables, which override this file.
+# Edit it with `mete context set|use|rm`, and check it with `mete config validate`.
 
-# The cluster that is meant when neither --context nor --master (METE_CONTEXT, METE_MASTER) says
-# another one. Without it there is none.
+# The context to use without --context, --master, METE_CONTEXT or METE_MASTER. No default.
 # current = \"prod\"
 
-# One table for each cluster, by the name that --context takes.
+# One table per cluster, named as for --context.
 # [contexts.prod]
-# Where its masters are, HOST:PORT each; whichever answers tells who leads.
+# The masters, as HOST:PORT. Any of them redirects to the leader.
 # masters = [\"m1:7443\", \"m2:7443\", \"m3:7443\"]
-# Whether its name must be given before anything is done that cannot be undone.
+# Require the context's name to confirm irreversible commands.
 # protected = false
 ";
 
@@ -142,7 +141,7 @@ fn text_of(path: &Path) -> Outcome<String> {
     if !path.exists() {
         let sentence = format!("{} does not exist", path.display());
         let error = CliError::new(Code::File, sentence).exit(exit::USAGE);
-        return Err(error.next("mete config default", "see what one looks like"));
+        return Err(error.next("mete config default", "print a sample file"));
     }
     text_file::read(path, "configuration file")
 }
@@ -195,11 +194,11 @@ impl Reader<'_> {
                 }
                 ("current", _) => self
                     .mistakes
-                    .say(at, "current is the name of a context, a text"),
+                    .say(at, "current must be a string that names a context"),
                 ("contexts", DeValue::Table(contexts)) => self.contexts(contexts),
                 ("contexts", _) => self
                     .mistakes
-                    .say(at, "contexts is a table: [contexts.NAME]"),
+                    .say(at, "contexts must be a table: [contexts.NAME]"),
                 (other, _) => self.mistakes.unknown(at, other, &["current", "contexts"]),
             }
         }
@@ -217,7 +216,7 @@ impl Reader<'_> {
             self.contexts.push(name.get_ref().to_string());
             let DeValue::Table(context) = value.get_ref() else {
                 self.mistakes
-                    .say(at, "a context is a table: [contexts.NAME]");
+                    .say(at, "a context must be a table: [contexts.NAME]");
                 continue;
             };
             let mut masters = false;
@@ -229,7 +228,7 @@ impl Reader<'_> {
                         self.masters(at, value);
                     }
                     ("protected", DeValue::Boolean(_)) => {}
-                    ("protected", _) => self.mistakes.say(at, "protected is true or false"),
+                    ("protected", _) => self.mistakes.say(at, "protected must be true or false"),
                     (other, _) => {
                         self.mistakes.unknown(at, other, &["masters", "protected"]);
                     }
@@ -244,18 +243,19 @@ impl Reader<'_> {
 
     fn masters(&mut self, at: usize, value: &DeValue<'_>) {
         let DeValue::Array(masters) = value else {
-            return self.mistakes.say(at, "masters is a list of HOST:PORT");
+            return self
+                .mistakes
+                .say(at, "masters must be a list of HOST:PORT strings");
         };
         if masters.is_empty() {
-            self.mistakes
-                .say(at, "masters is empty: a cluster has one at least");
+            self.mistakes.say(at, "masters is empty: list at least one");
         }
         for master in masters {
             let fault = match master.get_ref().as_str() {
                 Some(text) => crate::args::values::host_port(text)
                     .err()
                     .map(|fault| format!("master '{text}': {fault}")),
-                None => Some("a master is a text HOST:PORT".to_owned()),
+                None => Some("a master must be a HOST:PORT string".to_owned()),
             };
             if let Some(fault) = fault {
                 self.mistakes.say(master.span().start, fault);

@@ -41,7 +41,7 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
             if config.current.as_ref() == Some(&name) {
                 config.current = None;
             }
-            let said = format!("'{name}' is forgotten");
+            let said = format!("removed context '{name}'");
             (name, said)
         }
     };
@@ -76,16 +76,16 @@ fn set(
         return Err(
             CliError::new(Code::Usage, format!("no master was given for '{name}'")).next(
                 format!("mete context set {name} --master 127.0.0.1:7443"),
-                "say where it is",
+                "give its address",
             ),
         );
     }
     let word = if context.protected { ", protected" } else { "" };
-    let said = format!("'{name}' is {}{word}", context.masters.join(", "));
+    let said = format!("context '{name}' uses {}{word}", context.masters.join(", "));
     config.contexts.insert(name.clone(), context);
     if config.current.is_none() {
         config.current = Some(name);
-        return Ok(format!("{said}; current, because no other is"));
+        return Ok(format!("{said}; it is now the current context"));
     }
     Ok(said)
 }
@@ -107,13 +107,13 @@ fn missing(config: &ClientConfig, name: &str) -> CliError {
     let near =
         nearest(name, &known).map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     let have = if known.is_empty() {
-        "none is known".to_owned()
+        "none".to_owned()
     } else {
         known.join(", ")
     };
     CliError::new(Code::NotFound, format!("no context '{name}'{near}"))
         .fact(format!("known: {have}"))
-        .next("mete context set NAME --master HOST:PORT", "make one")
+        .next("mete context set NAME --master HOST:PORT", "create one")
 }
 
 fn listing(config: &ClientConfig, only: Option<&str>) -> Listing {

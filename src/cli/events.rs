@@ -55,14 +55,16 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             Ok(()) if !follow || reader_is_gone() => return printer.finish(),
             Ok(()) => {}
             Err(error) if follow && error.is_passing() => {
-                note(&format!("the stream broke ({}), going on", error.sentence));
+                note(&format!(
+                    "the event stream was interrupted ({}); reconnecting",
+                    error.sentence
+                ));
             }
             // Each master keeps its own event history, and a different one may be answering.
             Err(error) if follow && printer.last.0 > 0 && error.is(Code::Compacted) => {
                 let last = printer.last.0;
                 note(&format!(
-                    "what happened right after revision {last} is no longer held: some events may \
-                     be missing here"
+                    "events after revision {last} have been discarded: some may be missing here"
                 ));
                 request.from_revision = None;
                 request.since_ms_ago = Some(GAP_BACK_MS);
@@ -95,8 +97,10 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
             Ok(())
         }
         Some(said) => Err(CliError::new(Code::Invalid, said)
-            .fact("is it another cluster's, or older than a cluster that was founded anew?")
-            .next("mete events --since 1h", "the last hour")
+            .fact(
+                "the revision may be from another cluster, or from before this one was re-created",
+            )
+            .next("mete events --since 1h", "show the last hour")
             .next(
                 format!("mete events -f --since {revision}"),
                 "wait until it is reached",

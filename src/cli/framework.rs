@@ -184,7 +184,7 @@ fn launches(counts: Option<LaunchCounts>) -> String {
 /// `2 open; 31 made: 20 accepted, 9 declined; held 0.4s on average`.
 fn offers(framework: &Framework) -> String {
     let counts = framework.offer_counts.unwrap_or_default();
-    let out = format!("{} out", framework.offers);
+    let out = format!("{} open", framework.offers);
     if counts.made == 0 {
         return out;
     }
@@ -202,7 +202,7 @@ fn offers(framework: &Framework) -> String {
         return format!("{out}; {} made", counts.made);
     }
     format!(
-        "{out}; of {} made {}; held {} on average",
+        "{out}; {} made: {}; held {} on average",
         counts.made,
         ends.join(", "),
         words::span(counts.average_hold_ms)
@@ -357,14 +357,14 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
 
 async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
     if flags.suppress.is_empty() && flags.revive.is_empty() {
-        return Err(CliError::new(Code::Usage, "nothing to change was said")
+        return Err(CliError::new(Code::Usage, "missing --suppress or --revive")
             .next(
                 format!("mete framework set {} --suppress", flags.framework),
-                "no more offers",
+                "stop its offers",
             )
             .next(
                 format!("mete framework set {} --revive", flags.framework),
-                "offers again",
+                "resume its offers",
             ));
     }
     let framework = target(client, &flags.framework).await?;
@@ -425,7 +425,8 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
 async fn remove(client: &Client, name: &str) -> Outcome {
     let framework = target(client, name).await?;
     let what = format!(
-        "framework {} ({}) is torn down: its {} tasks end, its store of {} is dropped",
+        "framework {} ({}) will be torn down: its {} tasks will be killed and its store ({}) \
+         deleted",
         framework.name,
         framework.state,
         framework.tasks,
@@ -454,7 +455,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         "is"
     };
     let text = format!(
-        "framework {} {word} torn down, {} tasks end",
+        "framework {} {word} torn down; {} tasks to kill",
         framework.name,
         killing.len()
     );

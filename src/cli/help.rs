@@ -179,9 +179,9 @@ fn page(word: &str) -> Outcome {
         nearest(&code, &known).map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     Err(CliError::new(
         Code::NotFound,
-        format!("no reason is called '{code}'{near}"),
+        format!("unknown reason code '{code}'{near}"),
     )
-    .next("mete help codes", "all of them"))
+    .next("mete help codes", "list all reason codes"))
 }
 
 fn command(words: &[String]) -> Outcome {
@@ -199,10 +199,10 @@ fn command(words: &[String]) -> Outcome {
                 let known: Vec<&str> = known.iter().map(String::as_str).collect();
                 let near = nearest(word, &known)
                     .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-                let sentence = format!("no command '{}'{near}", words.join(" "));
+                let sentence = format!("unknown command '{}'{near}", words.join(" "));
                 return Err(CliError::new(Code::NotFound, sentence)
-                    .next("mete help", "all commands")
-                    .next("mete help codes", "all reason codes"));
+                    .next("mete help", "list all commands")
+                    .next("mete help codes", "list all reason codes"));
             }
         }
     }

@@ -126,16 +126,17 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
     let runtime = runtime.map_err(|error| {
         CliError::new(
             Code::Internal,
-            format!("the runtime does not start: {error}"),
+            format!("cannot start the async runtime: {error}"),
         )
     })?;
     let has_local = is_local(&cli.command) && !cli.globals.local;
     let outcome = guard(&cli).and_then(|()| runtime.block_on(Box::pin(repeated(cli))));
     let outcome = outcome.map_err(|error| match error.is(Code::NoLeader) {
-        true if has_local => {
-            error.next("the same with --local", "what one master has, perhaps old")
-        }
-        true => error.next("mete status --local", "what one master has, perhaps old"),
+        true if has_local => error.next("--local", "read one master's state, which may be stale"),
+        true => error.next(
+            "mete status --local",
+            "read one master's state, which may be stale",
+        ),
         false => error,
     });
     // A thread blocked on DNS or disk must not delay the exit.
@@ -174,7 +175,7 @@ async fn repeated(cli: Cli) -> Outcome<u8> {
             Ok(_) if reader_is_gone() => return Ok(0),
             Ok(_) => {}
             Err(error) if error.is_passing() || error.is(Code::CheckFailed) => {
-                note(&format!("-- {}; looking again --", error.sentence));
+                note(&format!("-- {}; retrying --", error.sentence));
             }
             Err(error) => return Err(error),
         }
@@ -289,7 +290,7 @@ async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
         | Command::Simulate(_)
         | Command::Version => Err(CliError::new(
             Code::Internal,
-            "a client command was sent to the daemons",
+            "a client command was dispatched as a daemon",
         )),
     }
 }
@@ -310,21 +311,15 @@ fn report_panics() {
             .map(|text| (*text).to_owned())
             .or_else(|| payload.downcast_ref::<String>().cloned())
             .unwrap_or_default();
-        let error = CliError::new(
-            Code::Internal,
-            format!("a defect of mete at {place}: {text}"),
-        )
-        .fact(format!(
-            "mete {}, {}",
-            env!("CARGO_PKG_VERSION"),
-            std::env::consts::ARCH
-        ))
-        .fact("please report it, with these lines and the command line")
-        .next(
-            "RUST_BACKTRACE=1 mete …",
-            "the same again, with a backtrace",
-        )
-        .exit(exit::FAILED);
+        let error = CliError::new(Code::Internal, format!("mete panicked at {place}: {text}"))
+            .fact(format!(
+                "mete {}, {}",
+                env!("CARGO_PKG_VERSION"),
+                std::env::consts::ARCH
+            ))
+            .fact("this is a bug; please report it with these lines and the command line")
+            .next("RUST_BACKTRACE=1 mete …", "rerun with a backtrace")
+            .exit(exit::FAILED);
         show_error(&error, Format::Table, Color::Auto, 0);
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             note(&std::backtrace::Backtrace::capture().to_string());

@@ -241,7 +241,7 @@ fn sheet(node: &Node) -> String {
         })
         .collect();
     let kind = if node.fake {
-        "simulated, no process is ever started"
+        "simulated (starts no processes)"
     } else {
         ""
     };
@@ -312,7 +312,7 @@ fn overcommitted(node: &Node) -> String {
         return String::new();
     }
     let beyond = words::amounts(&node.overcommitted);
-    format!("{beyond} granted beyond what it has now")
+    format!("{beyond} granted beyond its current capacity")
 }
 
 fn no_new_work(node: &Node) -> String {
@@ -367,10 +367,12 @@ async fn reactivate(client: &Client, node: String) -> Outcome {
 fn print_activity(client: &Client, node: &str, is_active: bool, revision: u64) -> Outcome {
     let dry_run = client.globals.dry_run;
     let text = match (is_active, dry_run) {
-        (true, false) => format!("node {node} gets new work again"),
-        (true, true) => format!("node {node} would get new work again"),
-        (false, false) => format!("node {node} gets no new work, what runs there goes on"),
-        (false, true) => format!("node {node} would get no new work, what runs there goes on"),
+        (true, false) => format!("node {node} reactivated"),
+        (true, true) => format!("node {node} would be reactivated"),
+        (false, false) => {
+            format!("node {node} deactivated: no new tasks start, running tasks continue")
+        }
+        (false, true) => format!("node {node} would be deactivated; running tasks would continue"),
     };
     let item = json!({ "name": node, "deactivated": !is_active, "dry_run": dry_run });
     let kind = if is_active {
@@ -398,10 +400,10 @@ async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
         .await?;
     let would = if request.dry_run { "would be " } else { "" };
     let text = if request.cancel {
-        format!("node {} {would}drained no more", request.node)
+        format!("drain of node {} {would}cancelled", request.node)
     } else {
         format!(
-            "node {} {would}drained: {} tasks are told to leave within {}   mete ticket list",
+            "node {} {would}draining: {} tasks must stop within {}   mete ticket list",
             request.node,
             answer.runs,
             words::span(request.within_ms)
@@ -428,7 +430,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let missing = || CliError::new(Code::NotFound, format!("no node '{name}'"));
     let node = of(object).ok_or_else(missing)?;
     let what = format!(
-        "node {} ({}) is said never to come back: {} tasks on it end as lost",
+        "node {} ({}) will be removed permanently: its {} tasks will be marked as lost",
         node.name, node.state, node.tasks
     );
     confirm(client, &[what])?;
@@ -450,7 +452,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         "is"
     };
     let text = format!(
-        "node {} {word} gone, {} runs lost",
+        "node {} {word} removed, {} runs lost",
         node.name, answer.runs_lost
     );
     let item = json!({

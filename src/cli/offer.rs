@@ -282,9 +282,9 @@ async fn rescind(client: &Client, offers: Vec<String>) -> Outcome {
         })
         .await?;
     let word = if client.globals.dry_run {
-        "would be taken back"
+        "would be rescinded"
     } else {
-        "taken back"
+        "rescinded"
     };
     verdicts::show(client, "RescindedOffers", &offers, &answer.offers, word, 0)
 }

@@ -172,9 +172,9 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
         })
         .await?;
     let verb = match (answer.created, client.globals.dry_run) {
-        (true, false) => "made",
+        (true, false) => "created",
         (false, false) => "set",
-        (true, true) => "would be made",
+        (true, true) => "would be created",
         (false, true) => "would be set",
     };
     let weight = weight.map_or_else(String::new, |weight| {
@@ -197,7 +197,7 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
 }
 
 async fn remove(client: &Client, path: String) -> Outcome {
-    confirm_protected(client, &[format!("role {path} is removed")])?;
+    confirm_protected(client, &[format!("role {path} will be removed")])?;
     let request = RemoveRoleRequest {
         path,
         dry_run: client.globals.dry_run,

@@ -19,7 +19,7 @@ pub fn completion(shell: &str) -> Outcome {
     let completer = shells.completer(shell).ok_or_else(|| {
         let known: Vec<&str> = shells.names().collect();
         CliError::new(Code::Usage, format!("no completion for '{shell}'"))
-            .fact(format!("shells are {}", known.join(", ")))
+            .fact(format!("supported shells: {}", known.join(", ")))
     })?;
     // The script calls this binary, which fetches current names from the cluster.
     let program = std::env::current_exe().ok();
@@ -39,9 +39,9 @@ pub fn completion(shell: &str) -> Outcome {
 pub fn man(directory: &Path) -> Outcome {
     std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
-        .map_err(|error| CliError::file("write manual pages into", directory, &error))?;
+        .map_err(|error| CliError::file("write manual pages to", directory, &error))?;
     note(&format!(
-        "manual pages are in {}; read one: man {}/mete.1",
+        "wrote the manual pages to {}; start with: man {}/mete.1",
         directory.display(),
         directory.display()
     ));

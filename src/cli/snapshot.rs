@@ -40,17 +40,17 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
 async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     let target = Target::new(&flags.file, flags.force, SAVE)?;
     if target.is_stdout() && std::io::stdout().is_terminal() {
-        let sentence = "a backup is no text for a terminal";
+        let sentence = "refusing to write a binary backup to a terminal";
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete admin snapshot save FILE", "into a file")
-            .next("mete admin snapshot save - | …", "into a pipe"));
+            .next("mete admin snapshot save FILE", "write to a file")
+            .next("mete admin snapshot save - | …", "write to a pipe"));
     }
     let request = SaveSnapshotRequest {
         local: client.globals.local,
     };
     let call = |channel| async move { admin(channel).save_snapshot(request).await };
     let stream = client.cluster.read(call).await?;
-    let leave = "Ctrl-C leaves no file behind";
+    let leave = "Ctrl-C to cancel";
     let mut progress = Progress::new(client.globals.progress, target.name(), leave);
     let mut out = target.begin()?;
     let received = tokio::select! {
@@ -96,9 +96,9 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
 
 /// The error for an interrupted download.
 fn left(target: &Target) -> CliError {
-    let sentence = format!("left; {} is not written", target.name());
+    let sentence = format!("interrupted; {} was not written", target.name());
     CliError::new(Code::TimedOut, sentence)
-        .next("mete admin snapshot save FILE", "take it again")
+        .next("mete admin snapshot save FILE", "try again")
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
@@ -107,7 +107,7 @@ fn lag(head: &SnapshotHead) -> String {
         return String::new();
     }
     format!(
-        "; from m{}, which does not lead: {}, and knows of {} entries that it has not applied",
+        "; taken from m{}, which does not lead: {}, and has {} known entries still to apply",
         head.master,
         leader_heard(head.leader_heard_ms),
         head.behind
@@ -122,16 +122,16 @@ async fn receive(
     progress: &mut Progress,
 ) -> Outcome<(SnapshotHead, SnapshotEnd)> {
     let broken = |what: &str| {
-        let sentence = format!("the backup did not arrive whole: {what}");
+        let sentence = format!("the backup was damaged in transit: {what}");
         CliError::new(Code::SnapshotDamaged, sentence)
-            .next("mete admin snapshot save FILE", "take it again")
+            .next("mete admin snapshot save FILE", "try again")
     };
     let mut head = None;
     let (mut bytes, mut sum) = (0_u64, 0_u32);
     loop {
         let next = tokio::time::timeout(patience, stream.message()).await;
         let next = next.map_err(|_late| {
-            let sentence = format!("nothing of the backup came for {patience:?}");
+            let sentence = format!("no backup data arrived for {patience:?}");
             CliError::new(Code::TimedOut, sentence)
         })??;
         match next.map(|next| next.message) {
@@ -143,10 +143,11 @@ async fn receive(
                 progress.say(&format!("{} received", Bytes(bytes)));
             }
             Some(Some(Message::End(end))) => {
-                let head = head.ok_or_else(|| broken("it has no head"))?;
+                let head = head.ok_or_else(|| broken("the header is missing"))?;
                 if (end.bytes, end.checksum) != (bytes, sum) {
                     let what = format!(
-                        "{bytes} bytes with checksum {} came of {} with {}",
+                        "received {bytes} bytes with checksum {}, expected {} bytes with checksum \
+                         {}",
                         checksum(sum),
                         end.bytes,
                         checksum(end.checksum)

@@ -65,9 +65,12 @@ pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
     let label = run_name(&task);
     if task.ended_ms != 0 {
         let phase = words::phase(task.phase());
-        let sentence = format!("{label} is over: {phase} {} ago", words::ago(task.ended_ms));
+        let sentence = format!(
+            "{label} has ended: {phase} {} ago",
+            words::ago(task.ended_ms)
+        );
         return Err(CliError::new(Code::AlreadyTerminal, sentence)
-            .next(format!("mete task logs {label}"), "see what it wrote"));
+            .next(format!("mete task logs {label}"), "show its output"));
     }
     let run = types::RunRef {
         framework_id: task.framework_id.clone(),
@@ -155,7 +158,7 @@ fn policy(task: &Task) -> String {
     }];
     if task.stop_if_silent_ms > 0 {
         let silence = words::span(task.stop_if_silent_ms);
-        parts.push(format!("ends itself after {silence} of silence"));
+        parts.push(format!("stops after {silence} without contact"));
     }
     parts.join("; ")
 }
@@ -353,7 +356,9 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
             tasks.push(target(client, name).await?);
         }
         let named = flags.tasks.iter();
-        let what: Vec<String> = named.map(|task| format!("task {task} ends")).collect();
+        let what: Vec<String> = named
+            .map(|task| format!("task {task} will be killed"))
+            .collect();
         confirm_protected(client, &what)?;
         tasks
     } else {
@@ -385,9 +390,9 @@ async fn kill(client: &Client, flags: TaskKill) -> Outcome {
         revision = answer.revision;
     }
     let word = if client.globals.dry_run {
-        "would be ended"
+        "would be killed"
     } else {
-        "is being ended"
+        "is being killed"
     };
     let names: Vec<String> = runs
         .iter()
@@ -420,7 +425,7 @@ async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
         ""
     };
     let what = format!(
-        "{} tasks labelled {labels} will be ended: {}{more}",
+        "{} tasks labelled {labels} will be killed: {}{more}",
         tasks.len(),
         some.join(", ")
     );

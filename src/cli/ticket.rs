@@ -263,7 +263,7 @@ async fn cancel(client: &Client, ticket: String, reason: Option<String>) -> Outc
         "dry_run": request.dry_run,
     });
     let text = format!(
-        "ticket {} {word}; what is not stopping yet goes on",
+        "ticket {} {word}; victims that are not yet stopping keep running",
         request.ticket
     );
     print_one(

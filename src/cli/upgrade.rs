@@ -79,7 +79,7 @@ fn found(name: &'static str, fault: Option<Found>, fact: String, fix: &'static s
 fn leader(raft: &GetRaftResponse) -> Check {
     let leads = raft.leader != 0 && raft.leader == raft.answered_by;
     let fact = if leads {
-        format!("{} leads, term {}", name(raft.leader), raft.term)
+        format!("{} is the leader, term {}", name(raft.leader), raft.term)
     } else {
         "no leader answers".to_owned()
     };
@@ -99,12 +99,7 @@ fn masters(facts: &Facts) -> Check {
         )
     };
     let fault = (!facts.silent.is_empty()).then_some(Found::Fail);
-    found(
-        "masters",
-        fault,
-        fact,
-        "bring them back, or replace them, first",
-    )
+    found("masters", fault, fact, "restart or replace them first")
 }
 
 /// Checks that a majority remains when one master stops.
@@ -116,18 +111,18 @@ fn quorum(raft: &GetRaftResponse) -> Check {
         raft.voters,
         raft.needed,
         if spare > 0 {
-            "one may stop"
+            "one can be stopped"
         } else {
-            "none may stop; tasks would run on, and nothing new would start"
+            "none can be stopped; running tasks would continue, but no new ones would start"
         }
     );
     let is_full = raft.masters.iter().any(|master| master.takes_no_entries);
     let fix = if raft.answering < raft.voters {
-        "bring back, or replace, those that do not answer: mete admin raft status"
+        "bring back or replace the masters that do not answer: mete admin raft status"
     } else if is_full {
-        "free space where the log is not taken"
+        "free space on the masters whose disks are full"
     } else {
-        "have three masters: mete master init --join HOST:PORT"
+        "add masters until there are three: mete master init --join HOST:PORT"
     };
     found("quorum", (spare == 0).then_some(Found::Fail), fact, fix)
 }
@@ -140,10 +135,10 @@ fn disks(raft: &GetRaftResponse) -> Check {
         "every master has room for the log".to_owned()
     } else {
         let full = full.join(", ");
-        format!("full, and nothing of the log is taken there: {full}")
+        format!("disk full, accepting no log entries: {full}")
     };
     let fault = (!full.is_empty()).then_some(Found::Fail);
-    found("disks", fault, fact, "free space there first")
+    found("disks", fault, fact, "free space on those masters first")
 }
 
 fn members(raft: &GetRaftResponse) -> Check {
@@ -154,19 +149,19 @@ fn members(raft: &GetRaftResponse) -> Check {
     });
     let mut moving: Vec<String> = coming.map(|master| name(master.id)).collect();
     if moving.is_empty() && raft.changing {
-        moving.push("a step".to_owned());
+        moving.push("a configuration change".to_owned());
     }
     let fact = if moving.is_empty() {
-        "nobody joins or leaves".to_owned()
+        "no membership change is in progress".to_owned()
     } else {
-        format!("not finished: {}", moving.join(", "))
+        format!("membership change in progress: {}", moving.join(", "))
     };
     let fault = (!moving.is_empty()).then_some(Found::Fail);
     found(
         "members",
         fault,
         fact,
-        "wait until it is: mete admin raft status",
+        "wait until it finishes: mete admin raft status",
     )
 }
 
@@ -175,7 +170,7 @@ fn lag(raft: &GetRaftResponse) -> Check {
     let last = raft.masters.iter().filter(behind).max_by_key(|it| it.lag);
     let (lag, who) = last.map_or((0, String::new()), |it| (it.lag, name(it.id)));
     let fact = match lag {
-        0 => "nobody is behind".to_owned(),
+        0 => "no master is behind".to_owned(),
         lag => format!("{who} is {lag} entries behind"),
     };
     let fix = "wait until it has caught up";
@@ -221,11 +216,11 @@ fn releases(facts: &Facts) -> Check {
         agents.iter().any(|agent| *agent < before)
     });
     if of_masters.len() > 2 {
-        let fix = "bring all masters to one release first";
+        let fix = "upgrade all masters to the same release first";
         return found("releases", Some(Found::Fail), fact, fix);
     }
     if is_behind {
-        let fix = "bring the oldest agents nearer first: masters serve those of one minor before";
+        let fix = "upgrade the oldest agents first: they may be at most one minor release behind";
         return found("releases", Some(Found::Fail), fact, fix);
     }
     let fault = is_ahead.then_some(Found::Warn);
@@ -233,7 +228,7 @@ fn releases(facts: &Facts) -> Check {
         "releases",
         fault,
         fact,
-        "masters go first, agents after them",
+        "upgrade the masters before the agents",
     )
 }
 
@@ -247,10 +242,10 @@ fn nodes(facts: &Facts) -> Check {
     let fact = if away.is_empty() {
         format!("all {all} are ready")
     } else {
-        format!("of {all} {}", away.join(", "))
+        format!("{all} nodes, of which {}", away.join(", "))
     };
     let fault = (!away.is_empty()).then_some(Found::Warn);
-    found("nodes", fault, fact, "see why: mete node list")
+    found("nodes", fault, fact, "see which: mete node list")
 }
 
 fn listing(revision: u64, checks: &[Check]) -> Listing {
@@ -363,11 +358,11 @@ mod tests {
             "one of three is full"
         );
         assert!(
-            fix(2, 2, 2, false).starts_with("have three"),
+            fix(2, 2, 2, false).starts_with("add masters"),
             "two are too few"
         );
         assert!(
-            fix(1, 1, 1, false).starts_with("have three"),
+            fix(1, 1, 1, false).starts_with("add masters"),
             "one is too few"
         );
         assert_eq!(fix(3, 3, 2, false), "");

@@ -27,11 +27,15 @@ pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
     let (text, amiss) = match &found {
         Ok(task) => (sheet(&seen, task), String::new()),
         Err(miss) => {
-            let mut text = format!("nothing on {}\nreason  {}: {miss}", seen.name, miss.code());
+            let mut text = format!(
+                "does not fit on {}\nreason  {}: {miss}",
+                seen.name,
+                miss.code()
+            );
             if when_empty {
-                text += "; it would fit if nothing ran there";
+                text += "; it would fit if the machine were empty";
             }
-            (text, format!("has no room for it: {miss}"))
+            (text, format!("cannot fit the task: {miss}"))
         }
     };
     let item = facts(&seen, &found, when_empty);
@@ -42,7 +46,7 @@ pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
 fn shape(flags: &NodeFit) -> Outcome<Shape> {
     let cpus = flags.cpus.unwrap_or_default();
     if flags.pinned && !cpus.0.is_multiple_of(1000) {
-        let fault = "CPUs by name are whole ones, such as 2";
+        let fault = "--pinned needs a whole number of CPUs, such as 2";
         return Err(CliError::flag("--cpus", fault));
     }
     let devices: Outcome<Vec<DeviceWant>> = flags.devices.iter().map(want).collect();

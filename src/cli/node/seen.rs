@@ -39,7 +39,7 @@ impl Seen {
         for granted in &look.granted {
             let taken = seen.named(granted)?;
             seen.free.subtract(&taken).map_err(|short| {
-                let fault = format!("{} has not so much free: {short}", seen.name);
+                let fault = format!("not enough is free on {}: {short}", seen.name);
                 CliError::flag("--granted", fault)
             })?;
         }

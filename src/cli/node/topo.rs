@@ -215,7 +215,7 @@ fn without_cpus(seen: &Seen) -> String {
         let ids: CpuSet = bare().map(|node| node.id).collect();
         let memory = bare().map(|node| node.memory.0);
         let memory = Bytes(memory.fold(0, u64::saturating_add));
-        text += &format!("NUMA {ids} without CPUs online, {memory} in all\n");
+        text += &format!("NUMA {ids} without CPUs online, {memory} in total\n");
     }
     let is_lost = |device: &&DeviceShare| !topology.devices.contains_key(&device.id);
     for device in seen.total.devices.iter().filter(is_lost) {
@@ -237,7 +237,7 @@ fn legend(seen: &Seen, states: &States) -> String {
         text += &format!("  {task} has {cores}\n");
     }
     if let Some((node, free)) = most_free(seen) {
-        text += &format!("most CPUs free by name on one NUMA node: {free} on {node}\n");
+        text += &format!("most free exclusive CPUs on one NUMA node: {free} on {node}\n");
     }
     text
 }

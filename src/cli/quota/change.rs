@@ -134,7 +134,7 @@ impl Change {
     pub fn add(&mut self, path: &str, role: Option<RoleChange>) -> Outcome {
         let path = RolePath::new(path).map_err(|bad| CliError::flag("ROLE", bad))?;
         if self.roles.insert(path.clone(), role).is_some() {
-            let sentence = format!("role '{path}' is named twice; say all of it at one place");
+            let sentence = format!("role '{path}' is given twice; combine its changes");
             return Err(CliError::new(Code::Usage, sentence));
         }
         Ok(())
@@ -169,7 +169,8 @@ impl Change {
         }
         if path != ROOT {
             if flags.overcommit.is_some() || !flags.count.is_empty() {
-                let sentence = "--overcommit and --count are set at the root: mete quota set / …";
+                let sentence =
+                    "--overcommit and --count apply only to the root: mete quota set / …";
                 return Err(CliError::new(Code::Usage, sentence));
             }
             role.extras.insist = flags.insist;
@@ -177,7 +178,7 @@ impl Change {
         }
         if role != RoleChange::default() {
             let sentence =
-                "the root has --overcommit, --count and --insist only; the rest is set for roles";
+                "the root accepts only --overcommit, --count and --insist; other flags need a role";
             return Err(CliError::new(Code::Usage, sentence));
         }
         self.root.overcommit = flags.overcommit.or(self.root.overcommit);

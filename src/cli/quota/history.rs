@@ -25,7 +25,7 @@ pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
     });
     let answer = answer.await?;
     let footer = if answer.more {
-        "there are older ones: --limit 1000".to_owned()
+        "older changes exist; use --limit 1000 to see them".to_owned()
     } else {
         String::new()
     };

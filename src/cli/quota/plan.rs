@@ -77,7 +77,7 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
 /// # Errors
 /// `CONFLICT` with the new plan to look at; the refusal.
 pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
-    confirm_protected(client, &[format!("the changes of plan {plan} are made")])?;
+    confirm_protected(client, &[format!("plan {plan} will be applied")])?;
     let request = ApplyPlanRequest {
         plan: plan.to_owned(),
         dry_run: client.globals.dry_run,
@@ -124,7 +124,7 @@ async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
         return error;
     }
     let command = format!("mete quota apply --plan {}", plan.id);
-    error.next(command, "carry the new plan out")
+    error.next(command, "apply the new plan")
 }
 
 fn print(client: &Client, plan: &RolePlan) -> Outcome {
@@ -200,11 +200,11 @@ fn tasks_facts(tasks: &PlannedTasks) -> Value {
 /// A plan as people read it.
 fn text(plan: &RolePlan) -> String {
     let mut text = format!(
-        "plan {} of revision {}: a forecast, not a promise\n",
+        "plan {} of revision {} (a forecast; actual results may differ)\n",
         plan.id, plan.revision
     );
     if plan.edits.is_empty() {
-        return text + "everything is like that already\n";
+        return text + "no changes\n";
     }
     text += &part("changes", changed(&plan.edits));
     text += &part("reclaims", reclaims(&plan.reclaims));
@@ -212,13 +212,13 @@ fn text(plan: &RolePlan) -> String {
     text += &part("then waits", plan.waits.iter().map(waits).collect());
     text += &part("roles", plan.roles.iter().filter_map(used).collect());
     if plan.reclaims_total == 0 {
-        text += "nobody has to make room for it\n";
+        text += "no task would be preempted\n";
     }
     if plan.partial {
-        text += "it does not come to rest soon: this is only what happens first\n";
+        text += "the simulation did not settle: only the first effects are shown\n";
     }
     let command = format!("mete quota apply --plan {}", plan.id);
-    text + &format!("next        {command}   refused if more would have to go by then\n")
+    text + &format!("next        {command}   refused if it would preempt more than planned\n")
 }
 
 /// A section: its lines, with the name in front of the first.
@@ -230,7 +230,7 @@ fn part(name: &str, lines: Vec<String>) -> String {
         text += &format!("{head:<11} {line}\n");
     }
     if more > 0 {
-        text += &format!("{:<11} and {more} more: -o json has all\n", "");
+        text += &format!("{:<11} and {more} more; use -o json to see all\n", "");
     }
     text
 }
@@ -280,7 +280,7 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
                 format!(", running {}", words::ago(since))
             });
             let whom = if whom.is_empty() {
-                "to be within its limit".to_owned()
+                "to enforce its limit".to_owned()
             } else {
                 format!("for {whom}")
             };

@@ -34,12 +34,12 @@ fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     if below.len() > 1 {
         let paths = below.iter().take(5).map(|role| role.path.as_str());
         let paths: Vec<&str> = paths.collect();
-        let sentence = format!("'{name}' may be {}", paths.join(", "));
+        let sentence = format!("'{name}' is ambiguous: it matches {}", paths.join(", "));
         return Err(CliError::new(Code::Ambiguous, sentence));
     }
     below.pop().ok_or_else(|| {
         CliError::new(Code::NotFound, format!("no role '{name}'"))
-            .next("mete quota tree", "see which roles there are")
+            .next("mete quota tree", "list the roles")
     })
 }
 
@@ -119,7 +119,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     let facts = facts_of(quota);
     let word = |name: &str| facts[name].as_str().unwrap_or_default().to_owned();
     let strict = if quota.strict_owner == Some(true) {
-        "never below its guarantee for a lump"
+        "yes: never preempted below its guarantee for an indivisible victim"
     } else {
         ""
     };
@@ -146,9 +146,9 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
 fn root(role: &Role) -> String {
     let root = role.root.clone().unwrap_or_default();
     let overcommit = if root.overcommit == Some(true) {
-        "guarantees may pass what there is"
+        "guarantees may exceed the cluster's capacity"
     } else {
-        "guarantees are within what there is"
+        "guarantees must fit the cluster's capacity"
     };
     words::sheet(&[
         ("root", overcommit.to_owned()),

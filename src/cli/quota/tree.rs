@@ -78,7 +78,7 @@ fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
     let kinds: Vec<&str> = kinds.into_iter().collect();
     let kinds = kinds.join(", ");
     Some(format!(
-        "nothing here has or wants {wanted}; there are: {kinds}"
+        "the cluster has no resource {wanted}; known kinds: {kinds}"
     ))
 }
 
@@ -169,8 +169,8 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
     )
     .amiss(match role.waiting {
         0 => String::new(),
-        1 => "has 1 task that waits".to_owned(),
-        waiting => format!("has {waiting} tasks that wait"),
+        1 => "has 1 waiting task".to_owned(),
+        waiting => format!("has {waiting} waiting tasks"),
     })
 }
 

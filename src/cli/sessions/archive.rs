@@ -40,7 +40,7 @@ pub(super) struct Landing {
 
 fn outside(name: &Path) -> io::Error {
     let text = format!(
-        "the archive names {}, which is outside of what was asked for; nothing is written there",
+        "refusing to unpack {}: it is outside the destination",
         name.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -74,7 +74,7 @@ impl Landing {
             } else if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
                 file(&mut entry, &path).map_err(named(&path))?;
             } else if kind.is_symlink() || kind.is_hard_link() {
-                let nothing = || io::Error::other("a link to nothing");
+                let nothing = || io::Error::other("a link entry has no target");
                 let to = entry.link_name()?.ok_or_else(nothing)?.into_owned();
                 make_room(&path).map_err(named(&path))?;
                 if kind.is_symlink() {
@@ -142,7 +142,7 @@ fn modified<R: Read>(entry: &Entry<'_, R>) -> io::Result<FileTimes> {
 fn directory(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => Ok(()),
-        Ok(_) => Err(io::Error::other("is there and no directory")),
+        Ok(_) => Err(io::Error::other("exists and is not a directory")),
         Err(_) => DirBuilder::new().mode(0o700).create(path),
     }
 }

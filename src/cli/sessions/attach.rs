@@ -41,10 +41,11 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
             Ok(code(exit))
         }
         Talked::Ended(None) => {
-            let sentence =
-                format!("{label} is not heard any more: it has ended, or its runtime is away");
+            let sentence = format!(
+                "lost the connection to {label}: it has ended, or its runtime is unavailable"
+            );
             Err(CliError::new(Code::ExitUnknown, sentence)
-                .next(format!("mete task show {label}"), "what has become of it"))
+                .next(format!("mete task show {label}"), "check its state"))
         }
         Talked::Left(code) => Ok(code),
     }
@@ -73,10 +74,10 @@ pub async fn converse(
     let session = session(client, place, container).await?;
     let label = &place.label;
     if stdin && !session.takes_input {
-        let sentence = format!("{label} reads no input: it was started without one");
+        let sentence = format!("{label} accepts no input: it was started without stdin");
         return Err(CliError::new(Code::Unsupported, sentence).next(
             format!("mete task exec {label} -i -- …"),
-            "a command of its own beside it",
+            "run another command in the task",
         ));
     }
     let raw = session.is_terminal && session.takes_input && terminal::is_typed();
@@ -85,7 +86,7 @@ pub async fn converse(
         let _over = session.input.resize(terminal::size()).await;
     }
     let key = if raw { "Ctrl-]" } else { "Ctrl-C" };
-    note(&format!("-- attached to {label}; {key} leaves it --"));
+    note(&format!("-- attached to {label}; {key} to detach --"));
     let manner = Manner {
         input: session.takes_input && (stdin || terminal::is_typed()),
         raw,
@@ -93,8 +94,8 @@ pub async fn converse(
         to_stderr: false,
     };
     let left = || {
-        note(&format!("-- left; {label} goes on --"));
-        note(&format!("  again:   mete task attach {label}"));
+        note(&format!("-- detached; {label} keeps running --"));
+        note(&format!("  reattach: mete task attach {label}"));
     };
     Ok(match carry(place, session, manner).await? {
         Over::Ended(exit) => Talked::Ended(exit),

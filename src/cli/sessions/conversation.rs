@@ -50,7 +50,10 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
     } = session;
     // Install the handlers first, so that no signal can leave the terminal in raw mode.
     let mut signals = Signals::listen().map_err(|error| {
-        CliError::new(Code::Internal, format!("signals cannot be heard: {error}"))
+        CliError::new(
+            Code::Internal,
+            format!("cannot install signal handlers: {error}"),
+        )
     })?;
     let _as_it_was = manner.raw.then(Raw::begin).flatten();
     let typed = manner.input.then(terminal::input);
@@ -112,7 +115,7 @@ pub(super) async fn feed(
 }
 
 fn broken(place: &Source, error: &mete_sdk::Error) -> CliError {
-    refused(place, error).fact("the session is over: its connection broke")
+    refused(place, error).fact("the session ended because its connection was lost")
 }
 
 /// The exit code that a shell would report.

@@ -80,17 +80,17 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
             tar.bring(from, path).await?
         }
         (Side::There(..), Side::There(..)) => {
-            let sentence = "both sides are tasks; copy by way of this machine";
+            let sentence = "cannot copy directly between two tasks";
             return Err(CliError::new(Code::Usage, sentence).next(
                 format!(
                     "mete task cp {} - | mete task cp - {}",
                     flags.from, flags.to
                 ),
-                "without a file between",
+                "copy through a pipe",
             ));
         }
         (Side::Archive | Side::Here(_), Side::Archive | Side::Here(_)) => {
-            let sentence = "neither side is a task; one of them has the form TASK:PATH";
+            let sentence = "either the source or the destination must be TASK:PATH";
             return Err(CliError::new(Code::Usage, sentence));
         }
     };
@@ -107,9 +107,11 @@ fn file_behind(path: &Path) -> Outcome<PathBuf> {
         return Ok(path.to_path_buf());
     };
     if !found.is_file() && !found.is_dir() {
-        let sentence = format!("{} is a device or the like, not a file", path.display());
-        return Err(CliError::new(Code::File, sentence)
-            .next("mete task cp TASK:PATH - | tar -xO > FILE", "write into it"));
+        let sentence = format!("{} is not a regular file or directory", path.display());
+        return Err(CliError::new(Code::File, sentence).next(
+            "mete task cp TASK:PATH - | tar -xO > FILE",
+            "write to it through a pipe",
+        ));
     }
     path.canonicalize()
         .map_err(|error| CliError::file("find", path, &error))
@@ -140,11 +142,11 @@ fn split(path: &str) -> (String, Option<PathBuf>) {
 }
 
 fn broken(error: &tokio::task::JoinError) -> CliError {
-    CliError::new(Code::Internal, format!("the copy broke off: {error}"))
+    CliError::new(Code::Internal, format!("the copy was aborted: {error}"))
 }
 
 fn here(what: &str, error: &io::Error) -> CliError {
-    CliError::new(Code::File, format!("{what}: {error}"))
+    CliError::new(Code::File, format!("cannot {what} the files: {error}"))
 }
 
 impl Tar<'_> {
@@ -177,7 +179,7 @@ impl Tar<'_> {
         let left_out = unpacked.map_err(|error| here("unpack", &error))?;
         if left_out > 0 {
             note(&format!(
-                "-- {left_out} devices, sockets or pipes were left out --"
+                "-- skipped {left_out} devices, sockets or pipes --"
             ));
         }
         Ok(bytes)
@@ -242,12 +244,12 @@ impl Tar<'_> {
             if !error.is(Code::ExecFailed) {
                 return error;
             }
-            let sentence = format!("{label} has no `tar`, which copies files");
+            let sentence = format!("{label} has no `tar`, which is needed to copy files");
             CliError::new(Code::Unsupported, sentence)
                 .fact(error.sentence)
                 .next(
                     format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
-                    "one file, without it",
+                    "copy one file without tar",
                 )
         })?;
         if exit == Exit::Code(0) {
@@ -255,8 +257,11 @@ impl Tar<'_> {
         }
         let said = String::from_utf8_lossy(&said).into_owned();
         let mut lines = said.lines().filter(|line| !line.trim().is_empty());
-        let first = lines.next().unwrap_or("it did not say why").to_owned();
-        let sentence = format!("`tar` in {label} ended with {}: {first}", code(exit));
+        let first = lines.next().unwrap_or("no error message").to_owned();
+        let sentence = format!(
+            "`tar` in {label} failed with exit code {}: {first}",
+            code(exit)
+        );
         let mut error = CliError::new(Code::File, sentence);
         error.facts = lines.take(3).map(str::to_owned).collect();
         Err(error.exit(crate::cli::support::error::exit::FAILED))
@@ -313,7 +318,7 @@ impl Tar<'_> {
                         exit: Some(exit), ..
                     }) => return Ok(exit),
                     Some(SessionEvent::Ended { exit: None, .. }) | None => {
-                        let sentence = format!("{} ended before all was copied", place.label);
+                        let sentence = format!("{} ended before the copy finished", place.label);
                         return Err(CliError::new(Code::AlreadyTerminal, sentence));
                     }
                 }
@@ -347,13 +352,16 @@ impl Out {
             Self::Here => {
                 out_bytes(&bytes)?;
                 if reader_is_gone() {
-                    let sentence = "nobody reads the archive any more";
+                    let sentence = "stdout was closed before the archive was complete";
                     return Err(CliError::new(Code::File, sentence));
                 }
                 Ok(())
             }
             Self::To(sender) => sender.send(bytes).await.map_err(|_stopped| {
-                CliError::new(Code::Internal, "nobody unpacks the archive any more")
+                CliError::new(
+                    Code::Internal,
+                    "unpacking stopped before the archive was complete",
+                )
             }),
         }
     }

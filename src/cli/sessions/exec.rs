@@ -60,9 +60,12 @@ pub async fn exec(
             Ok(code(exit))
         }
         Over::Ended(None) => {
-            let sentence = format!("{} ended, and the command beside it too", place.label);
+            let sentence = format!("{} ended, which stopped the command", place.label);
             let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::OURS);
-            Err(error.next(format!("mete task show {}", place.label), "see how"))
+            Err(error.next(
+                format!("mete task show {}", place.label),
+                "see how it ended",
+            ))
         }
         Over::Left => Ok(0),
         Over::Signal(number) => Ok(code(Exit::Signal(number))),

@@ -32,7 +32,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         let local = listener.local_addr().map_err(|error| {
             CliError::new(
                 Code::Internal,
-                format!("nobody says where it listens: {error}"),
+                format!("cannot read the listening address: {error}"),
             )
         })?;
         let (here, remote) = (local.to_string(), pair.remote);
@@ -63,7 +63,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         tokio::spawn(all.accept(listener));
     }
     let error = ended.recv().await;
-    Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "nothing listens any more")))
+    Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "all port listeners have stopped")))
 }
 
 async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
@@ -77,7 +77,7 @@ async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
         let sentence = format!("cannot listen at 127.0.0.1:{}: {error}", pair.local);
         CliError::new(code, sentence).next(
             format!("mete task port-forward {} 0:{}", place.label, pair.remote),
-            "any port that is free",
+            "use any free port",
         )
     })
 }

@@ -66,13 +66,13 @@ fn refused(place: &Source, error: &Error) -> CliError {
             format!("{label}: {}", reason.detail)
         }
         (Error::Unavailable(_), None) => {
-            format!("{label}: the agent of its node does not answer")
+            format!("{label}: the node's agent does not answer")
         }
         (other, _) => format!("{label}: {other}"),
     };
     let error = CliError::new(code.unwrap_or(Code::Unreachable), sentence);
     if error.is(Code::Unreachable) {
-        return error.fact(format!("asked the agent at {}", place.node_address));
+        return error.fact(format!("agent address: {}", place.node_address));
     }
     error
 }

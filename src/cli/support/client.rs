@@ -159,7 +159,7 @@ impl Cluster {
                 None => {}
             }
             if is_open {
-                error = error.fact("the call may still take effect; ask again to see");
+                error = error.fact("the call may still take effect; check before retrying");
             }
             Err(error.next("mete status --timeout 60s", "wait longer"))
         })
@@ -245,7 +245,7 @@ impl Cluster {
                 async move { admin(channel).get(request).await }
             })
             .await?;
-        let missing = || CliError::new(Code::NotFound, format!("no '{name}'"));
+        let missing = || CliError::new(Code::NotFound, format!("'{name}' not found"));
         Ok((response.revision, response.object.ok_or_else(missing)?))
     }
 
@@ -269,9 +269,9 @@ impl Cluster {
         let named: Vec<String> = found.iter().filter_map(names).take(5).collect();
         match (found.pop(), found.is_empty()) {
             (Some(only), true) => Ok((revision, only)),
-            (None, _) => Err(CliError::new(Code::NotFound, format!("no '{name}'"))),
+            (None, _) => Err(CliError::new(Code::NotFound, format!("'{name}' not found"))),
             (Some(_), false) => {
-                let sentence = format!("'{name}' may be {}", named.join(", "));
+                let sentence = format!("'{name}' is ambiguous: it matches {}", named.join(", "));
                 Err(CliError::new(Code::Ambiguous, sentence))
             }
         }
@@ -339,7 +339,7 @@ impl Cluster {
             .ok_or_else(|| {
                 CliError::new(Code::FrameworkAway, "no batch framework is connected")
                     .next("mete batch start", "start one for this cluster")
-                    .next("mete framework list", "see which frameworks there are")
+                    .next("mete framework list", "list the frameworks")
             })
     }
 
@@ -358,10 +358,12 @@ impl Cluster {
         tokio::time::timeout(self.timeout, asked)
             .await
             .unwrap_or_else(|_late| {
-                let sentence =
-                    format!("no answer of the batch framework within {:?}", self.timeout);
+                let sentence = format!(
+                    "no answer from the batch framework within {:?}",
+                    self.timeout
+                );
                 Err(CliError::new(Code::TimedOut, sentence)
-                    .fact("the call may still take effect; ask again to see"))
+                    .fact("the call may still take effect; check before retrying"))
             })
     }
 }
@@ -414,7 +416,7 @@ pub async fn node(address: &str) -> Outcome<NodeServiceClient<Channel>> {
     if address.is_empty() {
         return Err(CliError::new(
             Code::Unsupported,
-            "its node serves no node API (simulated?)",
+            "the node has no node API; it may be simulated",
         ));
     }
     let channel = TcpDial::default().dial(address).await.map_err(|error| {

@@ -24,10 +24,11 @@ pub fn confirm(client: &Client, what: &[String]) -> Outcome {
         Some(name) => ask_name(client, &name),
         None if client.globals.yes => Ok(()),
         None => {
-            let sentence = "this cannot be undone, and there is no terminal to ask at";
+            let sentence =
+                "this cannot be undone and needs confirmation, but stdin is not a terminal";
             let refused = CliError::new(Code::Usage, sentence)
-                .next("--dry-run", "see what would be done")
-                .next("--yes", "do it without asking");
+                .next("--dry-run", "show what would be done")
+                .next("--yes", "skip the confirmation");
             ask("yes", refused)
         }
     }
@@ -100,10 +101,12 @@ fn ask_name(client: &Client, name: &str) -> Outcome {
     if client.globals.yes && is_typed {
         return Ok(());
     }
-    let sentence = format!("context '{name}' is protected, and there is no terminal to ask at");
+    let sentence = format!(
+        "context '{name}' is protected and needs confirmation, but stdin is not a terminal"
+    );
     let refused = CliError::new(Code::Usage, sentence)
-        .next("--dry-run", "see what would be done")
-        .next(format!("--context {name} --yes"), "do it without asking");
+        .next("--dry-run", "show what would be done")
+        .next(format!("--context {name} --yes"), "skip the confirmation");
     ask(name, refused)
 }
 
@@ -113,7 +116,7 @@ fn ask(word: &str, refused: CliError) -> Outcome {
     if !stdin.is_terminal() {
         return Err(refused);
     }
-    note(&format!("type '{word}' to go on:"));
+    note(&format!("type '{word}' to continue:"));
     let mut answer = String::new();
     stdin
         .lock()

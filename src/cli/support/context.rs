@@ -135,19 +135,19 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<Chosen> {
         .or_else(|| config.current.clone());
     let Some(chosen) = chosen else {
         let seen = if path.exists() {
-            "names no current context"
+            "no current context"
         } else {
             "missing"
         };
         return Err(CliError::new(Code::NoContext, "no cluster configured")
             .fact(format!(
-                "looked at --master (unset), METE_MASTER (unset), {} ({seen})",
+                "checked --master (unset), METE_MASTER (unset), {} ({seen})",
                 path.display()
             ))
-            .next("mete dev", "local cluster")
+            .next("mete dev", "start a local cluster")
             .next(
                 "mete context set prod --master m1:7443",
-                "one that runs already",
+                "use an existing cluster",
             ));
     };
     match config.contexts.get(&chosen) {
@@ -165,10 +165,14 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<Chosen> {
                 .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
             Err(
                 CliError::new(Code::NoContext, format!("no context '{chosen}'{near}"))
-                    .fact(format!("{} has {}", path.display(), known.join(", ")))
+                    .fact(format!(
+                        "contexts in {}: {}",
+                        path.display(),
+                        known.join(", ")
+                    ))
                     .next(
                         format!("mete context set {chosen} --master HOST:PORT"),
-                        "make it",
+                        "create it",
                     ),
             )
         }

@@ -118,7 +118,10 @@ impl CliError {
     /// A file that cannot be read or written.
     #[must_use]
     pub fn file(what: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
-        Self::new(Code::File, format!("{what} {}: {error}", path.display()))
+        Self::new(
+            Code::File,
+            format!("cannot {what} {}: {error}", path.display()),
+        )
     }
 
     /// Converts a gRPC error.
@@ -137,7 +140,7 @@ impl CliError {
         let mut sentence = first_line(status.message());
         let mut code = code;
         if is_broken {
-            sentence = "the connection broke before the answer was complete".to_owned();
+            sentence = "the connection closed before the response was complete".to_owned();
         }
         // A reason code that prefixes the message is more specific than the one in the details.
         if let Some((exact, rest)) = sentence.split_once(": ")
@@ -165,7 +168,7 @@ impl CliError {
             }
         }
         if known == Some(Code::NoLeader) {
-            error = error.next("mete status --timeout 60s", "ask again");
+            error = error.next("mete status --timeout 60s", "retry with a longer timeout");
         }
         error
     }

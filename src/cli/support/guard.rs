@@ -39,22 +39,25 @@ pub fn guard(cli: &Cli) -> Outcome {
     };
     let globals = &cli.globals;
     if globals.check && !matches!(nature, Nature::Judged | Nature::Weighed) {
-        return refuse("--check", "this command has no state to judge");
+        return refuse("--check", "this command has no state to check");
     }
     if globals.watch.is_some() && !matches!(nature, Nature::Judged | Nature::Shown) {
-        return refuse("--watch", "this command has nothing to keep up to date");
+        return refuse("--watch", "this command has no output to refresh");
     }
     if globals.local && !is_local(&cli.command) {
-        return refuse("--local", "a single master has nothing to say to this");
+        return refuse(
+            "--local",
+            "this command cannot use a single master's local state",
+        );
     }
     if globals.local && globals.watch.is_some() && !is_repeated(cli) {
         return refuse(
             "--local",
-            "a watch follows the leader; --watch=5 looks again and again",
+            "a streaming watch needs the leader; use --watch=5 to poll instead",
         );
     }
     if globals.dry_run && nature == Nature::Work {
-        return refuse("--dry-run", "this command cannot be tried without doing it");
+        return refuse("--dry-run", "this command has no dry-run mode");
     }
     Ok(())
 }

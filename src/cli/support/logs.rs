@@ -42,7 +42,7 @@ impl Source {
     pub fn new(label: &str, run: Option<&types::RunRef>, node_address: &str) -> Outcome<Self> {
         if node_address.is_empty() {
             let sentence = format!(
-                "nobody can be asked about {label}: its node is simulated or not known yet"
+                "cannot contact the agent of {label}: its node is simulated or not known yet"
             );
             return Err(CliError::new(Code::Unsupported, sentence));
         }
@@ -98,7 +98,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
         .map(|since| words::now().0.saturating_sub(since.0));
     let mut told = false;
     let mut middle = false;
-    let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C leaves it");
+    let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C to detach");
     loop {
         let mut logs = open(&source, &how, since_ms, position.clone());
         let error = loop {
@@ -109,7 +109,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
                     told = false;
                     write(&source, &how, &lines, &mut middle)?;
                     if reader_is_gone() {
-                        return Ok(end("nobody reads any more"));
+                        return Ok(end("stdout was closed"));
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
@@ -141,7 +141,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
         }
         if !told {
             note(&format!(
-                "-- {}: its node is out of reach; still trying --",
+                "-- {}: its node is unreachable; retrying --",
                 source.label
             ));
             told = true;
@@ -293,13 +293,13 @@ fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
         (
             Code::Unreachable,
-            "the agent of its node does not answer".to_owned(),
+            "the node's agent does not answer".to_owned(),
         )
     } else {
         (error.code().unwrap_or(Code::Internal), error.to_string())
     };
-    let sentence = format!("output of {} is missing: {what}", source.label);
-    CliError::new(code, sentence).fact(format!("asked the agent at {}", source.node_address))
+    let sentence = format!("the output of {} is missing: {what}", source.label);
+    CliError::new(code, sentence).fact(format!("agent address: {}", source.node_address))
 }
 
 /// Prints why the log ended, on stderr.

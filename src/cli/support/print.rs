@@ -16,18 +16,18 @@ use crate::args::globals::Color;
 /// Formats of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Aligned columns for people.
+    /// Aligned columns
     #[default]
     Table,
-    /// More columns.
+    /// A table with more columns
     Wide,
-    /// One envelope with all items.
+    /// One JSON object that holds all items
     Json,
-    /// One item on each line.
+    /// One JSON object per line
     Jsonl,
-    /// The envelope as YAML.
+    /// Like json, as YAML
     Yaml,
-    /// Bare names.
+    /// Names only
     Name,
 }
 
@@ -195,7 +195,7 @@ impl Listing {
             said(first)
         } else {
             let (bad, all) = (amiss().count(), self.rows.len());
-            format!("{bad} of {all} are not as wanted: {}", said(first))
+            format!("{bad} of {all} failed the check: {}", said(first))
         };
         let mut error = CliError::new(mete_model::Code::CheckFailed, sentence);
         error.facts = amiss().skip(1).map(said).collect();

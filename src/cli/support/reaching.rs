@@ -112,8 +112,8 @@ impl<'a> Reaching<'a> {
     /// Adds a warning to a final error if the change may have taken effect.
     fn conclude(&self, error: CliError) -> CliError {
         if self.is_open() {
-            let fact =
-                "an attempt whose answer was lost may have done it; look before asking again";
+            let fact = "an earlier attempt may have succeeded, but its response was lost; \
+                        check before retrying";
             return error.fact(fact);
         }
         error
@@ -139,7 +139,7 @@ impl<'a> Reaching<'a> {
                     if self.redirects <= REDIRECTS_AT_ONCE {
                         continue;
                     }
-                    let sentence = "masters send each other's way; ask again later";
+                    let sentence = "the masters disagree about who the leader is; try again later";
                     self.last = Some(CliError::new(Code::NoLeader, sentence));
                 }
                 Attempt::Absent(why) => {
@@ -278,7 +278,7 @@ impl<'a> Reaching<'a> {
         }
         error
             .next("mete dev", "start a local cluster")
-            .next("mete context list", "see which clusters are known")
+            .next("mete context list", "list the configured clusters")
     }
 }
 
@@ -307,7 +307,7 @@ async fn sign_of_life(channel: Channel, within: Duration) -> Result<(), CliError
 fn silent(within: Duration) -> CliError {
     CliError::new(
         Code::TimedOut,
-        format!("a master has not answered within {within:?}"),
+        format!("a master did not answer within {within:?}"),
     )
 }
 

@@ -600,8 +600,7 @@ pub fn document() -> String {
     let mut lines = vec![
         "  \"$schema\": \"https://json-schema.org/draft/2020-12/schema\"".to_owned(),
         format!("  \"$id\": \"{NAME}\""),
-        "  \"title\": \"What mete prints with -o json; with -o jsonl each line is an item\""
-            .to_owned(),
+        "  \"title\": \"Output of mete -o json; with -o jsonl, each line is one item\"".to_owned(),
     ];
     let any: Vec<Value> = kinds()
         .chain(["DevReady", "Error", "Progress"])

@@ -28,7 +28,7 @@ pub fn read(path: &Path, kind: &str) -> Outcome<String> {
         .map_err(unreadable)?;
     if bytes.len() as u64 > MOST_BYTES {
         let sentence = format!(
-            "{} has more than {}, the most that a {kind} may have",
+            "{} is larger than {}, the limit for a {kind}",
             path.display(),
             Bytes(MOST_BYTES)
         );
@@ -40,18 +40,18 @@ pub fn read(path: &Path, kind: &str) -> Outcome<String> {
 /// Decodes UTF-8 and strips a byte order mark.
 fn text_of(path: &Path, bytes: Vec<u8>, kind: &str) -> Outcome<String> {
     let wrong = |what: &str| {
-        let sentence = format!("{} {what}, so it is no {kind}", path.display());
-        Err(CliError::new(Code::Usage, sentence).fact(format!("a {kind} is text in UTF-8")))
+        let sentence = format!("{} {what}", path.display());
+        Err(CliError::new(Code::Usage, sentence).fact(format!("a {kind} must be UTF-8 text")))
     };
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return wrong("is text in UTF-16; save it as UTF-8");
+        return wrong("is encoded in UTF-16; save it as UTF-8");
     }
     match String::from_utf8(bytes) {
         Ok(text) => Ok(match text.strip_prefix('\u{feff}') {
             Some(rest) => rest.to_owned(),
             None => text,
         }),
-        Err(_) => wrong("is not text in UTF-8"),
+        Err(_) => wrong("is not UTF-8 text"),
     }
 }
 
@@ -79,9 +79,11 @@ pub fn plain(value: &DeValue<'_>) -> Result<String, String> {
         DeValue::Integer(number) => Ok(number.to_string()),
         DeValue::Float(number) => Ok(number.to_string()),
         DeValue::Boolean(is) => Ok(is.to_string()),
-        DeValue::Datetime(_) => Err("it is no time of day".to_owned()),
+        DeValue::Datetime(_) => {
+            Err("expected a string, number or boolean, not a date or time".to_owned())
+        }
         DeValue::Array(_) | DeValue::Table(_) => {
-            Err("it is one value, not a list or a table".to_owned())
+            Err("expected one value, not a list or a table".to_owned())
         }
     }
 }
@@ -166,9 +168,9 @@ pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
     if let [only] = wrong.as_slice() {
         return CliError::new(Code::Usage, format!("{before}{only}"));
     }
-    let mut sentence = format!("{subject} has {} mistakes", wrong.len());
+    let mut sentence = format!("{subject} has {} errors", wrong.len());
     if wrong.len() > MOST_SHOWN {
-        sentence = format!("{sentence}; the first {MOST_SHOWN} of them");
+        sentence = format!("{sentence}; showing the first {MOST_SHOWN}");
     }
     // JSON output includes the whole list.
     for one in wrong.iter().take(MOST_SHOWN) {
@@ -216,7 +218,7 @@ fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
     let line = text.get(before..)?.lines().next().unwrap_or_default();
     let value = line.split_once('=').map_or("", |(_, value)| value.trim());
     if line.contains(['“', '”', '„', '‘', '’']) {
-        return Some("it has typographic quotes: texts stand in \"…\"".to_owned());
+        return Some("replace the typographic quotes with straight ones: \"…\"".to_owned());
     }
     if message.contains("expected a sequence") && message.contains("string") {
         let bare = value.trim_matches(['"', '\'']);
@@ -226,19 +228,19 @@ fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
             .collect();
         let example = words.join(", ");
         return Some(format!(
-            "it is a list, one text for each word, such as [{example}]"
+            "use a list with one string per word, such as [{example}]"
         ));
     }
     if message.contains("invalid type: sequence") && message.contains("expected a string") {
-        return Some("it is one text in quotes, not a list".to_owned());
+        return Some("use one string in quotes, not a list".to_owned());
     }
     let odd = |quote: char| value.matches(quote).count() % 2 == 1;
     if odd('"') || odd('\'') {
-        return Some("a quote is missing at one end of a text".to_owned());
+        return Some("a quote is missing at one end of the string".to_owned());
     }
     let bare = value.starts_with(|c: char| c.is_alphabetic() || matches!(c, '/' | '_' | '~'));
     if bare && !matches!(value, "true" | "false") {
-        return Some(format!("texts stand in quotes: \"{value}\""));
+        return Some(format!("put the string in quotes: \"{value}\""));
     }
     None
 }

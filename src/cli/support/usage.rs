@@ -10,19 +10,11 @@ use super::error::{CliError, Outcome};
 use super::print::{is_near, out};
 use crate::args::Cli;
 
-/// Commands that are planned and not there yet, and what there is instead.
-const LATER: [(&str, &str, &str); 3] = [
-    (
-        "ui",
-        "mete top",
-        "roles, nodes and what waits on one screen",
-    ),
-    ("history", "mete events", "what happened"),
-    ("topo", "mete node show NODE", "what a node has"),
-];
-
 /// Command names that users may guess, and the commands that they probably mean.
-const MEANT: [(&str, &str); 5] = [
+const MEANT: [(&str, &str); 8] = [
+    ("ui", "top"),
+    ("history", "batch history"),
+    ("topo", "node topo"),
     ("drain", "node drain"),
     ("undrain", "node reactivate"),
     ("quota list", "quota tree"),
@@ -36,7 +28,7 @@ const MEANT: [(&str, &str); 5] = [
 /// `USAGE`.
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the parser's list of kinds may grow; what is not named is said in its own words"
+    reason = "clap may add error kinds; the others keep clap's own message"
 )]
 pub fn from_clap(error: &clap::Error, arguments: &[OsString]) -> Outcome {
     match error.kind() {
@@ -54,7 +46,7 @@ pub fn from_clap(error: &clap::Error, arguments: &[OsString]) -> Outcome {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the parser's list of kinds may grow; what is not named is said in its own words"
+    reason = "clap may add error kinds; the others keep clap's own message"
 )]
 fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     let shown = error.render().to_string();
@@ -68,10 +60,6 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     let family = family(arguments);
     let path = [family.as_str(), unknown.as_str()].join(" ");
     let path = path.trim_start();
-    if let Some((_, instead, shows)) = LATER.iter().find(|(planned, ..)| *planned == path) {
-        let sentence = format!("'{path}' comes in a later release");
-        return CliError::new(Code::Unsupported, sentence).next(*instead, *shows);
-    }
     let meant = MEANT.iter().find(|(said, _)| *said == path);
     let near = meant.map(|(_, meant)| (*meant).to_owned()).or(near);
     // Suggest a command from another group only at the top level.
@@ -81,7 +69,7 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
         ErrorKind::UnknownArgument if argument.starts_with('-') => {
             format!("unknown flag '{argument}'")
         }
-        ErrorKind::UnknownArgument => format!("'{argument}' is one word too many"),
+        ErrorKind::UnknownArgument => format!("unexpected argument '{argument}'"),
         ErrorKind::InvalidSubcommand => format!("unknown command '{unknown}'"),
         ErrorKind::MissingRequiredArgument => format!("missing: {argument}"),
         _ => first_sentence(&shown),
@@ -94,17 +82,16 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     if let Some(ContextValue::Strings(valid)) = error.get(ContextKind::ValidValue)
         && !valid.is_empty()
     {
-        refused = refused.fact(format!("possible: {}", valid.join(", ")));
+        refused = refused.fact(format!("possible values: {}", valid.join(", ")));
     }
     if error.kind() == ErrorKind::InvalidSubcommand && !family.is_empty() {
         let known = subcommands(&family).join(", ");
-        refused = refused.fact(format!("mete {family} has: {known}"));
+        refused = refused.fact(format!("commands of mete {family}: {known}"));
     }
     let of_jobs =
         shown.contains("mete run") || shown.contains("mete submit") || shown.contains("mete batch");
     if error.kind() == ErrorKind::UnknownArgument && of_jobs {
-        refused =
-            refused.fact("a command with its own flags goes after `--`: mete run -- echo -n hello");
+        refused = refused.fact("put the job's command after `--`: mete run -- echo -n hello");
     }
     if let Some(usage) = shown.lines().find(|line| line.starts_with("Usage:")) {
         refused = refused.fact(usage);
@@ -145,7 +132,7 @@ fn with_help(error: CliError, arguments: &[OsString]) -> CliError {
             None => {}
         }
     }
-    error.next(format!("{typed} --help"), "all flags")
+    error.next(format!("{typed} --help"), "show the usage")
 }
 
 /// The command that was typed as far as it is known, without `mete`: `quota` of `mete quota lsit`.
@@ -257,10 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_command_says_that_it_comes_later() {
+    fn a_guessed_command_leads_to_the_real_one() {
         let error = said("mete topo n1");
-        assert_eq!(&*error.code, "UNSUPPORTED");
-        assert_eq!(error.next[0].0, "mete node show NODE");
+        assert_eq!(&*error.code, "USAGE");
+        assert_eq!(
+            error.sentence,
+            "unknown command 'topo'; did you mean 'node topo'?"
+        );
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub async fn show(
                 return Err(error);
             }
             note(&format!(
-                "the watch broke ({}), going on after revision {after}",
+                "the watch was interrupted ({}); resuming after revision {after}",
                 error.sentence
             ));
         }

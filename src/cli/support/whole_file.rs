@@ -53,14 +53,14 @@ impl Target {
         match &self.path {
             // Never replace a pipe or a device, even with `force`.
             Some(path) if path.metadata().is_ok_and(|there| !there.is_file()) => {
-                let sentence = format!("{} is there, and no file", path.display());
+                let sentence = format!("{} exists and is not a regular file", path.display());
                 Err(CliError::new(Code::File, sentence)
-                    .next(format!("{} FILE", self.command), "into a file of its own")
-                    .next(format!("{} - > …", self.command), "into what is there"))
+                    .next(format!("{} FILE", self.command), "write to a regular file")
+                    .next(format!("{} - > …", self.command), "redirect stdout to it"))
             }
             Some(path) if !self.force && path.symlink_metadata().is_ok() => {
-                let sentence = format!("{} is there already", path.display());
-                Err(CliError::new(Code::AlreadyExists, sentence).next("--force", "write over it"))
+                let sentence = format!("{} already exists", path.display());
+                Err(CliError::new(Code::AlreadyExists, sentence).next("--force", "overwrite it"))
             }
             _ => Ok(()),
         }

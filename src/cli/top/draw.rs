@@ -222,12 +222,13 @@ pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
     if frame.nodes.is_empty() {
         let text = match frame.nodes_not_listed {
             0 => "NODES  none".to_owned(),
-            count => format!("NODES  {count}: too many to draw each; their sums are above"),
+            count => format!("NODES  {count}: too many to draw; see the totals above"),
         };
         return vec![line(text)];
     }
     let mut lines = vec![line(
-        "NODES  one cell each: . free to # full, r recovering, d out of use, ! unreachable"
+        "NODES  one cell each: . free to # full, r recovering, d deactivated or drained, ! \
+         unreachable"
             .to_owned(),
     )];
     let cells: Vec<char> = frame.nodes.iter().map(cell).collect();
@@ -289,7 +290,8 @@ pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
     }));
     if frame.claims_not_read {
         lines.push(Line {
-            text: "of the first claims only; all of them: mete framework show NAME".to_owned(),
+            text: "only the first claims are counted; for all, see mete framework show NAME"
+                .to_owned(),
             subject: None,
         });
     }

@@ -112,10 +112,10 @@ struct View {
 }
 
 const HELP: &str = "\
-n nodes   q roles   j what waits   up/down choose   w why (of the chosen line)
-/ filter (Enter keeps it, Escape drops it)   ? this help   x leaves
+n nodes   q roles   j waiting claims   up/down select   w explain the selected line
+/ filter (Enter keeps it, Escape clears it)   ? help   x exit
 
-Only looks: nothing is changed from here.";
+This view is read-only.";
 
 /// The action that a key triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -197,7 +197,7 @@ impl View {
         if let Some(over) = &self.over {
             lines.extend(over.lines().map(str::to_owned));
             lines.push(String::new());
-            lines.push("any key goes back".to_owned());
+            lines.push("press any key to return".to_owned());
             return cut(&lines, width, height);
         }
         lines.extend(draw::head(&frame.status));
@@ -231,13 +231,13 @@ impl View {
         }
         let filter = match self.filter.as_str() {
             "" => String::new(),
-            filter => format!("   only '{filter}'"),
+            filter => format!("   filter '{filter}'"),
         };
         let trouble = match self.trouble.as_str() {
             "" => String::new(),
             trouble => format!("   {trouble}"),
         };
-        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x leaves{filter}{trouble}")
+        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{trouble}")
     }
 }
 

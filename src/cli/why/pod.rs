@@ -73,7 +73,7 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
     let mut answer = ask(client, Subject::Task, &run_name(task), false).await?;
     answer.title = format!("{title}   {}", answer.title);
     if task.ended_ms == 0 {
-        let detail = format!("it has {}", words::amounts(&task.resources));
+        let detail = format!("granted {}", words::amounts(&task.resources));
         answer.reasons.push(reason("OK", "role", detail));
     }
     Ok(answer)
@@ -114,9 +114,9 @@ async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
                 return Ok(Known { claim, ..known });
             }
             Err(Unknown::NoPod) => {
-                let sentence = format!("there is no pod {name} in the namespace {namespace}");
+                let sentence = format!("pod {name} not found in namespace {namespace}");
                 last = CliError::new(Code::NotFound, sentence)
-                    .next("kubectl get pods -A", "see which there are");
+                    .next("kubectl get pods -A", "list the pods");
             }
             Err(Unknown::Away(why)) => {
                 let sentence = "the Kubernetes framework does not answer";
@@ -141,10 +141,11 @@ async fn waiting(
         Some(node) if known.is_elsewhere => reasons.push(reason(
             "OK",
             "node",
-            format!("it is on {node}, which is no node of mete's"),
+            format!("the pod is on node {node}, which mete does not manage"),
         )),
         Some(node) if reasons.is_empty() => {
-            let detail = format!("it is bound to {node} and has no grant: mete node show {node}");
+            let detail =
+                format!("the pod is bound to {node} but has no grant; see mete node show {node}");
             reasons.push(reason(Code::NotDecided.as_str(), "node", detail));
         }
         Some(_) | None => {}
@@ -166,7 +167,7 @@ async fn waiting(
     first.append(&mut answer.reasons);
     first.extend(rest);
     if first.is_empty() {
-        let detail = "the scheduler has not looked at it yet".to_owned();
+        let detail = "the scheduler has not considered the pod yet".to_owned();
         first.push(reason(Code::NotDecided.as_str(), "framework", detail));
     }
     answer.reasons = first;

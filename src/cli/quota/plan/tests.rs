@@ -93,6 +93,6 @@ fn tasks_of_one_job_that_make_room_are_one_line_with_their_sum() {
 #[test]
 fn a_plan_that_changes_nothing_says_so() {
     let text = text(&RolePlan::default());
-    assert!(text.contains("like that already"), "{text}");
+    assert!(text.contains("no changes"), "{text}");
     assert!(!text.contains("apply"), "{text}");
 }

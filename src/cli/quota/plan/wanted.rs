@@ -22,9 +22,9 @@ pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;
 /// What is wrong with the flags or the file; the refusal of the list of roles.
 pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
     if wanted.role.is_none() && wanted.flags != RoleFlags::default() {
-        let sentence = "what is set is set for a role, and none is named";
+        let sentence = "missing ROLE: quota options need a role";
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete quota plan ROLE …", "name it, or / for the root"));
+            .next("mete quota plan ROLE …", "name a role, or / for the root"));
     }
     if let Some(again) = wanted.again {
         return Ok(PlanRolesRequest {
@@ -53,7 +53,7 @@ pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanR
             let role = RolePath::new(&path).map_err(|bad| CliError::flag("ROLE", bad))?;
             let role = change.roles.entry(role);
             let Some(role) = role.or_insert_with(|| Some(RoleChange::default())) else {
-                let sentence = format!("role '{path}' is removed, and a part of it moved");
+                let sentence = format!("role '{path}' cannot be in both --remove and --move");
                 return Err(CliError::new(Code::Usage, sentence));
             };
             for (kind, amount) in amounts {
@@ -102,13 +102,13 @@ pub(super) fn moved(
         let (kind, Some(amount)) = read else {
             return Err(CliError::flag(
                 "--move",
-                "it needs an amount, such as gpu=8",
+                "expected an amount, such as gpu=8",
             ));
         };
         for path in [from, to] {
             if !guarantees.contains_key(path) {
                 return Err(CliError::new(Code::NotFound, format!("no role '{path}'"))
-                    .next("mete quota tree", "see which roles there are"));
+                    .next("mete quota tree", "list the roles"));
             }
         }
         let gives: Vec<&str> = above(from)
@@ -138,8 +138,7 @@ pub(super) fn moved(
             };
             let Some(left) = left else {
                 let (has, amount) = (kind.amount(*has), kind.amount(amount));
-                let sentence =
-                    format!("role '{path}' is guaranteed {has}, and {amount} shall move from it");
+                let sentence = format!("cannot move {amount}: role '{path}' is guaranteed {has}");
                 return Err(CliError::new(Code::Usage, sentence));
             };
             *has = left;
