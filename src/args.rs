@@ -195,7 +195,7 @@ pub struct Man {
 pub struct Help {
     /// A command such as `batch run`, a reason code such as NO_CAPACITY, `codes` to list all reason
     /// codes, or `schema` for the JSON Schema of the output
-    #[arg(value_name = "CODE|TOPIC", add = crate::cli::support::names::codes())]
+    #[arg(value_name = "CODE|TOPIC", add = crate::cli::support::completions::codes())]
     pub topic: Vec<String>,
 }
 

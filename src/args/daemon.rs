@@ -138,7 +138,7 @@ pub struct AgentShow {
     #[arg(
         value_name = "NODE",
         conflicts_with = "address",
-        add = crate::cli::support::names::nodes()
+        add = crate::cli::support::completions::nodes()
     )]
     pub node: Option<String>,
     /// Address of the agent's node API

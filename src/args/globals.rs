@@ -4,7 +4,7 @@ use clap::{ArgAction, Args, ValueEnum};
 use mete_model::Span;
 
 use super::values;
-use crate::cli::support::names;
+use crate::cli::support::completions;
 use crate::cli::support::print::Format;
 
 /// When to colour.
@@ -40,7 +40,7 @@ pub struct Globals {
     /// Name of the cluster in the configuration file
     #[arg(
         long, global = true, value_name = "NAME", env = "METE_CONTEXT", hide_env_values = true,
-        add = names::contexts()
+        add = completions::contexts()
     )]
     pub context: Option<String>,
     /// Address of a master; may be repeated or comma-separated

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use mete_model::{Align, Bytes, CpuSet, DeviceId, Level, MilliCpu, NodeMemory, Span};
 
 use super::values::{self, DeviceCount};
-use crate::cli::support::names;
+use crate::cli::support::completions;
 
 /// `node …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -17,11 +17,11 @@ pub enum Node {
     /// Show a node and its tasks
     Show {
         /// Node name or unique prefix
-        #[arg(value_name = "NODE", add = names::nodes())]
+        #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
     },
     /// Show a machine's cores, caches, NUMA nodes and devices, and which are granted
-    Topo(Look),
+    Topo(MachineSource),
     /// Show which cores, memory and devices a task would get on a machine, or why it does not fit
     Fit(NodeFit),
     /// Save this machine's hardware description for `node topo` and `node fit`
@@ -37,7 +37,7 @@ pub enum Node {
     /// Stop placing new tasks on a node; its running tasks continue
     Deactivate {
         /// Node name or unique prefix
-        #[arg(value_name = "NODE", add = names::nodes())]
+        #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
         /// Reason to show in `node show`
         #[arg(long, value_name = "TEXT")]
@@ -46,7 +46,7 @@ pub enum Node {
     /// Allow new tasks on a node again
     Reactivate {
         /// Node name or unique prefix
-        #[arg(value_name = "NODE", add = names::nodes())]
+        #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
     },
     /// Stop placing new tasks on a node and evict its running tasks by a deadline
@@ -54,7 +54,7 @@ pub enum Node {
     /// Remove a node permanently and mark its tasks as lost
     Rm {
         /// Node name or unique prefix
-        #[arg(value_name = "NODE", add = names::nodes())]
+        #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
     },
 }
@@ -63,7 +63,7 @@ pub enum Node {
 #[derive(Clone, Debug, Args)]
 pub struct NodeDrain {
     /// Node name or unique prefix
-    #[arg(value_name = "NODE", add = names::nodes())]
+    #[arg(value_name = "NODE", add = completions::nodes())]
     pub node: String,
     /// Evict tasks that are still running after this time
     #[arg(long, value_name = "TIME", default_value = "10m")]
@@ -89,9 +89,9 @@ pub struct NodeList {
 
 /// Selects the machine to inspect.
 #[derive(Clone, Debug, Args)]
-pub struct Look {
+pub struct MachineSource {
     /// Node name or unique prefix; by default the machine at --sysroot is inspected
-    #[arg(value_name = "NODE", add = names::nodes(), conflicts_with = "sysroot")]
+    #[arg(value_name = "NODE", add = completions::nodes(), conflicts_with = "sysroot")]
     pub node: Option<String>,
     /// Directory that contains a machine's sys and proc, or a file from `node capture`
     #[arg(long, value_name = "DIR|FILE.tar", default_value = "/", value_hint = AnyPath)]
@@ -110,7 +110,7 @@ pub struct Look {
 pub struct NodeFit {
     /// The machine.
     #[command(flatten)]
-    pub look: Look,
+    pub look: MachineSource,
     /// CPUs, such as 2, 0.5 or 500m; a whole number with --pinned
     #[arg(long, value_name = "CPUS", value_parser = values::some_cpus)]
     pub cpus: Option<MilliCpu>,

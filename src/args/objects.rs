@@ -11,7 +11,7 @@ use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy};
 use super::batch::Reading;
 use super::sessions;
 use super::values::{self, QuotaEntry, Since};
-use crate::cli::support::names;
+use crate::cli::support::completions;
 
 /// The kind of object that `why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -39,7 +39,7 @@ pub struct Why {
     #[arg(value_name = "KIND", value_enum)]
     pub subject: Subject,
     /// Name or unique prefix
-    #[arg(value_name = "NAME", add = names::anything())]
+    #[arg(value_name = "NAME", add = completions::anything())]
     pub name: String,
     /// For a job, task or claim, also list the nodes, grouped by why they do not fit
     #[arg(long)]
@@ -103,7 +103,7 @@ pub enum Framework {
     /// Show a framework, its claims and why they are waiting
     Show {
         /// Framework name, ID or unique prefix
-        #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
+        #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
         framework: String,
     },
     /// Suppress or revive offers to a framework
@@ -111,7 +111,7 @@ pub enum Framework {
     /// Remove a framework permanently and kill all its tasks
     Rm {
         /// Framework name, ID or unique prefix
-        #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
+        #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
         framework: String,
     },
 }
@@ -120,18 +120,18 @@ pub enum Framework {
 #[derive(Clone, Debug, Args)]
 pub struct FrameworkSet {
     /// Framework name, ID or unique prefix
-    #[arg(value_name = "FRAMEWORK", add = names::frameworks())]
+    #[arg(value_name = "FRAMEWORK", add = completions::frameworks())]
     pub framework: String,
     /// Stop offers for this role, or for all roles if none is given; may be repeated
     #[arg(
         long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
-        default_missing_value = "", add = names::roles()
+        default_missing_value = "", add = completions::roles()
     )]
     pub suppress: Vec<String>,
     /// Resume offers and forget earlier declines; takes a role like --suppress
     #[arg(
         long, value_name = "ROLE", num_args = 0..=1, require_equals = true,
-        default_missing_value = "", add = names::roles()
+        default_missing_value = "", add = completions::roles()
     )]
     pub revive: Vec<String>,
 }
@@ -163,10 +163,10 @@ pub enum Offer {
 #[derive(Clone, Debug, Default, Args)]
 pub struct OfferList {
     /// Only offers to this framework
-    #[arg(long, value_name = "NAME", add = names::frameworks())]
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
     pub framework: Option<String>,
     /// Only offers on this node
-    #[arg(long, value_name = "NODE", add = names::nodes())]
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
     pub node: Option<String>,
     /// Only unanswered offers
     #[arg(long)]
@@ -177,10 +177,10 @@ pub struct OfferList {
 #[derive(Clone, Debug, Default, Args)]
 pub struct OfferHistory {
     /// Only offers to this framework
-    #[arg(long, value_name = "NAME", add = names::frameworks())]
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
     pub framework: Option<String>,
     /// Only offers on this node
-    #[arg(long, value_name = "NODE", add = names::nodes())]
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
     pub node: Option<String>,
     /// Only offers with these outcomes
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',',
@@ -224,13 +224,13 @@ pub struct TaskList {
     #[arg(long = "state", value_name = "PHASE", value_delimiter = ',')]
     pub states: Vec<String>,
     /// Only tasks of this framework
-    #[arg(long, value_name = "NAME", add = names::frameworks())]
+    #[arg(long, value_name = "NAME", add = completions::frameworks())]
     pub framework: Option<String>,
     /// Only tasks on this node
-    #[arg(long, value_name = "NODE", add = names::nodes())]
+    #[arg(long, value_name = "NODE", add = completions::nodes())]
     pub node: Option<String>,
     /// Only tasks of this role
-    #[arg(long, value_name = "ROLE", add = names::roles())]
+    #[arg(long, value_name = "ROLE", add = completions::roles())]
     pub role: Option<String>,
     /// Only tasks with this label; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = values::key_value)]
@@ -248,7 +248,7 @@ pub struct TaskKill {
         conflicts_with = "tasks")]
     pub labels: Vec<(String, String)>,
     /// With --label, only tasks of this framework
-    #[arg(long, value_name = "NAME", requires = "labels", add = names::frameworks())]
+    #[arg(long, value_name = "NAME", requires = "labels", add = completions::frameworks())]
     pub framework: Option<String>,
     /// Time from SIGTERM to SIGKILL; defaults to the task's own grace period
     #[arg(long, value_name = "SPAN")]
@@ -281,7 +281,7 @@ pub enum Quota {
     /// Show a role's settings, usage and claims
     Show {
         /// Role path, such as ml/vision; / is the root
-        #[arg(value_name = "ROLE", add = names::roles())]
+        #[arg(value_name = "ROLE", add = completions::roles())]
         role: String,
     },
     /// Create or change a role; omitted settings keep their values
@@ -309,7 +309,7 @@ pub enum Quota {
     /// Remove a role that no framework uses
     Rm {
         /// Role path, such as ml/vision
-        #[arg(value_name = "ROLE", add = names::roles())]
+        #[arg(value_name = "ROLE", add = completions::roles())]
         role: String,
     },
     /// Simulate a quota scenario without a cluster
@@ -339,7 +339,7 @@ own guarantee.";
 #[derive(Clone, Debug, Args)]
 pub struct QuotaSet {
     /// Role path, such as ml/vision; / is the root
-    #[arg(value_name = "ROLE", add = names::roles())]
+    #[arg(value_name = "ROLE", add = completions::roles())]
     pub role: String,
     /// The settings to change.
     #[command(flatten)]
@@ -350,7 +350,7 @@ pub struct QuotaSet {
 #[derive(Clone, Debug, Args)]
 pub struct QuotaHistory {
     /// Only this role and its descendants; / is the root
-    #[arg(value_name = "ROLE", add = names::roles())]
+    #[arg(value_name = "ROLE", add = completions::roles())]
     pub role: Option<String>,
     /// Maximum number of changes
     #[arg(long, value_name = "N", default_value_t = 100,
@@ -362,7 +362,7 @@ pub struct QuotaHistory {
 #[derive(Clone, Debug, Args)]
 pub struct QuotaPlan {
     /// Role to change, such as ml/vision; / is the root
-    #[arg(value_name = "ROLE", add = names::roles(),
+    #[arg(value_name = "ROLE", add = completions::roles(),
           required_unless_present_any = ["moves", "file", "remove", "again"])]
     pub role: Option<String>,
     /// The settings to change.
@@ -373,7 +373,7 @@ pub struct QuotaPlan {
           action = clap::ArgAction::Append)]
     pub moves: Vec<String>,
     /// Remove a role; may be repeated
-    #[arg(long = "remove", value_name = "ROLE", add = names::roles())]
+    #[arg(long = "remove", value_name = "ROLE", add = completions::roles())]
     pub remove: Vec<String>,
     /// Read the roles from a file, in the format of `quota export`
     #[arg(short = 'f', long, value_name = "FILE.toml", value_hint = FilePath)]
@@ -587,13 +587,13 @@ pub enum Context {
     /// Set the current context
     Use {
         /// Context name
-        #[arg(value_name = "NAME", add = names::contexts())]
+        #[arg(value_name = "NAME", add = completions::contexts())]
         name: String,
     },
     /// Create or change a context; give its masters with --master
     Set {
         /// Context name
-        #[arg(value_name = "NAME", add = names::contexts())]
+        #[arg(value_name = "NAME", add = completions::contexts())]
         name: String,
         /// Require the context's name to confirm irreversible commands; =false turns this off
         #[arg(
@@ -605,13 +605,13 @@ pub enum Context {
     /// Show a context
     Show {
         /// Context name; defaults to the current context
-        #[arg(value_name = "NAME", add = names::contexts())]
+        #[arg(value_name = "NAME", add = completions::contexts())]
         name: Option<String>,
     },
     /// Remove a context
     Rm {
         /// Context name
-        #[arg(value_name = "NAME", add = names::contexts())]
+        #[arg(value_name = "NAME", add = completions::contexts())]
         name: String,
     },
 }

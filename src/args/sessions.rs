@@ -4,11 +4,11 @@
 use clap::Args;
 
 use super::values::{self, PortPair};
-use crate::cli::support::names;
+use crate::cli::support::completions;
 
 /// Options shared by `task exec` and `batch exec`.
 #[derive(Clone, Debug, Default, Args)]
-pub struct Beside {
+pub struct ExecOptions {
     /// Pass stdin to the command
     #[arg(short = 'i', long)]
     pub stdin: bool,
@@ -40,7 +40,7 @@ pub struct TaskExec {
     pub task: String,
     /// The exec options.
     #[command(flatten)]
-    pub beside: Beside,
+    pub beside: ExecOptions,
     /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
@@ -51,11 +51,11 @@ pub struct TaskExec {
 #[command(after_help = EXEC_HELP)]
 pub struct BatchExec {
     /// Job ID or unique prefix; JOB/INDEX selects one element
-    #[arg(value_name = "JOB[/INDEX]", add = names::jobs())]
+    #[arg(value_name = "JOB[/INDEX]", add = completions::jobs())]
     pub job: String,
     /// The exec options.
     #[command(flatten)]
-    pub beside: Beside,
+    pub beside: ExecOptions,
     /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,

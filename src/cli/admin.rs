@@ -11,15 +11,15 @@ use serde_json::json;
 
 use super::support::client::{Client, Cluster, admin};
 use super::support::confirm::confirm;
+use super::support::display;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, note, print_one};
-use super::support::words;
 use super::{bundle, snapshot, upgrade};
 use crate::args::Globals;
 use crate::args::objects::{Admin as Command, Debug, Member, MemberAdd, Raft, Upgrade};
 
 /// Timeout for asking the leader after a follower has answered.
-const LEADER_WITHIN: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the subcommand.
 ///
@@ -60,7 +60,7 @@ pub async fn raft(client: &Client) -> Outcome<GetRaftResponse> {
     let Some(leader) = leader.filter(|leader| !leader.address.is_empty()) else {
         return Ok(said);
     };
-    let cluster = Cluster::new(vec![leader.address.clone()], LEADER_WITHIN);
+    let cluster = Cluster::new(vec![leader.address.clone()], LEADER_TIMEOUT);
     Ok(cluster.read(call).await.unwrap_or(said))
 }
 
@@ -199,19 +199,19 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     )
 }
 
-/// Timeout per master in [`each`].
-const EACH_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout per master in [`local_statuses`].
+const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A master counts as unresponsive after this many milliseconds without contact.
-const SILENCE: u64 = 3_000;
+const CONTACT_TIMEOUT_MS: u64 = 3_000;
 
 /// Asks every master for its local status, concurrently.
-pub async fn each(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
+pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
     let mut asked = Vec::new();
     for master in &raft.masters {
         let master = master.clone();
         asked.push(tokio::spawn(async move {
-            let cluster = Cluster::new(vec![master.address.clone()], EACH_WITHIN);
+            let cluster = Cluster::new(vec![master.address.clone()], MASTER_TIMEOUT);
             let request = GetStatusRequest { local: true };
             let call = |channel| async move { admin(channel).get_status(request).await };
             let said = cluster.read(call).await;
@@ -236,7 +236,11 @@ pub fn name(id: u64) -> String {
 #[must_use]
 pub fn can_lose(raft: &GetRaftResponse) -> u32 {
     // An unresponsive master is already excluded from `answering`.
-    let is_there = |master: &&Master| master.last_contact_ms.is_some_and(|ago| ago < SILENCE);
+    let is_there = |master: &&Master| {
+        master
+            .last_contact_ms
+            .is_some_and(|ago| ago < CONTACT_TIMEOUT_MS)
+    };
     let full = raft.masters.iter().filter(is_there);
     let full = full.filter(|master| master.voter && master.takes_no_entries);
     let full = u32::try_from(full.count()).unwrap_or(u32::MAX);
@@ -346,14 +350,14 @@ fn row(master: &Master, raft: &GetRaftResponse) -> Row {
         ],
         json!({
             "id": master.id,
-            "address": words::known(&master.address),
+            "address": display::known(&master.address),
             "role": master.role,
             "term": master.term,
             "applied": master.applied,
             "lag": master.lag,
-            "version": words::known(&master.version),
+            "version": display::known(&master.version),
             "voter": master.voter,
-            "wish": words::known(&master.wish),
+            "wish": display::known(&master.wish),
             "replaces": master.replaces,
             "last_contact_ms": master.last_contact_ms,
             "receives_snapshot": master.receives_snapshot,

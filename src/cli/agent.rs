@@ -8,9 +8,9 @@ use mete_proto::types::v1::TaskPhase;
 use serde_json::{Value, json};
 
 use super::support::client::{Client, node};
+use super::support::display;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, Style, print_checked};
-use super::support::words;
 use crate::args::Globals;
 use crate::args::daemon::AgentShow;
 
@@ -31,10 +31,10 @@ pub async fn show(globals: &Globals, flags: AgentShow) -> Outcome {
         .into_inner();
     let text = text(&ledger, &style)?;
     let odd = ledger.runs.iter().find(|run| !run.quarantined.is_empty());
-    let amiss = odd.map_or_else(String::new, |run| {
+    let problem = odd.map_or_else(String::new, |run| {
         format!("has a run in quarantine: {}", run.quarantined)
     });
-    print_checked(&style, "Ledger", None, facts(&ledger), &text, &amiss)
+    print_checked(&style, "Ledger", None, facts(&ledger), &text, &problem)
 }
 
 async fn address_of(client: &Client, name: &str) -> Outcome<String> {
@@ -51,7 +51,7 @@ fn text(ledger: &LedgerResponse, style: &Style) -> Outcome<String> {
     let free = ledger.free.clone().unwrap_or_default();
     let used = total.cpu_milli.saturating_sub(free.cpu_milli);
     let memory = total.memory_bytes.saturating_sub(free.memory_bytes);
-    let sheet = words::sheet(&[
+    let sheet = display::sheet(&[
         ("node", ledger.node.clone()),
         (
             "agent",
@@ -59,14 +59,14 @@ fn text(ledger: &LedgerResponse, style: &Style) -> Outcome<String> {
         ),
         (
             "cpu",
-            format!("{} held", words::cpu_of(used, total.cpu_milli)),
+            format!("{} held", display::cpu_of(used, total.cpu_milli)),
         ),
         (
             "memory",
-            format!("{} held", words::memory_of(memory, total.memory_bytes)),
+            format!("{} held", display::memory_of(memory, total.memory_bytes)),
         ),
-        ("free", words::amounts(&ledger.free)),
-        ("labels", words::labels(&inventory.labels)),
+        ("free", display::amounts(&ledger.free)),
+        ("labels", display::labels(&inventory.labels)),
         ("epoch", inventory.topology_epoch.to_string()),
     ]);
     let runs = Listing {
@@ -98,13 +98,13 @@ fn row(run: &LedgerRun) -> Row {
         name.clone(),
         vec![
             name,
-            words::phase(phase),
+            display::phase(phase),
             if run.pid == 0 {
                 String::new()
             } else {
                 run.pid.to_string()
             },
-            words::amounts(&run.resources),
+            display::amounts(&run.resources),
             run.unconfirmed_statuses.to_string(),
             run.quarantined.clone(),
             reference.framework_id.clone(),
@@ -113,11 +113,11 @@ fn row(run: &LedgerRun) -> Row {
             "task": named.task,
             "attempt": named.attempt,
             "framework_id": reference.framework_id,
-            "phase": words::bare(phase.as_str_name(), "TASK_PHASE_"),
-            "pid": words::known_number(u64::from(run.pid)),
-            "resources": words::resources(&run.resources),
+            "phase": display::bare(phase.as_str_name(), "TASK_PHASE_"),
+            "pid": display::known_number(u64::from(run.pid)),
+            "resources": display::resources(&run.resources),
             "unconfirmed_statuses": run.unconfirmed_statuses,
-            "quarantined": words::known(&run.quarantined),
+            "quarantined": display::known(&run.quarantined),
         }),
     )
 }
@@ -132,12 +132,12 @@ fn facts(ledger: &LedgerResponse) -> Value {
     json!({
         "name": ledger.node,
         "agent_id": ledger.agent_id,
-        "total": words::resources(&inventory.total),
-        "free": words::resources(&ledger.free),
+        "total": display::resources(&inventory.total),
+        "free": display::resources(&ledger.free),
         "labels": inventory.labels,
         "topology_epoch": inventory.topology_epoch,
-        "boot_id": words::known(&inventory.boot_id),
-        "version": words::known(&inventory.version),
+        "boot_id": display::known(&inventory.boot_id),
+        "version": display::known(&inventory.version),
         "runs": runs,
     })
 }

@@ -12,12 +12,12 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use serde_json::{Value, json};
 
+use super::support::atomic_file::{Output, Target};
 use super::support::client::Client;
+use super::support::display;
 use super::support::error::{CliError, Outcome, exit};
 use super::support::print::{Listing, note, print_one};
 use super::support::progress::Progress;
-use super::support::whole_file::{Output, Target};
-use super::support::words;
 use super::{admin, events, framework, node, offer, quota, status, task, ticket};
 
 /// The bundle's format identifier.
@@ -27,7 +27,7 @@ const SCHEMA: &str = "mete.bundle/v1";
 const EVENTS_BACK_MS: u64 = 24 * 3_600_000;
 
 /// Maximum number of events; the newest are kept.
-const EVENTS: usize = 20_000;
+const MAX_EVENTS: usize = 20_000;
 
 /// What the bundle omits, listed in its header.
 const LEFT_OUT: [&str; 4] = [
@@ -43,7 +43,7 @@ const LEFT_OUT: [&str; 4] = [
 /// No master answers; the file cannot be written.
 pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let target = Target::new(file, force, "mete admin debug bundle")?;
-    let status = status::at_present(client).await?;
+    let status = status::fetch(client).await?;
     let mut progress = Progress::new(client.globals.progress, target.name(), "Ctrl-C to cancel");
     let mut lines = Lines {
         out: target.begin()?,
@@ -117,7 +117,7 @@ impl Lines<'_> {
         match all {
             Ok(all) => all.into_iter().try_for_each(|facts| self.put(part, facts)),
             Err(error) => {
-                let why = format!("{part}: {}: {}", error.code, error.sentence);
+                let why = format!("{part}: {}: {}", error.code, error.message);
                 self.missing.push(why.clone());
                 self.put("missing", json!({ "what": part, "why": why }))
             }
@@ -133,7 +133,7 @@ async fn gather(
 ) -> Outcome {
     let head = json!({
         "schema": SCHEMA,
-        "taken": words::time(words::now().0),
+        "taken": display::time(display::now().0),
         "client_version": env!("CARGO_PKG_VERSION"),
         "revision": status.revision,
         "left_out": LEFT_OUT,
@@ -142,7 +142,7 @@ async fn gather(
     lines.put("status", status::facts(status))?;
     let raft = admin::raft(client).await;
     if let Ok(raft) = &raft {
-        for (master, said) in admin::each(raft).await {
+        for (master, said) in admin::local_statuses(raft).await {
             let own = said.map(|said| vec![status::facts(&said)]);
             lines.put_all(&format!("status of {}", admin::name(master.id)), own)?;
         }
@@ -166,7 +166,7 @@ async fn gather(
         lines.put_all(part, all)?;
     }
     progress.say(&format!("{} lines written, fetching events", lines.count));
-    let latest = events::latest(client, EVENTS_BACK_MS, EVENTS);
+    let latest = events::latest(client, EVENTS_BACK_MS, MAX_EVENTS);
     let latest = tokio::time::timeout(client.cluster.timeout(), latest).await;
     let late = || CliError::new(Code::TimedOut, "timed out fetching events");
     lines.put_all("event", latest.unwrap_or_else(|_late| Err(late())))?;

@@ -178,9 +178,9 @@ mod tests {
             .insert("prod".to_owned(), Context::default());
         let error = find(&config, "prdo").expect_err("unknown");
         assert!(
-            error.sentence.contains("did you mean 'prod'"),
+            error.message.contains("did you mean 'prod'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.exit, 3);
     }

@@ -10,20 +10,20 @@ use mete_proto::events::v1::{Event, WatchRequest};
 use serde_json::{Value, json};
 
 use super::support::client::{Client, admin, events};
+use super::support::display;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Format, Listing, Row, note, out, reader_is_gone};
-use super::support::words;
 use crate::args::objects::Events;
 use crate::args::values::Since;
 
 /// How far back to list without `--since` or `--follow`.
-const USUAL_BACK_MS: u64 = 3_600_000;
+const DEFAULT_LOOKBACK_MS: u64 = 3_600_000;
 
 /// How far back to resume after a compacted revision. Events already shown are skipped.
-const GAP_BACK_MS: u64 = 600_000;
+const GAP_LOOKBACK_MS: u64 = 600_000;
 
 /// Delay before reopening a broken stream.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the command.
 ///
@@ -41,7 +41,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             request.from_revision = Some(revision);
         }
         Some(Since::Ago(ms)) => request.since_ms_ago = Some(ms),
-        None if !follow => request.since_ms_ago = Some(USUAL_BACK_MS),
+        None if !follow => request.since_ms_ago = Some(DEFAULT_LOOKBACK_MS),
         None => {}
     }
     let mut printer = Printer {
@@ -54,10 +54,10 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
         match copy(client, &request, &mut printer).await {
             Ok(()) if !follow || reader_is_gone() => return printer.finish(),
             Ok(()) => {}
-            Err(error) if follow && error.is_passing() => {
+            Err(error) if follow && error.is_transient() => {
                 note(&format!(
                     "the event stream was interrupted ({}); reconnecting",
-                    error.sentence
+                    error.message
                 ));
             }
             // Each master keeps its own event history, and a different one may be answering.
@@ -67,8 +67,8 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
                     "events after revision {last} have been discarded: some may be missing here"
                 ));
                 request.from_revision = None;
-                request.since_ms_ago = Some(GAP_BACK_MS);
-                tokio::time::sleep(PAUSE).await;
+                request.since_ms_ago = Some(GAP_LOOKBACK_MS);
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
             Err(error) => return Err(error),
@@ -78,7 +78,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             request.from_revision = Some(printer.last.0.saturating_sub(1));
             request.since_ms_ago = None;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -234,7 +234,7 @@ fn listing(rows: Vec<Row>) -> Listing {
 }
 
 fn row(event: &Event) -> Row {
-    let time = words::time(event.at_ms);
+    let time = display::time(event.at_ms);
     Row::new(
         format!("{}.{}", event.revision, event.number),
         vec![
@@ -252,7 +252,7 @@ fn row(event: &Event) -> Row {
             "kind": event.kind,
             "object": event.object,
             "message": event.message,
-            "actor": words::known(&event.actor),
+            "actor": display::known(&event.actor),
             "facts": event.facts,
         }),
     )
@@ -288,9 +288,9 @@ mod tests {
     #[test]
     fn an_event_that_comes_again_after_a_broken_stream_is_shown_once() {
         let client = Client {
-            cluster: Cluster::new(Vec::new(), PAUSE),
+            cluster: Cluster::new(Vec::new(), RECONNECT_DELAY),
             style: Style::default(),
-            chosen: crate::cli::support::context::Chosen::default(),
+            chosen: crate::cli::support::context::SelectedCluster::default(),
             globals: Globals::default(),
         };
         let mut printer = Printer {

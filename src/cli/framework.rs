@@ -14,7 +14,7 @@ use super::support::client::{Client, admin};
 use super::support::confirm::confirm;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, print_checked, print_one};
-use super::support::{watch, words};
+use super::support::{display, watch};
 use crate::args::objects::{Framework as Command, FrameworkSet};
 
 /// Runs the subcommand.
@@ -34,7 +34,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
 ///
 /// # Errors
 /// `NOT_FOUND`.
-pub async fn must_be_known(client: &Client, framework: Option<&str>) -> Outcome {
+pub async fn require_exists(client: &Client, framework: Option<&str>) -> Outcome {
     if let Some(name) = framework {
         client.cluster.get(Kind::Framework, name).await?;
     }
@@ -53,7 +53,11 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
     let mut frameworks: Vec<Framework> = objects.into_iter().filter_map(of).collect();
     frameworks.sort_by_cached_key(|framework| {
         let since = framework.state_since_ms;
-        (words::natural(&framework.name), since, framework.id.clone())
+        (
+            display::natural(&framework.name),
+            since,
+            framework.id.clone(),
+        )
     });
     Listing {
         kind: "FrameworkList",
@@ -94,7 +98,7 @@ fn row(framework: &Framework) -> Row {
             framework.waiting.to_string(),
             framework.offers.to_string(),
             mete_model::MilliCpu(granted.cpu_milli).to_string(),
-            words::ago(framework.state_since_ms),
+            display::ago(framework.state_since_ms),
             framework.id.clone(),
             framework.principal.clone(),
             framework.suppressed_roles.join(","),
@@ -103,14 +107,14 @@ fn row(framework: &Framework) -> Row {
         ],
         facts(framework),
     )
-    .amiss(amiss(framework))
+    .problem(problem(framework))
 }
 
 /// Why the framework fails `--check`. One that was torn down passes.
-fn amiss(framework: &Framework) -> String {
+fn problem(framework: &Framework) -> String {
     match framework.state.as_str() {
         "connected" | "torn_down" => String::new(),
-        state => format!("is {state} for {}", words::ago(framework.state_since_ms)),
+        state => format!("is {state} for {}", display::ago(framework.state_since_ms)),
     }
 }
 
@@ -119,22 +123,22 @@ fn facts(framework: &Framework) -> Value {
     json!({
         "name": framework.name,
         "id": framework.id,
-        "principal": words::known(&framework.principal),
+        "principal": display::known(&framework.principal),
         "incarnation": framework.incarnation,
         "state": framework.state,
-        "state_since": words::time(framework.state_since_ms),
+        "state_since": display::time(framework.state_since_ms),
         "roles": framework.roles,
         "suppressed_roles": framework.suppressed_roles,
         "plain_offers": framework.plain_offers,
         "failover_timeout_ms": framework.failover_timeout_ms,
         "labels": framework.labels,
-        "service_address": words::known(&framework.service_address),
+        "service_address": display::known(&framework.service_address),
         "tasks": framework.tasks,
         "claims": framework.claims,
         "waiting": framework.waiting,
         "offers": framework.offers,
         "store_bytes": framework.store_bytes,
-        "granted": words::resources(&framework.granted),
+        "granted": display::resources(&framework.granted),
         "demand_version": framework.demand_version,
         "offer_counts": {
             "made": counts.made,
@@ -205,7 +209,7 @@ fn offers(framework: &Framework) -> String {
         "{out}; {} made: {}; held {} on average",
         counts.made,
         ends.join(", "),
-        words::span(counts.average_hold_ms)
+        display::span(counts.average_hold_ms)
     )
 }
 
@@ -234,7 +238,7 @@ async fn show(client: &Client, name: &str) -> Outcome {
         .iter()
         .map(|row| Value::Object(row.facts.clone()))
         .collect();
-    let mut text = words::sheet(&[
+    let mut text = display::sheet(&[
         ("framework", framework.name.clone()),
         ("id", framework.id.clone()),
         (
@@ -242,7 +246,7 @@ async fn show(client: &Client, name: &str) -> Outcome {
             format!(
                 "{} for {}",
                 framework.state,
-                words::ago(framework.state_since_ms)
+                display::ago(framework.state_since_ms)
             ),
         ),
         ("roles", framework.roles.join(", ")),
@@ -255,26 +259,26 @@ async fn show(client: &Client, name: &str) -> Outcome {
         ("offers", offers(&framework)),
         ("launches", launches(framework.launches_on_offers)),
         ("direct grants", launches(framework.direct_grants)),
-        ("granted", words::amounts(&framework.granted)),
+        ("granted", display::amounts(&framework.granted)),
         (
             "store",
             mete_model::Bytes(framework.store_bytes).to_string(),
         ),
         ("service", framework.service_address.clone()),
-        ("failover", words::span(framework.failover_timeout_ms)),
-        ("labels", words::labels(&framework.labels)),
+        ("failover", display::span(framework.failover_timeout_ms)),
+        ("labels", display::labels(&framework.labels)),
     ]);
     if !claims.rows.is_empty() {
         text = format!("{text}\n{}", claims.text(&client.style.as_table())?);
     }
-    let amiss = amiss(&framework);
+    let problem = problem(&framework);
     print_checked(
         &client.style,
         "Framework",
         Some(revision),
         item,
         &text,
-        &amiss,
+        &problem,
     )
 }
 
@@ -316,7 +320,7 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
     for want in &shape.devices {
         each = format!("{each}, {} {}", want.count, want.class);
     }
-    for more in words::counted(&shape.counted).chain(words::layout(&shape)) {
+    for more in display::counted(&shape.counted).chain(display::layout(&shape)) {
         each = format!("{each}, {more}");
     }
     let terms = whole(|faults| read_terms(claim.terms.clone(), At::root("terms"), faults));
@@ -332,7 +336,7 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
             each,
             format!("{}/{}", status.launched, claim.count),
             row.offered.to_string(),
-            words::ago(status.submitted_ms),
+            display::ago(status.submitted_ms),
             row.reason.clone(),
             row.reason_detail.clone(),
         ],
@@ -341,16 +345,16 @@ fn claim_row(row: &ClaimRow) -> Option<Row> {
             "framework": row.framework,
             "framework_id": row.framework_id,
             "role": claim.role,
-            "shape": words::shape(&shape),
+            "shape": display::shape(&shape),
             "count": claim.count,
             "launched": status.launched,
             "offered": row.offered,
             "priority": claim.priority,
             "labels": claim.labels,
-            "expected_runtime_ms": words::known_number(claim.expected_runtime_ms),
-            "submitted": words::time(status.submitted_ms),
-            "reason": words::known(&row.reason),
-            "reason_detail": words::known(&row.reason_detail),
+            "expected_runtime_ms": display::known_number(claim.expected_runtime_ms),
+            "submitted": display::time(status.submitted_ms),
+            "reason": display::known(&row.reason),
+            "reason_detail": display::known(&row.reason_detail),
         }),
     ))
 }

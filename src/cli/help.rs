@@ -231,10 +231,10 @@ mod tests {
     #[test]
     fn an_unknown_topic_is_told_the_nearest_one() {
         let error = help(&["NO_CAPACTY".to_owned()], &Style::default()).expect_err("unknown");
-        assert!(error.sentence.contains("NO_CAPACITY"), "{error}");
+        assert!(error.message.contains("NO_CAPACITY"), "{error}");
         let error =
             help(&["node".to_owned(), "lst".to_owned()], &Style::default()).expect_err("unknown");
-        assert!(error.sentence.contains("did you mean 'list'"), "{error}");
+        assert!(error.message.contains("did you mean 'list'"), "{error}");
         assert_eq!(error.exit, 3);
     }
 }

@@ -33,7 +33,7 @@ pub mod node;
 pub mod offer;
 pub mod quota;
 #[cfg(test)]
-mod reach;
+mod rpc_coverage;
 pub mod sessions;
 pub mod shell;
 pub mod snapshot;
@@ -56,7 +56,7 @@ use support::print::{
 use support::usage;
 
 /// The default polling interval of `--watch`.
-const USUAL_PAUSE: Duration = Duration::from_secs(2);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs one command and gives its exit code.
 #[must_use]
@@ -166,7 +166,7 @@ async fn repeated(cli: Cli) -> Outcome<u8> {
         return Box::pin(run(cli)).await;
     }
     let pause = cli.globals.watch.filter(|pause| pause.0 > 0);
-    let pause = pause.map_or(USUAL_PAUSE, Duration::from);
+    let pause = pause.map_or(DEFAULT_INTERVAL, Duration::from);
     loop {
         open_frame();
         let done = Box::pin(run(cli.clone())).await;
@@ -174,8 +174,8 @@ async fn repeated(cli: Cli) -> Outcome<u8> {
         match done {
             Ok(_) if reader_is_gone() => return Ok(0),
             Ok(_) => {}
-            Err(error) if error.is_passing() || error.is(Code::CheckFailed) => {
-                note(&format!("-- {}; retrying --", error.sentence));
+            Err(error) if error.is_transient() || error.is(Code::CheckFailed) => {
+                note(&format!("-- {}; retrying --", error.message));
             }
             Err(error) => return Err(error),
         }

@@ -2,7 +2,7 @@
 //! and `fit`.
 
 mod fit;
-mod seen;
+mod machine;
 mod topo;
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use super::support::client::{Client, admin};
 use super::support::confirm::confirm;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, print_checked, print_one};
-use super::support::{watch, words};
+use super::support::{display, watch};
 use super::task;
 use crate::args::Globals;
 use crate::args::node::{Node as Command, NodeDrain, NodeList};
@@ -75,7 +75,7 @@ pub fn labels(given: Vec<(String, String)>) -> Outcome<BTreeMap<String, String>>
 /// Nodes as a listing.
 pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
     let mut nodes: Vec<Node> = objects.into_iter().filter_map(of).collect();
-    nodes.sort_by_cached_key(|node| words::natural(&node.name));
+    nodes.sort_by_cached_key(|node| display::natural(&node.name));
     Listing {
         kind: "NodeList",
         revision: Some(revision),
@@ -115,37 +115,37 @@ fn footer(nodes: &[Node]) -> String {
 pub fn row(node: &Node) -> Row {
     let total = node.total.clone().unwrap_or_default();
     let granted = node.granted.clone().unwrap_or_default();
-    let pinned = words::core_count(&granted.cores);
+    let pinned = display::core_count(&granted.cores);
     let state = match node.state.as_str() {
         "ready" => node.state.clone(),
-        state => format!("{state} {}", words::ago(node.state_since_ms)),
+        state => format!("{state} {}", display::ago(node.state_since_ms)),
     };
     Row::new(
         node.name.clone(),
         vec![
             node.name.clone(),
             state.trim_end().to_owned(),
-            words::cpu_of(granted.cpu_milli, total.cpu_milli),
+            display::cpu_of(granted.cpu_milli, total.cpu_milli),
             if pinned == 0 {
                 String::new()
             } else {
                 pinned.to_string()
             },
-            words::memory_of(granted.memory_bytes, total.memory_bytes),
-            words::devices_of(&node.granted, &node.total),
+            display::memory_of(granted.memory_bytes, total.memory_bytes),
+            display::devices_of(&node.granted, &node.total),
             node.tasks.to_string(),
-            words::ago(node.admitted_ms),
-            words::amounts(&node.offered),
-            words::labels(&node.labels),
+            display::ago(node.admitted_ms),
+            display::amounts(&node.offered),
+            display::labels(&node.labels),
             node.version.clone(),
             node.node_address.clone(),
         ],
         facts(node),
     )
-    .amiss(match node.state.as_str() {
+    .problem(match node.state.as_str() {
         // A node that an operator removed passes the check.
         "ready" | "gone" => String::new(),
-        state => format!("is {state} for {}", words::ago(node.state_since_ms)),
+        state => format!("is {state} for {}", display::ago(node.state_since_ms)),
     })
 }
 
@@ -157,7 +157,7 @@ fn facts(node: &Node) -> Value {
             let level = types::Enforcement::try_from(*level).unwrap_or_default();
             (
                 kind.clone(),
-                json!(words::bare(level.as_str_name(), "ENFORCEMENT_")),
+                json!(display::bare(level.as_str_name(), "ENFORCEMENT_")),
             )
         })
         .collect();
@@ -177,24 +177,24 @@ fn facts(node: &Node) -> Value {
         "name": node.name,
         "agent_id": node.agent_id,
         "state": node.state,
-        "state_since": words::time(node.state_since_ms),
-        "total": words::resources(&node.total),
-        "granted": words::resources(&node.granted),
-        "offered": words::resources(&node.offered),
+        "state_since": display::time(node.state_since_ms),
+        "total": display::resources(&node.total),
+        "granted": display::resources(&node.granted),
+        "offered": display::resources(&node.offered),
         "tasks": node.tasks,
         "labels": node.labels,
         "topology_epoch": node.topology_epoch,
-        "boot_id": words::known(&node.boot_id),
-        "version": words::known(&node.version),
-        "node_address": words::known(&node.node_address),
+        "boot_id": display::known(&node.boot_id),
+        "version": display::known(&node.version),
+        "node_address": display::known(&node.node_address),
         "fake": node.fake,
-        "admitted": words::time(node.admitted_ms),
+        "admitted": display::time(node.admitted_ms),
         "enforcement": enforcement,
         "devices": devices,
-        "overcommitted": words::resources(&node.overcommitted),
+        "overcommitted": display::resources(&node.overcommitted),
         "deactivation": node.deactivation.as_ref().map(|why| json!({
-            "since": words::time(why.since_ms),
-            "until": words::time(why.until_ms.unwrap_or(0)),
+            "since": display::time(why.since_ms),
+            "until": display::time(why.until_ms.unwrap_or(0)),
             "actor": why.actor,
             "reason": why.reason,
         })),
@@ -221,11 +221,11 @@ async fn show(client: &Client, name: &str) -> Outcome {
     if !tasks.rows.is_empty() {
         text = format!("{text}\n{}", tasks.text(&client.style.as_table())?);
     }
-    let amiss = match node.state.as_str() {
+    let problem = match node.state.as_str() {
         "ready" => String::new(),
-        state => format!("is {state} for {}", words::ago(node.state_since_ms)),
+        state => format!("is {state} for {}", display::ago(node.state_since_ms)),
     };
-    print_checked(&client.style, "Node", Some(revision), item, &text, &amiss)
+    print_checked(&client.style, "Node", Some(revision), item, &text, &problem)
 }
 
 fn sheet(node: &Node) -> String {
@@ -236,7 +236,7 @@ fn sheet(node: &Node) -> String {
         .iter()
         .map(|(kind, level)| {
             let level = types::Enforcement::try_from(*level).unwrap_or_default();
-            let level = words::bare(level.as_str_name(), "ENFORCEMENT_").to_lowercase();
+            let level = display::bare(level.as_str_name(), "ENFORCEMENT_").to_lowercase();
             format!("{kind} {}", level.replace('_', " "))
         })
         .collect();
@@ -245,11 +245,11 @@ fn sheet(node: &Node) -> String {
     } else {
         ""
     };
-    words::sheet(&[
+    display::sheet(&[
         ("node", node.name.clone()),
         (
             "state",
-            format!("{} for {}", node.state, words::ago(node.state_since_ms)),
+            format!("{} for {}", node.state, display::ago(node.state_since_ms)),
         ),
         ("no new work", no_new_work(node)),
         ("kind", kind.to_owned()),
@@ -257,7 +257,7 @@ fn sheet(node: &Node) -> String {
             "cpu",
             format!(
                 "{} granted",
-                words::cpu_of(granted.cpu_milli, total.cpu_milli)
+                display::cpu_of(granted.cpu_milli, total.cpu_milli)
             ),
         ),
         ("pinned", granted.cores.clone()),
@@ -265,22 +265,22 @@ fn sheet(node: &Node) -> String {
             "memory",
             format!(
                 "{} granted",
-                words::memory_of(granted.memory_bytes, total.memory_bytes)
+                display::memory_of(granted.memory_bytes, total.memory_bytes)
             ),
         ),
         (
             "disk",
             format!(
                 "{} granted",
-                words::memory_of(granted.disk_bytes, total.disk_bytes)
+                display::memory_of(granted.disk_bytes, total.disk_bytes)
             ),
         ),
-        ("devices", words::devices_of(&node.granted, &node.total)),
-        ("counters", words::counters(&node.granted, &node.total)),
-        ("offered", words::amounts(&node.offered)),
+        ("devices", display::devices_of(&node.granted, &node.total)),
+        ("counters", display::counters(&node.granted, &node.total)),
+        ("offered", display::amounts(&node.offered)),
         ("overcommitted", overcommitted(node)),
         ("enforced", enforcement.join(", ")),
-        ("labels", words::labels(&node.labels)),
+        ("labels", display::labels(&node.labels)),
         (
             "agent",
             format!(
@@ -288,7 +288,10 @@ fn sheet(node: &Node) -> String {
                 node.agent_id, node.version, node.node_address
             ),
         ),
-        ("admitted", format!("{} ago", words::ago(node.admitted_ms))),
+        (
+            "admitted",
+            format!("{} ago", display::ago(node.admitted_ms)),
+        ),
         ("epoch", node.topology_epoch.to_string()),
     ]) + &device_lines(node)
 }
@@ -296,10 +299,14 @@ fn sheet(node: &Node) -> String {
 fn device_lines(node: &Node) -> String {
     let lines = node.devices.iter().map(|it| {
         let health = if it.healthy { "healthy" } else { "UNHEALTHY" };
-        let line = format!("{}  {health}  {}", it.class, words::labels(&it.attributes));
+        let line = format!(
+            "{}  {health}  {}",
+            it.class,
+            display::labels(&it.attributes)
+        );
         (it.id.as_str(), line.trim_end().to_owned())
     });
-    let sheet = words::sheet(&lines.collect::<Vec<_>>());
+    let sheet = display::sheet(&lines.collect::<Vec<_>>());
     if sheet.is_empty() {
         sheet
     } else {
@@ -311,7 +318,7 @@ fn overcommitted(node: &Node) -> String {
     if node.overcommitted.is_none() {
         return String::new();
     }
-    let beyond = words::amounts(&node.overcommitted);
+    let beyond = display::amounts(&node.overcommitted);
     format!("{beyond} granted beyond its current capacity")
 }
 
@@ -322,8 +329,8 @@ fn no_new_work(node: &Node) -> String {
     let until = why.until_ms.map_or_else(
         || "until it is reactivated".to_owned(),
         |until| {
-            let left = until.saturating_sub(words::now().0);
-            format!("for another {}", words::span(left))
+            let left = until.saturating_sub(display::now().0);
+            format!("for another {}", display::span(left))
         },
     );
     if why.reason.is_empty() {
@@ -406,7 +413,7 @@ async fn drain(client: &Client, flags: NodeDrain) -> Outcome {
             "node {} {would}draining: {} tasks must stop within {}   mete ticket list",
             request.node,
             answer.runs,
-            words::span(request.within_ms)
+            display::span(request.within_ms)
         )
     };
     let item = json!({

@@ -9,14 +9,14 @@ use super::framework;
 use super::support::client::{Client, admin};
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, print_one};
-use super::support::{verdicts, watch, words};
+use super::support::{display, verdicts, watch};
 use crate::args::objects::{Offer as Command, OfferHistory, OfferList};
 
 /// Frameworks that hold offers longer than this on average are named in the footer.
 const LONG_HOLD_MS: u64 = 1_000;
 
 /// Maximum number of frameworks in the footer.
-const MOST_HOARDERS: usize = 5;
+const MAX_SLOW_FRAMEWORKS: usize = 5;
 
 /// Runs the subcommand.
 ///
@@ -42,7 +42,7 @@ async fn list(client: &Client, flags: OfferList) -> Outcome {
         .cluster
         .list(Kind::Framework, Filter::default())
         .await?;
-    let footer = hoarders(&frameworks);
+    let footer = slow_frameworks(&frameworks);
     watch::show(client, Kind::Offer, filter, |revision, objects| Listing {
         footer: footer.clone(),
         ..listing(revision, objects)
@@ -51,7 +51,7 @@ async fn list(client: &Client, flags: OfferList) -> Outcome {
 }
 
 /// Names the frameworks that are slow to answer offers, which keeps resources from the others.
-fn hoarders(frameworks: &[Object]) -> String {
+fn slow_frameworks(frameworks: &[Object]) -> String {
     let counts = frameworks.iter().filter_map(|object| {
         let Some(Content::Framework(framework)) = &object.object else {
             return None;
@@ -66,15 +66,15 @@ fn hoarders(frameworks: &[Object]) -> String {
     };
     let all: Vec<String> = slow
         .iter()
-        .take(MOST_HOARDERS)
+        .take(MAX_SLOW_FRAMEWORKS)
         .map(|(framework, counts)| {
-            let hold = words::span(counts.average_hold_ms);
+            let hold = display::span(counts.average_hold_ms);
             format!("{} {hold} ({} offers)", framework.name, counts.made)
         })
         .collect();
     format!(
         "frameworks holding offers > {} on average:  {}   mete framework show {}",
-        words::span(LONG_HOLD_MS),
+        display::span(LONG_HOLD_MS),
         all.join(", "),
         slowest.name
     )
@@ -90,7 +90,7 @@ async fn history(client: &Client, flags: OfferHistory) -> Outcome {
     let most = usize::try_from(flags.limit).unwrap_or(usize::MAX);
     let (revision, ended) = client.cluster.some(most, Kind::EndedOffer, filter).await?;
     if ended.is_empty() {
-        framework::must_be_known(client, flags.framework.as_deref()).await?;
+        framework::require_exists(client, flags.framework.as_deref()).await?;
     }
     over(revision, ended).print(&client.style)
 }
@@ -136,14 +136,14 @@ fn ended_row(offer: &OfferRow) -> Row {
             offer.role.clone(),
             offer.node.clone(),
             MilliCpu(resources.cpu_milli).to_string(),
-            words::ago(offer.ended_ms),
-            words::span(offer.age_ms),
+            display::ago(offer.ended_ms),
+            display::span(offer.age_ms),
             offer.state.clone(),
             offer.reason.clone(),
             offer.claim.clone(),
             offer.slots.to_string(),
             Bytes(resources.memory_bytes).to_string(),
-            words::devices(&offer.resources),
+            display::devices(&offer.resources),
         ],
         facts(offer),
     )
@@ -195,9 +195,9 @@ fn row(offer: &OfferRow) -> Row {
             offer.node.clone(),
             MilliCpu(resources.cpu_milli).to_string(),
             Bytes(resources.memory_bytes).to_string(),
-            words::devices(&offer.resources),
-            words::span(offer.age_ms),
-            words::span(offer.expires_in_ms),
+            display::devices(&offer.resources),
+            display::span(offer.age_ms),
+            display::span(offer.expires_in_ms),
             offer.claim.clone(),
             offer.slots.to_string(),
             offer.state.clone(),
@@ -213,16 +213,16 @@ fn facts(offer: &OfferRow) -> Value {
         "framework": offer.framework,
         "framework_id": offer.framework_id,
         "role": offer.role,
-        "claim": words::known(&offer.claim),
+        "claim": display::known(&offer.claim),
         "node": offer.node,
         "agent_id": offer.agent_id,
-        "resources": words::resources(&offer.resources),
+        "resources": display::resources(&offer.resources),
         "slots": offer.slots,
         "age_ms": offer.age_ms,
         "expires_in_ms": offer.expires_in_ms,
         "state": offer.state,
-        "ended": words::time(offer.ended_ms),
-        "reason": words::known(&offer.reason),
+        "ended": display::time(offer.ended_ms),
+        "reason": display::known(&offer.reason),
     })
 }
 
@@ -238,17 +238,17 @@ async fn show(client: &Client, id: &str) -> Outcome {
     };
     let times = if offer.ended_ms == 0 {
         [
-            ("age", words::span(offer.age_ms)),
-            ("expires in", words::span(offer.expires_in_ms)),
+            ("age", display::span(offer.age_ms)),
+            ("expires in", display::span(offer.expires_in_ms)),
         ]
     } else {
         [
-            ("held", words::span(offer.age_ms)),
-            ("ended", format!("{} ago", words::ago(offer.ended_ms))),
+            ("held", display::span(offer.age_ms)),
+            ("ended", format!("{} ago", display::ago(offer.ended_ms))),
         ]
     };
     let [first, second] = times;
-    let text = words::sheet(&[
+    let text = display::sheet(&[
         ("offer", offer.id.clone()),
         ("state", offer.state.clone()),
         ("reason", offer.reason.clone()),
@@ -259,7 +259,7 @@ async fn show(client: &Client, id: &str) -> Outcome {
         ("role", offer.role.clone()),
         ("claim", offer.claim.clone()),
         ("node", format!("{} ({})", offer.node, offer.agent_id)),
-        ("holds", words::amounts(&offer.resources)),
+        ("holds", display::amounts(&offer.resources)),
         ("disk", disk),
         ("slots", offer.slots.to_string()),
         first,
@@ -336,14 +336,14 @@ mod tests {
             })),
         };
         let quick = framework("batch", 900, 40);
-        assert_eq!(hoarders(std::slice::from_ref(&quick)), "");
+        assert_eq!(slow_frameworks(std::slice::from_ref(&quick)), "");
         let all = [
             quick,
             framework("flink", 3, 1_500),
             framework("spark", 12, 3_200),
         ];
         assert_eq!(
-            hoarders(&all),
+            slow_frameworks(&all),
             "frameworks holding offers > 1s on average:  spark 3.2s (12 offers), flink 1.5s (3 \
              offers)   mete framework show spark"
         );

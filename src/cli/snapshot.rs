@@ -11,12 +11,12 @@ use mete_proto::freshness::leader_heard;
 use serde_json::json;
 use tonic::Streaming;
 
+use super::support::atomic_file::{Output, Target};
 use super::support::client::{Client, admin};
+use super::support::display;
 use super::support::error::{CliError, Outcome, exit};
 use super::support::print::{Style, note, print_one};
 use super::support::progress::Progress;
-use super::support::whole_file::{Output, Target};
-use super::support::words;
 use crate::args::Globals;
 use crate::args::objects::{Snapshot as Command, SnapshotSave};
 use crate::daemon::backup::{self, checksum, digest};
@@ -69,7 +69,7 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
         "term": head.term,
         "level": head.level,
         "version": head.version,
-        "taken": words::time(head.taken_ms),
+        "taken": display::time(head.taken_ms),
         "master": head.master,
         "leads": head.leads,
         "behind": head.behind,

@@ -10,22 +10,22 @@ use mete_proto::types::v1 as types;
 use serde_json::{Value, json};
 
 use super::support::client::{Client, Cluster, admin};
+use super::support::display;
 use super::support::error::Outcome;
 use super::support::print::print_checked;
-use super::support::words;
 
 /// How long to wait for the leader before falling back to any master's local state.
-const LEADER_WITHIN: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of unavailable nodes listed by name.
-const MOST_NAMED: usize = 5;
+const MAX_NAMED_NODES: usize = 5;
 
 /// Runs the command.
 ///
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
-    let status = at_present(client).await?;
+    let status = fetch(client).await?;
     let mut away = Vec::new();
     let nodes = &status.nodes;
     if !status.leader_address.is_empty()
@@ -54,7 +54,7 @@ pub async fn run(client: &Client) -> Outcome {
         Some(status.revision),
         facts(&status),
         &text,
-        &amiss(&status),
+        &problem(&status),
     )
 }
 
@@ -62,8 +62,8 @@ pub async fn run(client: &Client) -> Outcome {
 ///
 /// # Errors
 /// A call fails or is refused.
-pub async fn at_present(client: &Client) -> Outcome<GetStatusResponse> {
-    let within = client.cluster.within(LEADER_WITHIN);
+pub async fn fetch(client: &Client) -> Outcome<GetStatusResponse> {
+    let within = client.cluster.within(LEADER_TIMEOUT);
     match ask(&within, client.globals.local).await {
         // After a timeout, another master may still answer.
         Err(error) if error.is(Code::NoLeader) || error.is(Code::TimedOut) => {
@@ -82,7 +82,7 @@ async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
 }
 
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.
-fn amiss(status: &GetStatusResponse) -> String {
+fn problem(status: &GetStatusResponse) -> String {
     if let Some(warning) = status.warnings.first() {
         return warning.clone();
     }
@@ -102,11 +102,11 @@ fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
     let mut lines = cluster(status);
     lines.extend(resources(status));
     lines.extend(activity(status));
-    for (index, (name, state, since)) in away.iter().take(MOST_NAMED).enumerate() {
+    for (index, (name, state, since)) in away.iter().take(MAX_NAMED_NODES).enumerate() {
         let head = if index == 0 { "look at" } else { " " };
         let text = format!(
             "node {name} is {state} for {}   mete why node {name}",
-            words::ago(*since)
+            display::ago(*since)
         );
         lines.push((head.to_owned(), text));
     }
@@ -116,7 +116,7 @@ fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
         .iter()
         .map(|(head, text)| (head.as_str(), text.clone()))
         .collect();
-    words::sheet(&lines)
+    display::sheet(&lines)
 }
 
 /// A label and its value.
@@ -141,7 +141,7 @@ fn cluster(status: &GetStatusResponse) -> Vec<Line> {
             status.masters,
             status.leader_address,
             status.term,
-            words::ago(status.leader_since_ms)
+            display::ago(status.leader_since_ms)
         )
     };
     let nodes = status.nodes.iter();
@@ -161,19 +161,19 @@ fn resources(status: &GetStatusResponse) -> Vec<Line> {
     let line = |used: u64, all: u64, shown: String, offered: String| {
         format!(
             "{}  {shown} granted   {offered} offered",
-            words::bar(used, all)
+            display::bar(used, all)
         )
     };
     let cpu = line(
         granted.cpu_milli,
         total.cpu_milli,
-        words::cpu_of(granted.cpu_milli, total.cpu_milli),
+        display::cpu_of(granted.cpu_milli, total.cpu_milli),
         mete_model::MilliCpu(offered.cpu_milli).to_string(),
     );
     let memory = line(
         granted.memory_bytes,
         total.memory_bytes,
-        words::memory_of(granted.memory_bytes, total.memory_bytes),
+        display::memory_of(granted.memory_bytes, total.memory_bytes),
         mete_model::Bytes(offered.memory_bytes).to_string(),
     );
     let mut lines = vec![("cpu".to_owned(), cpu), ("memory".to_owned(), memory)];
@@ -216,18 +216,18 @@ fn devices(
     granted: &types::Resources,
     offered: &types::Resources,
 ) -> BTreeMap<String, String> {
-    let (granted, offered) = (words::by_class(granted), words::by_class(offered));
+    let (granted, offered) = (display::by_class(granted), display::by_class(offered));
     let line = |class: &str, all: u64| {
         let used = granted.get(class).copied().unwrap_or(0);
         let offered = offered.get(class).copied().unwrap_or(0);
-        let shown = words::cpu_of(used, all);
+        let shown = display::cpu_of(used, all);
         let offered = mete_model::MilliCpu(offered);
         format!(
             "{}  {shown} granted   {offered} offered",
-            words::bar(used, all)
+            display::bar(used, all)
         )
     };
-    let classes = words::by_class(total).into_iter();
+    let classes = display::by_class(total).into_iter();
     classes
         .map(|(class, all)| (class.clone(), line(&class, all)))
         .collect()
@@ -240,13 +240,13 @@ pub fn facts(status: &GetStatusResponse) -> Value {
         "cluster_id": status.cluster_id,
         "version": status.version,
         "masters": status.masters,
-        "leader_address": words::known(&status.leader_address),
+        "leader_address": display::known(&status.leader_address),
         "term": status.term,
-        "leader_since": words::time(status.leader_since_ms),
+        "leader_since": display::time(status.leader_since_ms),
         "nodes": status.nodes,
-        "total": words::resources(&status.total),
-        "granted": words::resources(&status.granted),
-        "offered": words::resources(&status.offered),
+        "total": display::resources(&status.total),
+        "granted": display::resources(&status.granted),
+        "offered": display::resources(&status.offered),
         "tasks": status.tasks,
         "claims_waiting": status.claims_waiting,
         "frameworks_connected": status.frameworks_connected,

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use super::support::client::{Client, admin};
 use super::support::confirm::{confirm, confirm_protected};
 use super::support::error::{CliError, Outcome};
-use super::support::logs::{self, Copying, Source, Target};
+use super::support::logs::{self, CopyOptions, Source, Target};
 use super::support::print::{Listing, Row, note, print_checked};
-use super::support::{watch, words};
+use super::support::{display, watch};
 use super::{framework, node, sessions};
 use crate::args::Globals;
 use crate::args::objects::{Task as Command, TaskKill, TaskList, TaskLogs};
@@ -30,7 +30,7 @@ pub(super) const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing
 pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
     let done = |()| 0;
     let client = match (Client::new(globals), &command) {
-        (Err(error), Command::Exec(_)) => return Err(error.of_ours()),
+        (Err(error), Command::Exec(_)) => return Err(error.with_mete_exit_code()),
         (client, _) => &client?,
     };
     match command {
@@ -41,7 +41,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Exec(flags) => {
             let place = place(client, &flags.task)
                 .await
-                .map_err(CliError::of_ours)?;
+                .map_err(CliError::with_mete_exit_code)?;
             sessions::exec::exec(client, &place, flags.beside, flags.command).await
         }
         Command::Attach(flags) => {
@@ -64,10 +64,10 @@ pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
     let task = target(client, name).await?;
     let label = run_name(&task);
     if task.ended_ms != 0 {
-        let phase = words::phase(task.phase());
+        let phase = display::phase(task.phase());
         let sentence = format!(
             "{label} has ended: {phase} {} ago",
-            words::ago(task.ended_ms)
+            display::ago(task.ended_ms)
         );
         return Err(CliError::new(Code::AlreadyTerminal, sentence)
             .next(format!("mete task logs {label}"), "show its output"));
@@ -103,7 +103,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
     let mut tasks: Vec<Task> = objects.into_iter().filter_map(of).collect();
     tasks.sort_by_cached_key(|task| {
         let owner = (task.framework.clone(), task.framework_id.clone());
-        (owner, words::natural(&run_name(task)))
+        (owner, display::natural(&run_name(task)))
     });
     Listing {
         kind: "TaskList",
@@ -152,12 +152,12 @@ fn policy(task: &Task) -> String {
         0 => "waits for its node".to_owned(),
         after => format!(
             "replaced after {}, keeps the {}",
-            words::span(after),
+            display::span(after),
             task.keep
         ),
     }];
     if task.stop_if_silent_ms > 0 {
-        let silence = words::span(task.stop_if_silent_ms);
+        let silence = display::span(task.stop_if_silent_ms);
         parts.push(format!("stops after {silence} without contact"));
     }
     parts.join("; ")
@@ -167,7 +167,7 @@ fn policy(task: &Task) -> String {
 fn replacement(task: &Task) -> String {
     let mut parts = Vec::new();
     if task.replaceable_since_ms > 0 {
-        let ago = words::ago(task.replaceable_since_ms);
+        let ago = display::ago(task.replaceable_since_ms);
         parts.push(format!("replaceable for {ago}"));
     }
     if task.replaced_by.is_some() {
@@ -184,7 +184,7 @@ fn replacement(task: &Task) -> String {
 
 fn row(task: &Task) -> Row {
     let resources = task.resources.clone().unwrap_or_default();
-    let mut phase = words::phase(task.phase());
+    let mut phase = display::phase(task.phase());
     if task.kill_owed {
         phase += ", to be killed";
     }
@@ -201,9 +201,9 @@ fn row(task: &Task) -> Row {
             phase,
             mete_model::MilliCpu(resources.cpu_milli).to_string(),
             mete_model::Bytes(resources.memory_bytes).to_string(),
-            words::devices(&task.resources),
-            words::ago(task.launched_ms),
-            words::exit(&task.exit),
+            display::devices(&task.resources),
+            display::ago(task.launched_ms),
+            display::exit(&task.exit),
             task.reason.clone(),
             task.message.clone(),
             resources.cores,
@@ -211,13 +211,13 @@ fn row(task: &Task) -> Row {
         ],
         facts(task),
     )
-    .amiss(amiss(task))
+    .problem(problem(task))
 }
 
 /// Why the task fails `--check`. It passes if it is running, finished or killed.
-fn amiss(task: &Task) -> String {
+fn problem(task: &Task) -> String {
     use types::TaskPhase as Phase;
-    let phase = words::phase(task.phase());
+    let phase = display::phase(task.phase());
     match task.phase() {
         Phase::Running | Phase::Finished | Phase::Killed if task.agent_state.is_empty() => {
             String::new()
@@ -233,7 +233,7 @@ fn amiss(task: &Task) -> String {
 
 fn facts(task: &Task) -> Value {
     let run = task.run.clone().unwrap_or_default();
-    let (exit_code, exit_signal) = words::exit_facts(&task.exit);
+    let (exit_code, exit_signal) = display::exit_facts(&task.exit);
     json!({
         "name": run_name(task),
         "task": run.task,
@@ -241,34 +241,34 @@ fn facts(task: &Task) -> Value {
         "framework": task.framework,
         "framework_id": task.framework_id,
         "role": task.role,
-        "claim": words::known(&task.claim),
+        "claim": display::known(&task.claim),
         "node": task.node,
         "agent_id": task.agent_id,
-        "node_address": words::known(&task.node_address),
-        "agent_state": words::known(&task.agent_state),
-        "agent_state_since": words::time(task.agent_state_since_ms),
-        "phase": words::bare(task.phase().as_str_name(), "TASK_PHASE_"),
-        "reason": words::known(&task.reason),
-        "message": words::known(&task.message),
+        "node_address": display::known(&task.node_address),
+        "agent_state": display::known(&task.agent_state),
+        "agent_state_since": display::time(task.agent_state_since_ms),
+        "phase": display::bare(task.phase().as_str_name(), "TASK_PHASE_"),
+        "reason": display::known(&task.reason),
+        "message": display::known(&task.message),
         "exit_code": exit_code,
         "exit_signal": exit_signal,
-        "resources": words::resources(&task.resources),
+        "resources": display::resources(&task.resources),
         "grant_id": task.grant_id,
         "labels": task.labels,
         "command": task.command,
-        "launched": words::time(task.launched_ms),
-        "running": words::time(task.running_ms),
-        "ended": words::time(task.ended_ms),
+        "launched": display::time(task.launched_ms),
+        "running": display::time(task.running_ms),
+        "ended": display::time(task.ended_ms),
         "last_sequence": task.last_sequence,
         "acknowledged_sequence": task.acknowledged_sequence,
         "kill_owed": task.kill_owed,
         "replace_after_ms": given(task.replace_after_ms),
-        "keep": words::known(&task.keep),
+        "keep": display::known(&task.keep),
         "stop_if_silent_ms": given(task.stop_if_silent_ms),
-        "replaceable_since": words::time(task.replaceable_since_ms),
-        "replaces": words::known(&run_text(task.replaces.as_ref())),
-        "replaced_by": words::known(&run_text(task.replaced_by.as_ref())),
-        "usage": words::usage(&task.usage),
+        "replaceable_since": display::time(task.replaceable_since_ms),
+        "replaces": display::known(&run_text(task.replaces.as_ref())),
+        "replaced_by": display::known(&run_text(task.replaced_by.as_ref())),
+        "usage": display::usage(&task.usage),
     })
 }
 
@@ -286,27 +286,27 @@ async fn target(client: &Client, name: &str) -> Outcome<Task> {
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, task) = find(client, name).await?;
     let text = sheet(&task);
-    let amiss = amiss(&task);
+    let problem = problem(&task);
     print_checked(
         &client.style,
         "Task",
         Some(revision),
         facts(&task),
         &text,
-        &amiss,
+        &problem,
     )
 }
 
 fn sheet(task: &Task) -> String {
     let stage = |from: u64, to: u64| match (from, to) {
         (0, _) => String::new(),
-        (from, 0) => words::ago(from),
-        (from, to) => words::span(to.saturating_sub(from)),
+        (from, 0) => display::ago(from),
+        (from, to) => display::span(to.saturating_sub(from)),
     };
     let usage = task.usage.unwrap_or_default();
     let mut used = Vec::new();
     if usage.cpu_ms > 0 {
-        used.push(format!("cpu time {}", words::span(usage.cpu_ms)));
+        used.push(format!("cpu time {}", display::span(usage.cpu_ms)));
     }
     if usage.memory_peak_bytes > 0 {
         used.push(format!(
@@ -319,13 +319,13 @@ fn sheet(task: &Task) -> String {
         state => format!(
             "{} (agent {state} since {}, for {})",
             task.node,
-            words::time(task.agent_state_since_ms)
+            display::time(task.agent_state_since_ms)
                 .as_str()
                 .unwrap_or_default(),
-            words::ago(task.agent_state_since_ms)
+            display::ago(task.agent_state_since_ms)
         ),
     };
-    words::sheet(&[
+    display::sheet(&[
         ("task", run_name(task)),
         (
             "framework",
@@ -334,17 +334,17 @@ fn sheet(task: &Task) -> String {
         ("role", task.role.clone()),
         ("claim", task.claim.clone()),
         ("node", node),
-        ("phase", words::phase(task.phase())),
+        ("phase", display::phase(task.phase())),
         ("replacement", replacement(task)),
-        ("exit", words::exit(&task.exit)),
+        ("exit", display::exit(&task.exit)),
         ("reason", task.reason.clone()),
         ("message", task.message.clone()),
-        ("granted", words::amounts(&task.resources)),
+        ("granted", display::amounts(&task.resources)),
         ("used", used.join(", ")),
         ("to start", stage(task.launched_ms, task.running_ms)),
         ("ran", stage(task.running_ms, task.ended_ms)),
         ("if unreachable", policy(task)),
-        ("labels", words::labels(&task.labels)),
+        ("labels", display::labels(&task.labels)),
         ("command", task.command.join(" ")),
     ])
 }
@@ -410,11 +410,11 @@ async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
         labels: node::labels(flags.labels.clone())?,
         ..Filter::default()
     };
-    let labels = words::labels(&filter.labels);
+    let labels = display::labels(&filter.labels);
     let (_, found) = client.cluster.list(Kind::Task, filter).await?;
     let tasks: Vec<Task> = found.into_iter().filter_map(of).collect();
     if tasks.is_empty() {
-        framework::must_be_known(client, flags.framework.as_deref()).await?;
+        framework::require_exists(client, flags.framework.as_deref()).await?;
         let sentence = format!("no live task has the labels {labels}");
         return Err(CliError::new(Code::NotFound, sentence));
     }
@@ -453,7 +453,7 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
     let end = logs::copy(
         &client.cluster,
         source,
-        Copying {
+        CopyOptions {
             reading: flags.reading,
             target,
             progress: client.globals.progress,
@@ -461,7 +461,7 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
     )
     .await?;
     if follow {
-        logs::say_end(&label, &end);
+        logs::print_end(&label, &end);
     }
     Ok(())
 }

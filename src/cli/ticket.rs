@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use super::support::client::{Client, admin};
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, print_one};
-use super::support::{watch, words};
+use super::support::{display, watch};
 use crate::args::objects::Ticket as Command;
 
 /// Terminal phases.
-const OVER: [&str; 3] = ["consumed", "cancelled", "expired"];
+const TERMINAL_PHASES: [&str; 3] = ["consumed", "cancelled", "expired"];
 
 /// Runs the subcommand.
 ///
@@ -92,7 +92,7 @@ fn beneficiary(ticket: &Ticket) -> String {
 }
 
 fn row(ticket: &Ticket) -> Row {
-    let is_over = OVER.contains(&ticket.phase.as_str());
+    let is_over = TERMINAL_PHASES.contains(&ticket.phase.as_str());
     let nodes = ticket.places.iter().map(|place| place.node.as_str());
     let nodes: Vec<&str> = nodes.collect();
     let deadline = if is_over {
@@ -111,7 +111,7 @@ fn row(ticket: &Ticket) -> Row {
             tally(ticket),
             deadline,
             nodes.join(","),
-            words::ago(ticket.opened_ms),
+            display::ago(ticket.opened_ms),
         ],
         facts(ticket),
     )
@@ -119,9 +119,9 @@ fn row(ticket: &Ticket) -> Row {
 
 /// `in 12s`, or `now` when it has passed.
 fn until(at_ms: u64) -> String {
-    match at_ms.saturating_sub(words::now().0) {
+    match at_ms.saturating_sub(display::now().0) {
         0 => "now".to_owned(),
-        left => format!("in {}", words::span(left)),
+        left => format!("in {}", display::span(left)),
     }
 }
 
@@ -133,14 +133,14 @@ fn facts(ticket: &Ticket) -> Value {
                 "framework": victim.framework,
                 "task": run.map(|run| format!("{}#{}", run.task, run.attempt)),
                 "end": victim.end,
-                "role": words::known(&victim.role),
+                "role": display::known(&victim.role),
             })
         });
         json!({
             "node": place.node,
             "slots": place.slots,
-            "need": words::resources(&place.need),
-            "freed": words::resources(&place.freed),
+            "need": display::resources(&place.need),
+            "freed": display::resources(&place.freed),
             "victims": victims.collect::<Vec<Value>>(),
         })
     });
@@ -149,14 +149,14 @@ fn facts(ticket: &Ticket) -> Value {
         "id": ticket.id,
         "cause": ticket.cause,
         "phase": ticket.phase,
-        "framework": words::known(&ticket.framework),
-        "claim": words::known(&ticket.claim),
-        "role": words::known(&ticket.role),
-        "opened": words::time(ticket.opened_ms),
-        "deadline": words::time(ticket.deadline_ms),
-        "ended": words::time(ticket.ended_ms),
+        "framework": display::known(&ticket.framework),
+        "claim": display::known(&ticket.claim),
+        "role": display::known(&ticket.role),
+        "opened": display::time(ticket.opened_ms),
+        "deadline": display::time(ticket.deadline_ms),
+        "ended": display::time(ticket.ended_ms),
         "places": places.collect::<Vec<Value>>(),
-        "reason": words::known(&ticket.reason),
+        "reason": display::known(&ticket.reason),
         "answers": ticket.answers,
         "launched": ticket.launched,
     })
@@ -195,16 +195,16 @@ fn sheet(ticket: &Ticket) -> String {
         0 => String::new(),
         tasks => format!("{tasks} of the claim's tasks"),
     };
-    let is_over = OVER.contains(&ticket.phase.as_str());
-    let mut text = words::sheet(&[
+    let is_over = TERMINAL_PHASES.contains(&ticket.phase.as_str());
+    let mut text = display::sheet(&[
         ("ticket", ticket.id.clone()),
         ("rule", rule(ticket)),
         ("phase", phase(ticket)),
         ("for", beneficiary(ticket)),
         ("role", ticket.role.clone()),
-        ("opened", format!("{} ago", words::ago(ticket.opened_ms))),
+        ("opened", format!("{} ago", display::ago(ticket.opened_ms))),
         if is_over {
-            ("ended", format!("{} ago", words::ago(ticket.ended_ms)))
+            ("ended", format!("{} ago", display::ago(ticket.ended_ms)))
         } else {
             ("deadline", until(ticket.deadline_ms))
         },
@@ -215,7 +215,7 @@ fn sheet(ticket: &Ticket) -> String {
     for place in &ticket.places {
         text += &format!("\n{}", place.node);
         if place.slots > 0 && !is_over {
-            let need = words::amounts(&place.need);
+            let need = display::amounts(&place.need);
             text += &format!("  {need} for {} of the claim's tasks", place.slots);
         }
         if place
@@ -223,7 +223,7 @@ fn sheet(ticket: &Ticket) -> String {
             .as_ref()
             .is_some_and(|it| *it != Resources::default())
         {
-            text += &format!("  freed {}", words::amounts(&place.freed));
+            text += &format!("  freed {}", display::amounts(&place.freed));
         }
         text += "\n";
         for victim in &place.victims {

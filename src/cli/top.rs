@@ -21,13 +21,13 @@ mod draw;
 mod screen;
 
 /// Above this many nodes, only totals are fetched.
-const MOST_NODES: u32 = 1_000;
+const MAX_NODES: u32 = 1_000;
 
 /// Maximum number of claims fetched and grouped by reason.
-const MOST_CLAIMS: u32 = 1_000;
+const MAX_CLAIMS: u32 = 1_000;
 
 /// The default refresh interval.
-const USUAL_PAUSE: Duration = Duration::from_secs(2);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The data of one refresh.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +59,7 @@ struct Waiting {
 /// A call fails. The interactive view shows transient errors and retries.
 pub async fn run(client: &Client, flags: &Top) -> Outcome {
     let pause = client.globals.watch.filter(|pause| pause.0 > 0);
-    let pause = pause.map_or(USUAL_PAUSE, Duration::from);
+    let pause = pause.map_or(DEFAULT_INTERVAL, Duration::from);
     let machine = client.style.format.is_machine();
     let terminal = std::io::stdout().is_terminal() && std::io::stdin().is_terminal();
     if terminal && !machine && !flags.once {
@@ -92,7 +92,7 @@ async fn look(client: &Client) -> Outcome<Frame> {
         ..Frame::default()
     };
     let nodes: u32 = status.nodes.values().sum();
-    if nodes <= MOST_NODES {
+    if nodes <= MAX_NODES {
         let (_, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
         let nodes = nodes.into_iter().filter_map(|object| {
             let Content::Node(node) = object.object? else {
@@ -115,7 +115,7 @@ async fn look(client: &Client) -> Outcome<Frame> {
 async fn waiting(client: &Client, frame: &mut Frame) -> Outcome {
     let request = ListRequest {
         kind: Kind::Claim.into(),
-        page_size: MOST_CLAIMS,
+        page_size: MAX_CLAIMS,
         ..ListRequest::default()
     };
     let page = client
@@ -193,7 +193,7 @@ fn facts(frame: &Frame) -> Value {
                 "claims": group.claims,
                 "tasks": group.tasks,
                 "example": group.example,
-                "detail": super::support::words::known(&group.detail),
+                "detail": super::support::display::known(&group.detail),
             })
         })
         .collect();

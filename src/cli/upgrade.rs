@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master};
 
-use super::admin::{can_lose, each, name, raft};
+use super::admin::{can_lose, local_statuses, name, raft};
 use super::support::checks::{self, Check, Found};
 use super::support::client::Client;
 use super::support::error::Outcome;
 use super::support::print::Listing;
 
 /// Maximum replication lag in entries; some lag is normal under load.
-const LAG: u64 = 1_000;
+const MAX_LAG: u64 = 1_000;
 
 /// The input of the checks.
 #[derive(Clone, Debug, Default)]
-struct Facts {
+struct ClusterHealth {
     raft: GetRaftResponse,
     /// Masters that did not answer a direct request, with the errors.
     silent: Vec<String>,
@@ -33,14 +33,14 @@ struct Facts {
 /// No master answers, or there is no leader.
 pub async fn check(client: &Client) -> Outcome {
     let raft = raft(client).await?;
-    let mut facts = Facts::default();
-    for (master, said) in each(&raft).await {
+    let mut facts = ClusterHealth::default();
+    for (master, said) in local_statuses(&raft).await {
         if let Err(error) = said {
             let silent = format!(
                 "{} at {}: {}",
                 name(master.id),
                 master.address,
-                error.sentence
+                error.message
             );
             facts.silent.push(silent);
         }
@@ -58,7 +58,7 @@ pub async fn check(client: &Client) -> Outcome {
     listing(revision, &judge(&facts)).print(&client.style)
 }
 
-fn judge(facts: &Facts) -> Vec<Check> {
+fn judge(facts: &ClusterHealth) -> Vec<Check> {
     vec![
         leader(&facts.raft),
         masters(facts),
@@ -87,7 +87,7 @@ fn leader(raft: &GetRaftResponse) -> Check {
     found("leader", (!leads).then_some(Found::Fail), fact, fix)
 }
 
-fn masters(facts: &Facts) -> Check {
+fn masters(facts: &ClusterHealth) -> Check {
     let all = facts.raft.masters.len();
     let fact = if facts.silent.is_empty() {
         format!("all {all} answer")
@@ -174,7 +174,7 @@ fn lag(raft: &GetRaftResponse) -> Check {
         lag => format!("{who} is {lag} entries behind"),
     };
     let fix = "wait until it has caught up";
-    found("lag", (lag > LAG).then_some(Found::Fail), fact, fix)
+    found("lag", (lag > MAX_LAG).then_some(Found::Fail), fact, fix)
 }
 
 /// Parses the major and minor numbers of a version such as `0.4.1`.
@@ -184,7 +184,7 @@ fn release(text: &str) -> Option<(u64, u64)> {
 }
 
 /// Masters go first, and agents are at most one minor release behind them.
-fn releases(facts: &Facts) -> Check {
+fn releases(facts: &ClusterHealth) -> Check {
     let of_masters: BTreeSet<&str> = facts
         .raft
         .masters
@@ -233,7 +233,7 @@ fn releases(facts: &Facts) -> Check {
 }
 
 /// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
-fn nodes(facts: &Facts) -> Check {
+fn nodes(facts: &ClusterHealth) -> Check {
     let away = facts.states.iter().filter(|(state, _)| *state != "ready");
     let away: Vec<String> = away
         .map(|(state, count)| format!("{count} {state}"))
@@ -265,7 +265,7 @@ fn listing(revision: u64, checks: &[Check]) -> Listing {
 mod tests {
     use super::*;
 
-    fn facts() -> Facts {
+    fn facts() -> ClusterHealth {
         let master = |id| Master {
             id,
             version: "0.4.1".to_owned(),
@@ -273,7 +273,7 @@ mod tests {
             wish: "voter".to_owned(),
             ..Master::default()
         };
-        Facts {
+        ClusterHealth {
             raft: GetRaftResponse {
                 masters: vec![master(1), master(2), master(3)],
                 leader: 2,
@@ -290,7 +290,7 @@ mod tests {
     }
 
     /// Names of the checks that are not content, with their word.
-    fn faults(change: impl FnOnce(&mut Facts)) -> Vec<String> {
+    fn faults(change: impl FnOnce(&mut ClusterHealth)) -> Vec<String> {
         let mut facts = facts();
         change(&mut facts);
         let checks = judge(&facts).into_iter();
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_voter_with_a_full_disk_answers_and_is_not_counted_on() {
-        let full = |it: &mut Facts| {
+        let full = |it: &mut ClusterHealth| {
             it.raft.masters[2].takes_no_entries = true;
             it.raft.masters[2].last_contact_ms = Some(100);
         };

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use super::batch;
 use super::support::client::{Client, explain};
+use super::support::display;
 use super::support::error::Outcome;
 use super::support::print::print_checked;
-use super::support::words;
 use crate::args::objects::{Subject as Kind, Why};
 
 /// Maximum number of nodes named per group.
-const MOST_NAMED: usize = 8;
+const MAX_NAMED_NODES: usize = 8;
 
 /// Runs the command.
 ///
@@ -31,7 +31,7 @@ pub async fn run(client: &Client, why: Why) -> Outcome {
         Some(answer.revision),
         facts(&why.name, &answer),
         &text,
-        &amiss(&answer),
+        &problem(&answer),
     )
 }
 
@@ -149,7 +149,7 @@ async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainR
 }
 
 /// States that fail `--check`.
-const AMISS: [&str; 9] = [
+const PROBLEM_STATES: [&str; 9] = [
     "waiting",
     "no_offers",
     "unreachable",
@@ -161,13 +161,13 @@ const AMISS: [&str; 9] = [
     "lost",
 ];
 
-fn amiss(answer: &ExplainResponse) -> String {
+fn problem(answer: &ExplainResponse) -> String {
     let first = answer.reasons.first();
     let said = first.map_or_else(String::new, |first| {
         format!(": {} {}", first.code, first.detail)
     });
     let is_unknown = first.is_some_and(|first| first.code == Code::NodeUnreachable.as_str());
-    if AMISS.contains(&answer.state.as_str()) || is_unknown {
+    if PROBLEM_STATES.contains(&answer.state.as_str()) || is_unknown {
         format!("is {}{said}", answer.state.replace('_', " "))
     } else {
         String::new()
@@ -203,7 +203,7 @@ fn text(answer: &ExplainResponse, nodes: bool) -> String {
     if answer.decided_ms_ago > 0 {
         title = format!(
             "{title}   decided {} ago",
-            words::span(answer.decided_ms_ago)
+            display::span(answer.decided_ms_ago)
         );
     }
     let mut text = title + "\n";
@@ -250,7 +250,7 @@ fn reasons(answer: &ExplainResponse) -> String {
             .collect();
         let since = match reason.since_ms {
             0 => String::new(),
-            since => format!("   since {}", words::ago(since)),
+            since => format!("   since {}", display::ago(since)),
         };
         let detail = if amounts.is_empty() {
             reason.detail.clone()
@@ -281,7 +281,7 @@ fn funnel(answer: &ExplainResponse) -> String {
         let named: Vec<&str> = group
             .nodes
             .iter()
-            .take(MOST_NAMED)
+            .take(MAX_NAMED_NODES)
             .map(String::as_str)
             .collect();
         let more = usize::try_from(group.count)
@@ -321,7 +321,7 @@ pub fn reason_facts(reason: &Reason) -> Value {
         "layer": reason.layer,
         "detail": reason.detail,
         "amounts": amounts,
-        "since": words::time(reason.since_ms),
+        "since": display::time(reason.since_ms),
     })
 }
 
@@ -331,7 +331,7 @@ pub fn help_facts(help: &Help) -> Value {
     json!({
         "who": help.who,
         "text": help.text,
-        "command": words::known(&help.command),
+        "command": display::known(&help.command),
     })
 }
 

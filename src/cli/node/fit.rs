@@ -7,13 +7,13 @@ use mete_model::{
 };
 use serde_json::{Value, json};
 
-use super::seen::Seen;
+use super::machine::Machine;
 use crate::args::Globals;
 use crate::args::node::NodeFit;
 use crate::args::values::DeviceCount;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Style, print_checked};
-use crate::cli::support::words;
 
 /// Runs the command.
 ///
@@ -21,15 +21,15 @@ use crate::cli::support::words;
 /// There is no such node or machine; `CHECK_FAILED` with `--check` if it does not fit.
 pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
     let shape = shape(flags)?;
-    let seen = Seen::at(globals, &flags.look).await?;
-    let found = fit_on(&shape, &seen.free, Some(&seen.topology));
-    let when_empty = fit_on(&shape, &seen.total, Some(&seen.topology)).is_ok();
-    let (text, amiss) = match &found {
-        Ok(task) => (sheet(&seen, task), String::new()),
+    let machine = Machine::at(globals, &flags.look).await?;
+    let found = fit_on(&shape, &machine.free, Some(&machine.topology));
+    let when_empty = fit_on(&shape, &machine.total, Some(&machine.topology)).is_ok();
+    let (text, problem) = match &found {
+        Ok(task) => (sheet(&machine, task), String::new()),
         Err(miss) => {
             let mut text = format!(
                 "does not fit on {}\nreason  {}: {miss}",
-                seen.name,
+                machine.name,
                 miss.code()
             );
             if when_empty {
@@ -38,9 +38,9 @@ pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
             (text, format!("cannot fit the task: {miss}"))
         }
     };
-    let item = facts(&seen, &found, when_empty);
+    let item = facts(&machine, &found, when_empty);
     let style = Style::of(globals);
-    print_checked(&style, "NodeFit", seen.revision, item, &text, &amiss)
+    print_checked(&style, "NodeFit", machine.revision, item, &text, &problem)
 }
 
 fn shape(flags: &NodeFit) -> Outcome<Shape> {
@@ -89,13 +89,13 @@ fn want(device: &DeviceCount) -> Outcome<DeviceWant> {
 }
 
 /// The NUMA nodes of the task's cores, memory and devices.
-fn nodes(seen: &Seen, task: &Resources) -> Vec<u32> {
+fn nodes(machine: &Machine, task: &Resources) -> Vec<u32> {
     let is_ours = |cpus: &mete_model::CpuSet| !cpus.intersection(&task.cores).is_empty();
-    let cores = seen.topology.cores.iter();
+    let cores = machine.topology.cores.iter();
     let cores = cores.filter(|core| is_ours(&core.threads));
     let local = task.local.iter().map(|(of, _)| of.node);
     let devices = task.devices.iter();
-    let devices = devices.filter_map(|device| seen.topology.devices.get(&device.id)?.first());
+    let devices = devices.filter_map(|device| machine.topology.devices.get(&device.id)?.first());
     let cores = cores.filter_map(|core| core.node);
     let mut nodes: Vec<u32> = cores.chain(local).chain(devices.copied()).collect();
     nodes.sort_unstable();
@@ -103,8 +103,11 @@ fn nodes(seen: &Seen, task: &Resources) -> Vec<u32> {
     nodes
 }
 
-fn sheet(seen: &Seen, task: &Resources) -> String {
-    let nodes: Vec<String> = nodes(seen, task).iter().map(ToString::to_string).collect();
+fn sheet(machine: &Machine, task: &Resources) -> String {
+    let nodes: Vec<String> = nodes(machine, task)
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let (mut memory, mut pages) = (Vec::new(), Vec::new());
     for (of, amount) in task.local.iter() {
         let node = of.node;
@@ -121,17 +124,17 @@ fn sheet(seen: &Seen, task: &Resources) -> String {
     let devices: Vec<String> = devices.collect();
     let is_shared = task.cores.is_empty() && task.cpu.0 > 0;
     let shared = is_shared.then(|| format!("{} shared", task.cpu));
-    let lines = words::sheet(&[
+    let lines = display::sheet(&[
         ("cores", shared.unwrap_or(task.cores.to_string())),
         ("numa", nodes.join(", ")),
         ("memory", memory.join(", ")),
         ("hugepages", pages.join(", ")),
         ("devices", devices.join(", ")),
     ]);
-    format!("on {}\n{lines}", seen.name)
+    format!("on {}\n{lines}", machine.name)
 }
 
-fn facts(seen: &Seen, found: &Result<Resources, Miss>, when_empty: bool) -> Value {
+fn facts(machine: &Machine, found: &Result<Resources, Miss>, when_empty: bool) -> Value {
     let task = found.as_ref().ok().cloned().unwrap_or_default();
     let pages = |(of, count): (&NodeMemory, u64)| {
         let size = of.page?.0;
@@ -159,12 +162,12 @@ fn facts(seen: &Seen, found: &Result<Resources, Miss>, when_empty: bool) -> Valu
         })
     };
     json!({
-        "name": seen.name,
+        "name": machine.name,
         "fits": found.is_ok(),
         "fits_when_empty": when_empty,
         "cpu_milli": task.cpu.0,
         "cores": task.cores.to_string(),
-        "numa": nodes(seen, &task),
+        "numa": nodes(machine, &task),
         "memory_bytes": task.memory.0,
         "memory": task.local.iter().filter_map(memory).collect::<Vec<_>>(),
         "hugepages": task.local.iter().filter_map(pages).collect::<Vec<_>>(),

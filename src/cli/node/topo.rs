@@ -6,9 +6,9 @@ use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 use serde_json::{Value, json};
 
-use super::seen::Seen;
+use super::machine::Machine;
 use crate::args::Globals;
-use crate::args::node::Look;
+use crate::args::node::MachineSource;
 use crate::cli::support::error::Outcome;
 use crate::cli::support::print::{Format, Style, print_one};
 
@@ -19,16 +19,16 @@ const WIDTH: usize = 84;
 ///
 /// # Errors
 /// There is no such node or machine.
-pub(super) async fn run(globals: &Globals, look: &Look) -> Outcome {
-    let seen = Seen::at(globals, look).await?;
+pub(super) async fn run(globals: &Globals, look: &MachineSource) -> Outcome {
+    let machine = Machine::at(globals, look).await?;
     let style = Style::of(globals);
-    let states = States::of(&seen);
-    let mut text = drawn(&seen, &states);
+    let states = States::of(&machine);
+    let mut text = drawn(&machine, &states);
     if style.format == Format::Wide {
-        text += &core_by_core(&seen);
+        text += &core_by_core(&machine);
     }
-    let item = facts(&seen, &states);
-    print_one(&style, "NodeTopology", seen.revision, item, &text)
+    let item = facts(&machine, &states);
+    print_one(&style, "NodeTopology", machine.revision, item, &text)
 }
 
 /// A partition of a machine's CPUs by state.
@@ -44,11 +44,11 @@ struct States {
 }
 
 impl States {
-    fn of(seen: &Seen) -> Self {
-        let topology = &seen.topology;
+    fn of(machine: &Machine) -> Self {
+        let topology = &machine.topology;
         let cores = topology.cores.iter();
         let online: CpuSet = cores.flat_map(|core| core.threads.iter()).collect();
-        let granted = seen.total.cores.difference(&seen.free.cores);
+        let granted = machine.total.cores.difference(&machine.free.cores);
         let others = online.difference(&granted).difference(&topology.reserved);
         let isolated = others.intersection(&topology.isolated());
         Self {
@@ -83,8 +83,8 @@ fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{plural}")
 }
 
-fn drawn(seen: &Seen, states: &States) -> String {
-    let topology = &seen.topology;
+fn drawn(machine: &Machine, states: &States) -> String {
+    let topology = &machine.topology;
     let mut sockets: BTreeMap<u32, BTreeMap<Option<u32>, Vec<&Core>>> = BTreeMap::new();
     for core in &topology.cores {
         let nodes = sockets.entry(core.socket).or_default();
@@ -93,7 +93,7 @@ fn drawn(seen: &Seen, states: &States) -> String {
     let threads: u32 = topology.cores.iter().map(|core| core.threads.len()).sum();
     let mut text = format!(
         "{}   {}   {}   {}   {} online\n",
-        seen.name,
+        machine.name,
         count(sockets.len(), "socket"),
         count(topology.nodes.len().max(1), "NUMA node"),
         count(topology.cores.len(), "core"),
@@ -106,12 +106,12 @@ fn drawn(seen: &Seen, states: &States) -> String {
             let mut lines = signs(cores, states).into_iter();
             text += &format!("{head:<11}{}\n", lines.next().unwrap_or_default());
             text.extend(lines.map(|line| format!("{:11}{line}\n", "")));
-            text += &below(seen, node.unwrap_or(0));
+            text += &below(machine, node.unwrap_or(0));
         }
     }
-    text += &without_cpus(seen);
+    text += &without_cpus(machine);
     text.extend(topology.disks.iter().map(disk_line));
-    text + &legend(seen, states)
+    text + &legend(machine, states)
 }
 
 fn disk_line(disk: &BlockDevice) -> String {
@@ -155,11 +155,11 @@ fn signs(cores: &[&Core], states: &States) -> Vec<String> {
 }
 
 /// Memory, pages and devices of one NUMA node.
-fn below(seen: &Seen, node: u32) -> String {
-    let is_only = seen.topology.nodes.len() < 2;
-    let of = |of: &NodeMemory| (seen.free.local.get(of), seen.total.local.get(of));
+fn below(machine: &Machine, node: u32) -> String {
+    let is_only = machine.topology.nodes.len() < 2;
+    let of = |of: &NodeMemory| (machine.free.local.get(of), machine.total.local.get(of));
     let (free, total) = if is_only {
-        (seen.free.memory.0, seen.total.memory.0)
+        (machine.free.memory.0, machine.total.memory.0)
     } else {
         of(&NodeMemory::ordinary(node))
     };
@@ -168,20 +168,20 @@ fn below(seen: &Seen, node: u32) -> String {
         let (free, total) = (Bytes(free), Bytes(total));
         words.push(format!("memory {free} of {total} free"));
     }
-    for (here, total) in seen.total.local.iter().filter(|(of, _)| of.node == node) {
+    for (here, total) in machine.total.local.iter().filter(|(of, _)| of.node == node) {
         if let Some(size) = here.page {
             let free = of(here).0;
             words.push(format!("pages of {size}: {free} of {total} free"));
         }
     }
-    for device in &seen.total.devices {
-        let nodes = seen.topology.devices.get(&device.id);
+    for device in &machine.total.devices {
+        let nodes = machine.topology.devices.get(&device.id);
         if nodes.map_or(is_only, |nodes| nodes.contains(&node)) {
             words.push(format!(
                 "{} {} {}",
                 device.class,
                 device.id,
-                state(seen, device)
+                state(machine, device)
             ));
         }
     }
@@ -189,25 +189,29 @@ fn below(seen: &Seen, node: u32) -> String {
     lines.collect()
 }
 
-fn state(seen: &Seen, device: &DeviceShare) -> &'static str {
-    let mut free = seen.free.devices.iter().filter(|free| free.id == device.id);
+fn state(machine: &Machine, device: &DeviceShare) -> &'static str {
+    let mut free = machine
+        .free
+        .devices
+        .iter()
+        .filter(|free| free.id == device.id);
     match free.next() {
         Some(free) if free.milli == device.milli => "free",
         Some(_) => "shared",
         // A partition of it is granted, or the device that it is a partition of.
-        None if is_aside(seen, device) => "excluded",
+        None if is_aside(machine, device) => "excluded",
         None => "granted",
     }
 }
 
-fn is_aside(seen: &Seen, device: &DeviceShare) -> bool {
-    let aside = seen.free.counters.aside();
+fn is_aside(machine: &Machine, device: &DeviceShare) -> bool {
+    let aside = machine.free.counters.aside();
     aside.iter().any(|one| one.id == device.id)
 }
 
 /// Describes NUMA nodes without CPUs, such as GPU memory, and devices with no known NUMA node.
-fn without_cpus(seen: &Seen) -> String {
-    let topology = &seen.topology;
+fn without_cpus(machine: &Machine) -> String {
+    let topology = &machine.topology;
     let has_cpus = |node: &Node| topology.cores.iter().any(|core| core.node == Some(node.id));
     let bare = || topology.nodes.iter().filter(|node| !has_cpus(node));
     let mut text = String::new();
@@ -218,46 +222,51 @@ fn without_cpus(seen: &Seen) -> String {
         text += &format!("NUMA {ids} without CPUs online, {memory} in total\n");
     }
     let is_lost = |device: &&DeviceShare| !topology.devices.contains_key(&device.id);
-    for device in seen.total.devices.iter().filter(is_lost) {
+    for device in machine.total.devices.iter().filter(is_lost) {
         if topology.nodes.len() > 1 {
-            text += &format!("{} {} {}\n", device.class, device.id, state(seen, device));
+            text += &format!(
+                "{} {} {}\n",
+                device.class,
+                device.id,
+                state(machine, device)
+            );
         }
     }
     text
 }
 
-fn legend(seen: &Seen, states: &States) -> String {
+fn legend(machine: &Machine, states: &States) -> String {
     let mut text = String::new();
     for (sign, name, cpus) in states.all() {
         if !cpus.is_empty() {
             text += &format!("{sign} {name:<8}{:>5}   {cpus}\n", cpus.len());
         }
     }
-    for (task, cores) in &seen.owners {
+    for (task, cores) in &machine.owners {
         text += &format!("  {task} has {cores}\n");
     }
-    if let Some((node, free)) = most_free(seen) {
+    if let Some((node, free)) = most_free(machine) {
         text += &format!("most free exclusive CPUs on one NUMA node: {free} on {node}\n");
     }
     text
 }
 
 /// The NUMA node with the most CPUs available for exclusive grants, and their number.
-fn most_free(seen: &Seen) -> Option<(u32, u32)> {
+fn most_free(machine: &Machine) -> Option<(u32, u32)> {
     let mut free: BTreeMap<u32, u32> = BTreeMap::new();
-    for core in &seen.topology.cores {
-        let here = core.threads.intersection(&seen.free.cores).len();
+    for core in &machine.topology.cores {
+        let here = core.threads.intersection(&machine.free.cores).len();
         let sum = free.entry(core.node?).or_default();
         *sum = sum.saturating_add(here);
     }
     // Ties go to the first node.
     let most = free.into_iter().rev().max_by_key(|(_, free)| *free);
-    most.filter(|_| seen.topology.nodes.len() > 1)
+    most.filter(|_| machine.topology.nodes.len() > 1)
 }
 
-fn core_by_core(seen: &Seen) -> String {
+fn core_by_core(machine: &Machine) -> String {
     let mut text = "\nCPUS          SOCKET  DIE  CORE  CACHE  NUMA  KIND\n".to_owned();
-    for core in &seen.topology.cores {
+    for core in &machine.topology.cores {
         let node = core.node.map_or("-".to_owned(), |node| node.to_string());
         text += &format!(
             "{:<12}  {:<6}  {:<3}  {:<4}  {:<5}  {node:<4}  {}\n",
@@ -280,8 +289,8 @@ fn kind(core: &Core) -> &'static str {
     }
 }
 
-fn facts(seen: &Seen, states: &States) -> Value {
-    let topology = &seen.topology;
+fn facts(machine: &Machine, states: &States) -> Value {
+    let topology = &machine.topology;
     let core = |core: &Core| {
         json!({
             "cpus": core.threads.to_string(),
@@ -295,7 +304,7 @@ fn facts(seen: &Seen, states: &States) -> Value {
         })
     };
     let pool = |(of, total): (&NodeMemory, u64)| {
-        let (size, free) = (of.page?.0, seen.free.local.get(of));
+        let (size, free) = (of.page?.0, machine.free.local.get(of));
         Some(json!({ "numa": of.node, "size_bytes": size, "total": total, "free": free }))
     };
     let device = |device: &DeviceShare| {
@@ -303,7 +312,7 @@ fn facts(seen: &Seen, states: &States) -> Value {
             "id": device.id,
             "class": device.class,
             "numa": topology.devices.get(&device.id).cloned().unwrap_or_default(),
-            "state": state(seen, device).to_uppercase(),
+            "state": state(machine, device).to_uppercase(),
         })
     };
     let node = |node: &Node| {
@@ -311,8 +320,8 @@ fn facts(seen: &Seen, states: &States) -> Value {
         json!({
             "numa": node.id,
             "memory_bytes": node.memory.0,
-            "offered_bytes": seen.total.local.get(&ordinary),
-            "free_bytes": seen.free.local.get(&ordinary),
+            "offered_bytes": machine.total.local.get(&ordinary),
+            "free_bytes": machine.free.local.get(&ordinary),
             "distances": node.distances,
         })
     };
@@ -326,15 +335,15 @@ fn facts(seen: &Seen, states: &States) -> Value {
     };
     let owner = |(task, cpus): &(String, CpuSet)| json!({ "task": task, "cpus": cpus.to_string() });
     let mut facts = json!({
-        "name": seen.name,
-        "memory_bytes": seen.total.memory.0,
-        "free_memory_bytes": seen.free.memory.0,
+        "name": machine.name,
+        "memory_bytes": machine.total.memory.0,
+        "free_memory_bytes": machine.free.memory.0,
         "cores": topology.cores.iter().map(core).collect::<Vec<_>>(),
         "nodes": topology.nodes.iter().map(node).collect::<Vec<_>>(),
-        "hugepages": seen.total.local.iter().filter_map(pool).collect::<Vec<_>>(),
-        "devices": seen.total.devices.iter().map(device).collect::<Vec<_>>(),
+        "hugepages": machine.total.local.iter().filter_map(pool).collect::<Vec<_>>(),
+        "devices": machine.total.devices.iter().map(device).collect::<Vec<_>>(),
         "disks": topology.disks.iter().map(disk).collect::<Vec<_>>(),
-        "owners": seen.owners.iter().map(owner).collect::<Vec<_>>(),
+        "owners": machine.owners.iter().map(owner).collect::<Vec<_>>(),
     });
     for (_, name, cpus) in states.all() {
         facts[name] = json!(cpus.to_string());

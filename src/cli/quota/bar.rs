@@ -11,7 +11,7 @@ const BORROWED: char = '+';
 const LENT: char = 'o';
 const FREE: char = '.';
 /// Where the limit is; a bar without one has an open end.
-const WALL: char = ']';
+const LIMIT_MARK: char = ']';
 
 /// Draws the bar, scaled to the role's limit or else to the cluster's capacity `all`.
 #[must_use]
@@ -42,7 +42,11 @@ pub fn bar(numbers: &RoleNumbers, all: u64, width: usize) -> String {
             text.push(mark);
         }
     }
-    let end = if numbers.limit.is_some() { WALL } else { ' ' };
+    let end = if numbers.limit.is_some() {
+        LIMIT_MARK
+    } else {
+        ' '
+    };
     format!("{text:<width$}{end}")
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::change::{Setting, amount_of};
 use super::{facts_of, insist_of, with_percent};
-use crate::cli::support::words;
+use crate::cli::support::display;
 
 /// A role edit as JSON.
 #[must_use]
@@ -67,7 +67,7 @@ fn others(before: &types::RoleQuota, after: &types::RoleQuota) -> Vec<String> {
     let (before, after) = (facts_of(before), facts_of(after));
     let told = |name: &str, value: &Value| {
         if let Some(ms) = value.as_u64().filter(|_| name.ends_with("_ms")) {
-            words::span(ms)
+            display::span(ms)
         } else if let Some(text) = value.as_str() {
             text.to_owned()
         } else if value.is_null() {

@@ -6,9 +6,9 @@ use serde_json::json;
 use super::edits;
 use crate::args::objects::QuotaHistory;
 use crate::cli::support::client::{Client, admin};
+use crate::cli::support::display;
 use crate::cli::support::error::Outcome;
 use crate::cli::support::print::{Listing, Row};
-use crate::cli::support::words;
 
 /// Shows the last changes, the newest first.
 ///
@@ -45,11 +45,11 @@ fn row(changed: &RoleChanged) -> Option<Row> {
     let edit = changed.edit.as_ref()?;
     let mut facts = edits::facts(edit);
     facts["revision"] = json!(changed.revision);
-    facts["at"] = words::time(changed.at_ms);
-    facts["actor"] = words::known(&changed.actor);
+    facts["at"] = display::time(changed.at_ms);
+    facts["actor"] = display::known(&changed.actor);
     let cells = vec![
         changed.revision.to_string(),
-        words::ago(changed.at_ms),
+        display::ago(changed.at_ms),
         changed.actor.clone(),
         edit.path.clone(),
         edits::changes(edit).join(", "),

@@ -1,7 +1,7 @@
 //! `mete quota plan` and `apply`: previews a quota change with a dry run on the leader, and applies
 //! the plan.
 
-mod wanted;
+mod request;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,19 +19,19 @@ use super::tree::numbers_of;
 use crate::args::objects::QuotaPlan;
 use crate::cli::support::client::{Client, admin};
 use crate::cli::support::confirm::confirm_protected;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::print_one;
-use crate::cli::support::words;
 
 /// Maximum lines per section in text output; JSON output has all.
-const MOST_SHOWN: usize = 20;
+const MAX_SECTION_LINES: usize = 20;
 
 /// Prints the forecast for a change.
 ///
 /// # Errors
 /// The refusal; with `--check` exit codes say whether it is possible, and whether anything changes.
 pub(super) async fn plan(client: &Client, wanted: QuotaPlan) -> Outcome {
-    let request = wanted::request(client, wanted).await?;
+    let request = request::build(client, wanted).await?;
     let check = client.style.check;
     let plan = ask(client, request).await.map_err(|error| {
         let is_impossible = check && (error.is(Code::Invalid) || error.is(Code::InUse));
@@ -171,15 +171,15 @@ fn reclaim_facts(reclaim: &PlannedReclaim) -> Value {
         "task": task_of(&reclaim.run),
         "framework": reclaim.framework,
         "framework_id": reclaim.framework_id,
-        "job": words::known(&reclaim.job),
+        "job": display::known(&reclaim.job),
         "role": reclaim.role,
-        "claim": words::known(&reclaim.claim),
+        "claim": display::known(&reclaim.claim),
         "node": reclaim.node,
-        "resources": words::resources(&reclaim.resources),
+        "resources": display::resources(&reclaim.resources),
         "cause": reclaim.cause,
-        "makes_room_for": words::known(&reclaim.makes_room_for),
+        "makes_room_for": display::known(&reclaim.makes_room_for),
         "grace_ms": reclaim.grace_ms,
-        "running": words::time(reclaim.running_since_ms),
+        "running": display::time(reclaim.running_since_ms),
     })
 }
 
@@ -188,12 +188,12 @@ fn tasks_facts(tasks: &PlannedTasks) -> Value {
         "claim": tasks.claim,
         "framework": tasks.framework,
         "framework_id": tasks.framework_id,
-        "job": words::known(&tasks.job),
+        "job": display::known(&tasks.job),
         "role": tasks.role,
         "tasks": tasks.tasks,
         "nodes": tasks.nodes,
-        "reason": words::known(&tasks.reason),
-        "reason_detail": words::known(&tasks.reason_detail),
+        "reason": display::known(&tasks.reason),
+        "reason_detail": display::known(&tasks.reason_detail),
     })
 }
 
@@ -223,9 +223,9 @@ fn text(plan: &RolePlan) -> String {
 
 /// A section: its lines, with the name in front of the first.
 fn part(name: &str, lines: Vec<String>) -> String {
-    let more = lines.len().saturating_sub(MOST_SHOWN);
+    let more = lines.len().saturating_sub(MAX_SECTION_LINES);
     let mut text = String::new();
-    for (at, line) in lines.iter().take(MOST_SHOWN).enumerate() {
+    for (at, line) in lines.iter().take(MAX_SECTION_LINES).enumerate() {
         let head = if at == 0 { name } else { "" };
         text += &format!("{head:<11} {line}\n");
     }
@@ -277,7 +277,7 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
             let oldest = tasks.iter().map(|task| task.running_since_ms).min();
             let running = oldest.filter(|since| *since > 0);
             let running = running.map_or_else(String::new, |since| {
-                format!(", running {}", words::ago(since))
+                format!(", running {}", display::ago(since))
             });
             let whom = if whom.is_empty() {
                 "to enforce its limit".to_owned()
@@ -287,8 +287,8 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
             format!(
                 "{name}  {} of {role}, {}   grace {}{running}   {whom}",
                 count(tasks.len(), "task"),
-                words::amounts(&Some(sum)),
-                words::span(grace),
+                display::amounts(&Some(sum)),
+                display::span(grace),
             )
         });
     lines.collect()

@@ -12,9 +12,9 @@ use super::tree::{ROOT, facts, row};
 use super::{edits, facts_of, insist_of, promised, role_of, root_row, warnings};
 use crate::cli::framework;
 use crate::cli::support::client::{Client, admin};
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, note, print_checked};
-use crate::cli::support::words;
 
 /// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
 /// an ancestor.
@@ -94,8 +94,8 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     if !claims.rows.is_empty() {
         text = format!("{text}\n{}", claims.text(&client.style.as_table())?);
     }
-    let amiss = row((&role, String::new()), &[], None).amiss;
-    print_checked(&client.style, "Role", Some(revision), item, &text, &amiss)
+    let problem = row((&role, String::new()), &[], None).problem;
+    print_checked(&client.style, "Role", Some(revision), item, &text, &problem)
 }
 
 /// The effective `insist` and where it comes from; empty if nothing sets it.
@@ -115,7 +115,7 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
 
 /// What is set for a role.
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
-    let span = |ms: Option<u64>| words::span(ms.unwrap_or(0));
+    let span = |ms: Option<u64>| display::span(ms.unwrap_or(0));
     let facts = facts_of(quota);
     let word = |name: &str| facts[name].as_str().unwrap_or_default().to_owned();
     let strict = if quota.strict_owner == Some(true) {
@@ -124,7 +124,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
         ""
     };
     let tickets = role.tickets.iter().map(|ticket| ticket.id.as_str());
-    words::sheet(&[
+    display::sheet(&[
         ("role", role.path.clone()),
         ("guarantee", promised(Setting::Guarantee.of(quota))),
         ("reserve", promised(Setting::Reserve.of(quota))),
@@ -136,7 +136,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
         ("highest band", word("max_band")),
         ("strict owner", strict.to_owned()),
         ("insist", insist),
-        ("offered", words::amounts(&role.offered)),
+        ("offered", display::amounts(&role.offered)),
         ("waiting", format!("{} tasks", role.waiting)),
         ("tickets", tickets.collect::<Vec<&str>>().join(", ")),
         ("frameworks", role.frameworks.join(", ")),
@@ -150,7 +150,7 @@ fn root(role: &Role) -> String {
     } else {
         "guarantees must fit the cluster's capacity"
     };
-    words::sheet(&[
+    display::sheet(&[
         ("root", overcommit.to_owned()),
         ("counted", promised((&root.counted, &[]))),
         (
@@ -159,7 +159,7 @@ fn root(role: &Role) -> String {
                 .map(|it| it.to_string())
                 .unwrap_or_default(),
         ),
-        ("offered", words::amounts(&role.offered)),
+        ("offered", display::amounts(&role.offered)),
     ])
 }
 
@@ -183,7 +183,7 @@ async fn last_change(client: &Client, role: &str) -> Option<String> {
         .into_iter()
         .find(|it| it.edit.as_ref().is_some_and(is_own))?;
     let what = edits::changes(&changed.edit?).join(", ");
-    let (ago, actor) = (words::ago(changed.at_ms), changed.actor);
+    let (ago, actor) = (display::ago(changed.at_ms), changed.actor);
     let revision = changed.revision;
     Some(format!(
         "changed {ago} ago by {actor} (revision {revision}): {what}\n"

@@ -10,14 +10,14 @@ use serde_json::{Map, Value, json};
 
 use super::change::Setting;
 use super::{amounts_of, facts_of, insist_of, promised, role_of, warnings};
+use crate::cli::support::display;
 use crate::cli::support::print::{Listing, Row};
-use crate::cli::support::words;
 
 /// What the root of the tree is called.
 pub const ROOT: &str = "/";
 
 /// Maximum number of lenders named in a row.
-const LENDERS: usize = 3;
+const MAX_LENDERS: usize = 3;
 
 /// Roles as a tree by their paths.
 #[must_use]
@@ -142,8 +142,8 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
         }
     };
     let tickets = role.tickets.iter().map(|ticket| {
-        let left = ticket.deadline_ms.saturating_sub(words::now().0);
-        format!("{} in {}", ticket.id, words::span(left))
+        let left = ticket.deadline_ms.saturating_sub(display::now().0);
+        format!("{} in {}", ticket.id, display::span(left))
     });
     Row::new(
         role.path.clone(),
@@ -161,13 +161,13 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
             MilliCpu(u64::from(role.weight_milli)).to_string(),
             quota.tier.unwrap_or(0).to_string(),
             cell(|numbers| Some(numbers.demand)),
-            words::amounts(&role.offered),
+            display::amounts(&role.offered),
             tickets.collect::<Vec<String>>().join(", "),
             role.frameworks.join(","),
         ],
         facts(role, &quota),
     )
-    .amiss(match role.waiting {
+    .problem(match role.waiting {
         0 => String::new(),
         1 => "has 1 waiting task".to_owned(),
         waiting => format!("has {waiting} waiting tasks"),
@@ -186,7 +186,7 @@ pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
     let tickets = role.tickets.iter().map(|ticket| {
         json!({
             "id": ticket.id,
-            "deadline": words::time(ticket.deadline_ms),
+            "deadline": display::time(ticket.deadline_ms),
             "tasks": ticket.tasks,
         })
     });
@@ -194,8 +194,8 @@ pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
     json!({
         "path": role.path,
         "weight_milli": role.weight_milli,
-        "used": words::resources(&role.used),
-        "offered": words::resources(&role.offered),
+        "used": display::resources(&role.used),
+        "offered": display::resources(&role.offered),
         "frameworks": role.frameworks,
         "waiting": role.waiting,
         "quota": facts_of(quota),
@@ -298,7 +298,7 @@ fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
         let is_sibling = other.path != ROOT && family(&other.path) == own;
         is_sibling && lent.is_some_and(|numbers| numbers.lent > 0)
     };
-    let lenders = all.iter().filter(lends).take(LENDERS);
+    let lenders = all.iter().filter(lends).take(MAX_LENDERS);
     lenders.map(|role| role.path.as_str()).collect()
 }
 

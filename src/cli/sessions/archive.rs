@@ -31,7 +31,7 @@ pub(super) fn pack(to: impl Write, path: &Path, name: &Path) -> io::Result<()> {
 
 /// Where an archive is unpacked.
 #[derive(Clone, Debug)]
-pub(super) struct Landing {
+pub(super) struct Destination {
     /// The local path of the archive's top-level entry.
     pub(super) root: PathBuf,
     /// The name of the top-level entry, if any, which is stripped from all paths.
@@ -51,7 +51,7 @@ fn named(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-impl Landing {
+impl Destination {
     /// Unpacks the archive and returns the number of special files skipped.
     ///
     /// # Errors
@@ -194,8 +194,8 @@ mod tests {
         archive.into_inner().expect("in memory")
     }
 
-    fn landing(root: &Path) -> Landing {
-        Landing {
+    fn landing(root: &Path) -> Destination {
+        Destination {
             root: root.join("to"),
             first: Some("data".into()),
         }

@@ -4,7 +4,7 @@
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
 
-use super::conversation::{Manner, Over, carry, code, feed};
+use super::relay::{RelayOptions, SessionEnd, code, feed, relay};
 use super::{open, terminal};
 use crate::args::sessions::TaskAttach;
 use crate::cli::support::client::Client;
@@ -17,7 +17,7 @@ const INTERRUPT: u8 = 2;
 
 /// How an attachment ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Talked {
+pub enum AttachEnd {
     /// The task ended, with its exit status if known.
     Ended(Option<Exit>),
     /// The user detached; exit with this code.
@@ -32,7 +32,7 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
     let label = &place.label;
     let container = flags.container.as_deref().unwrap_or_default();
     match converse(client, place, container, flags.stdin).await? {
-        Talked::Ended(Some(exit)) => {
+        AttachEnd::Ended(Some(exit)) => {
             let how = match exit {
                 Exit::Code(code) => format!("exit {code}"),
                 Exit::Signal(signal) => format!("signal {signal}"),
@@ -40,14 +40,14 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
             note(&format!("-- {label} has ended, {how} --"));
             Ok(code(exit))
         }
-        Talked::Ended(None) => {
+        AttachEnd::Ended(None) => {
             let sentence = format!(
                 "lost the connection to {label}: it has ended, or its runtime is unavailable"
             );
             Err(CliError::new(Code::ExitUnknown, sentence)
                 .next(format!("mete task show {label}"), "check its state"))
         }
-        Talked::Left(code) => Ok(code),
+        AttachEnd::Left(code) => Ok(code),
     }
 }
 
@@ -70,7 +70,7 @@ pub async fn converse(
     place: &Source,
     container: &str,
     stdin: bool,
-) -> Outcome<Talked> {
+) -> Outcome<AttachEnd> {
     let session = session(client, place, container).await?;
     let label = &place.label;
     if stdin && !session.takes_input {
@@ -87,7 +87,7 @@ pub async fn converse(
     }
     let key = if raw { "Ctrl-]" } else { "Ctrl-C" };
     note(&format!("-- attached to {label}; {key} to detach --"));
-    let manner = Manner {
+    let options = RelayOptions {
         input: session.takes_input && (stdin || terminal::is_typed()),
         raw,
         may_leave: raw,
@@ -97,17 +97,17 @@ pub async fn converse(
         note(&format!("-- detached; {label} keeps running --"));
         note(&format!("  reattach: mete task attach {label}"));
     };
-    Ok(match carry(place, session, manner).await? {
-        Over::Ended(exit) => Talked::Ended(exit),
-        Over::Left => {
+    Ok(match relay(place, session, options).await? {
+        SessionEnd::Ended(exit) => AttachEnd::Ended(exit),
+        SessionEnd::Left => {
             left();
-            Talked::Left(0)
+            AttachEnd::Left(0)
         }
-        Over::Signal(number) => {
+        SessionEnd::Signal(number) => {
             if number == INTERRUPT {
                 left();
             }
-            Talked::Left(code(Exit::Signal(number)))
+            AttachEnd::Left(code(Exit::Signal(number)))
         }
     })
 }

@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::archive::{Landing, pack};
-use super::conversation::code;
+use super::archive::{Destination, pack};
+use super::relay::code;
 use super::{open, refused, terminal};
 use crate::args::sessions::TaskCopy;
 use crate::cli::support::client::Client;
@@ -20,13 +20,13 @@ use crate::cli::support::print::{note, out_bytes, print_one, reader_is_gone};
 use crate::cli::task::place;
 
 /// Chunks buffered between the local files and the session.
-const MOST_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// Maximum chunk size in bytes.
-const LONGEST_PIECE: usize = 64 << 10;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum bytes kept of `tar`'s stderr.
-const MOST_SAID: usize = 8 << 10;
+const MAX_STDERR_BYTES: usize = 8 << 10;
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
@@ -166,9 +166,9 @@ impl Tar<'_> {
             // What was asked for may be a link to a directory; nothing else may.
             None => to.canonicalize().unwrap_or_else(|_| to.to_path_buf()),
         };
-        let landing = Landing { root, first: name };
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
-        let unpacking = spawn_blocking(move || landing.unpack(Pieces::new(receiver)));
+        let landing = Destination { root, first: name };
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let unpacking = spawn_blocking(move || landing.unpack(ChannelReader::new(receiver)));
         let ran = self.run(command.into(), None, Out::To(sender)).await;
         let unpacked = unpacking.await.map_err(|error| broken(&error))?;
         let bytes = match ran {
@@ -207,8 +207,8 @@ impl Tar<'_> {
             (directory, name.unwrap_or(own))
         };
         let from = from.to_path_buf();
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
-        let packing = spawn_blocking(move || pack(Sending(sender), &from, &name));
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let packing = spawn_blocking(move || pack(ChannelWriter(sender), &from, &name));
         let ran = self.run(unpack(&directory), Some(receiver), Out::Nowhere);
         let ran = ran.await;
         let packed = packing.await.map_err(|error| broken(&error))?;
@@ -246,7 +246,7 @@ impl Tar<'_> {
             }
             let sentence = format!("{label} has no `tar`, which is needed to copy files");
             CliError::new(Code::Unsupported, sentence)
-                .fact(error.sentence)
+                .fact(error.message)
                 .next(
                     format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
                     "copy one file without tar",
@@ -311,7 +311,7 @@ impl Tar<'_> {
                         output.take(bytes).await?;
                     }
                     Some(SessionEvent::Stderr(bytes)) => {
-                        let room = MOST_SAID.saturating_sub(said.len());
+                        let room = MAX_STDERR_BYTES.saturating_sub(said.len());
                         said.extend(bytes.into_iter().take(room));
                     }
                     Some(SessionEvent::Ended {
@@ -368,19 +368,19 @@ impl Out {
 }
 
 /// Adapts a channel of chunks to [`Read`].
-struct Pieces {
+struct ChannelReader {
     receiver: mpsc::Receiver<Vec<u8>>,
     piece: io::Cursor<Vec<u8>>,
 }
 
-impl Pieces {
+impl ChannelReader {
     fn new(receiver: mpsc::Receiver<Vec<u8>>) -> Self {
         let piece = io::Cursor::default();
         Self { receiver, piece }
     }
 }
 
-impl Read for Pieces {
+impl Read for ChannelReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.piece.read(into)?;
@@ -396,11 +396,11 @@ impl Read for Pieces {
 }
 
 /// Adapts a channel of chunks to [`Write`].
-struct Sending(mpsc::Sender<Vec<u8>>);
+struct ChannelWriter(mpsc::Sender<Vec<u8>>);
 
-impl Write for Sending {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.get(..LONGEST_PIECE).unwrap_or(bytes);
+        let piece = bytes.get(..MAX_CHUNK_BYTES).unwrap_or(bytes);
         let sent = self.0.blocking_send(piece.to_vec());
         sent.map_err(|_nobody| io::ErrorKind::BrokenPipe)?;
         Ok(piece.len())

@@ -6,9 +6,9 @@ use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
 use serde_json::json;
 
-use super::conversation::{Manner, Over, carry, code};
+use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
-use crate::args::sessions::Beside;
+use crate::args::sessions::ExecOptions;
 use crate::args::values;
 use crate::cli::batch::ending::not_executed;
 use crate::cli::support::client::Client;
@@ -24,7 +24,7 @@ use crate::cli::support::print::print_one;
 pub async fn exec(
     client: &Client,
     place: &Source,
-    beside: Beside,
+    beside: ExecOptions,
     command: Vec<String>,
 ) -> Outcome<u8> {
     let environment = values::once(beside.environment);
@@ -45,30 +45,30 @@ pub async fn exec(
     });
     let session = opened.await.map_err(why_not)?;
     let is_machine = client.style.format.is_machine();
-    let manner = Manner {
+    let options = RelayOptions {
         input: beside.stdin,
         raw: beside.tty && beside.stdin,
         may_leave: false,
         to_stderr: is_machine,
     };
-    let over = carry(place, session, manner).await;
-    match over.map_err(CliError::of_ours)? {
-        Over::Ended(Some(exit)) => {
+    let over = relay(place, session, options).await;
+    match over.map_err(CliError::with_mete_exit_code)? {
+        SessionEnd::Ended(Some(exit)) => {
             if is_machine {
                 say(client, place, &command, exit)?;
             }
             Ok(code(exit))
         }
-        Over::Ended(None) => {
+        SessionEnd::Ended(None) => {
             let sentence = format!("{} ended, which stopped the command", place.label);
-            let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::OURS);
+            let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::METE_FAILED);
             Err(error.next(
                 format!("mete task show {}", place.label),
                 "see how it ended",
             ))
         }
-        Over::Left => Ok(0),
-        Over::Signal(number) => Ok(code(Exit::Signal(number))),
+        SessionEnd::Left => Ok(0),
+        SessionEnd::Signal(number) => Ok(code(Exit::Signal(number))),
     }
 }
 
@@ -81,10 +81,10 @@ fn take_over(name: &str, environment: &mut BTreeMap<String, String>) {
 
 fn why_not(error: CliError) -> CliError {
     if !error.is(Code::ExecFailed) {
-        return error.of_ours();
+        return error.with_mete_exit_code();
     }
     // Skip the task name that prefixes the message.
-    let said = error.sentence.split_once(": ").map(|(_, said)| said);
+    let said = error.message.split_once(": ").map(|(_, said)| said);
     let exit = not_executed(said.unwrap_or_default());
     error.exit(exit)
 }

@@ -18,7 +18,7 @@ use crate::cli::support::logs::Source;
 use crate::cli::support::print::{Listing, Row, note};
 
 /// Maximum concurrent connections; further ones wait.
-const MOST: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 
 /// Listens until Ctrl-C, or until the task is over.
 ///
@@ -52,7 +52,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
     };
     listing.print(&client.style)?;
     let (over, mut ended) = mpsc::channel(1);
-    let room = Arc::new(Semaphore::new(MOST));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     for (listener, remote) in listeners {
         let all = Forwarding {
             place: place.clone(),
@@ -97,7 +97,7 @@ impl Forwarding {
         while let Ok(room) = Arc::clone(&self.room).acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 // Too many open files, most likely: some will close.
-                tokio::time::sleep(super::PAUSE).await;
+                tokio::time::sleep(super::RETRY_INTERVAL).await;
                 continue;
             };
             let all = self.clone();
@@ -121,7 +121,7 @@ impl Forwarding {
                 if refused.is(Code::AlreadyTerminal) || refused.is(Code::NotFound) {
                     let _told_already = self.over.try_send(refused);
                 } else {
-                    note(&format!("-- {} --", refused.sentence));
+                    note(&format!("-- {} --", refused.message));
                 }
                 return;
             }

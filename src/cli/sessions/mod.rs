@@ -7,7 +7,7 @@ pub mod exec;
 pub mod forward;
 
 mod archive;
-mod conversation;
+mod relay;
 mod terminal;
 
 use std::sync::Arc;
@@ -23,15 +23,15 @@ use super::support::error::{CliError, Outcome};
 use super::support::logs::Source;
 
 /// Delay before retrying a busy agent.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Long enough to survive a busy machine, because dropping a session kills its command.
-const PATIENCE: Duration = Duration::from_secs(60);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
 fn agent(place: &Source) -> NodeClient {
     let dial = TcpDial {
-        answer_timeout: PATIENCE,
+        answer_timeout: AGENT_TIMEOUT,
         ..TcpDial::default()
     };
     NodeClient::new(Arc::new(dial), &place.node_address)
@@ -49,11 +49,11 @@ where
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let is_passing = error.code() == Some(Code::Busy);
-        if !is_passing || tokio::time::Instant::now() >= until {
+        let is_transient = error.code() == Some(Code::Busy);
+        if !is_transient || tokio::time::Instant::now() >= until {
             return Err(refused(place, &error));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -9,16 +9,16 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// The size to assume without a terminal.
-const USUAL: WindowSize = WindowSize {
+const DEFAULT_SIZE: WindowSize = WindowSize {
     columns: 80,
     rows: 24,
 };
 
 /// Chunks read from stdin but not yet sent.
-const MOST_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// Maximum chunk size in bytes.
-const LONGEST_PIECE: usize = 64 << 10;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// The terminal's size, or the default.
 pub(super) fn size() -> WindowSize {
@@ -30,7 +30,7 @@ pub(super) fn size() -> WindowSize {
             columns: size.ws_col,
             rows: size.ws_row,
         },
-        Some(_) | None => USUAL,
+        Some(_) | None => DEFAULT_SIZE,
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Signals {
 
 /// A received signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Happened {
+pub(super) enum SignalEvent {
     /// The terminal was resized.
     Resized,
     /// A termination signal, by number.
@@ -89,25 +89,25 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Happened {
+    pub(super) async fn next(&mut self) -> SignalEvent {
         let [interrupt, terminate, hangup] = &mut self.ended;
         let number = tokio::select! {
-            _ = self.resized.recv() => return Happened::Resized,
+            _ = self.resized.recv() => return SignalEvent::Resized,
             _ = interrupt.recv() => SignalKind::interrupt(),
             _ = terminate.recv() => SignalKind::terminate(),
             _ = hangup.recv() => SignalKind::hangup(),
         };
-        Happened::Ended(u8::try_from(number.as_raw_value()).unwrap_or(u8::MAX))
+        SignalEvent::Ended(u8::try_from(number.as_raw_value()).unwrap_or(u8::MAX))
     }
 }
 
 /// Reads stdin on a detached thread, because a terminal read cannot be cancelled and must not delay
 /// the exit.
 pub(super) fn input() -> mpsc::Receiver<Vec<u8>> {
-    let (sender, receiver) = mpsc::channel(MOST_PIECES);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     std::thread::spawn(move || {
         let mut stdin = stdin().lock();
-        let mut bytes = vec![0; LONGEST_PIECE];
+        let mut bytes = vec![0; MAX_CHUNK_BYTES];
         loop {
             let read = match stdin.read(&mut bytes) {
                 Ok(read @ 1..) => read,

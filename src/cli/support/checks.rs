@@ -58,11 +58,11 @@ impl Check {
             "fact": self.fact,
             "fix": self.fix,
         });
-        let amiss = match self.found {
+        let problem = match self.found {
             Found::Fail => self.fact.as_str(),
             Found::Ok | Found::Warn => "",
         };
-        Row::new(self.name.clone(), cells.to_vec(), facts).amiss(amiss)
+        Row::new(self.name.clone(), cells.to_vec(), facts).problem(problem)
     }
 }
 
@@ -102,8 +102,12 @@ mod tests {
 
         let listing = listing("UpgradeCheck", &checks);
 
-        let amiss: Vec<&str> = listing.rows.iter().map(|row| row.amiss.as_str()).collect();
-        assert_eq!(amiss, ["", "", "m2 is full"]);
+        let problem: Vec<&str> = listing
+            .rows
+            .iter()
+            .map(|row| row.problem.as_str())
+            .collect();
+        assert_eq!(problem, ["", "", "m2 is full"]);
         assert_eq!(listing.rows[1].facts["result"], "WARN");
         let text = listing.text(&Style::default()).expect("a table");
         let last = text.lines().last().expect("a row");

@@ -17,21 +17,21 @@ use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::context::{self, Chosen};
+use super::completions;
+use super::context::{self, SelectedCluster};
 use super::error::{CliError, Outcome};
-use super::names;
 use super::print::{Style, note};
-use super::reaching::{Nature, Reaching};
+use super::retry::{CallKind, Retry};
 use crate::args::Globals;
 
 /// Maximum message size.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Maximum size of a request to the batch framework, which may carry a session's tasks.
-const MOST_SENT_BYTES: usize = 20 << 20;
+const MAX_BATCH_REQUEST_BYTES: usize = 20 << 20;
 
 /// How long to wait for the batch framework to connect.
-const SETTLE: Duration = Duration::from_secs(5);
+const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for one cluster's masters.
 #[derive(Clone, Debug)]
@@ -127,7 +127,7 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(Nature::Change, call).await
+        self.reach(CallKind::Change, call).await
     }
 
     /// Makes a read-only call, retrying across masters. For a stream, the timeout covers only
@@ -139,26 +139,26 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(Nature::Read, call).await
+        self.reach(CallKind::Read, call).await
     }
 
-    async fn reach<T, F>(&self, nature: Nature, call: impl Fn(Channel) -> F) -> Outcome<T>
+    async fn reach<T, F>(&self, call_kind: CallKind, call: impl Fn(Channel) -> F) -> Outcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut reaching = Reaching::new(self, nature);
-        let answered = tokio::time::timeout(self.timeout, reaching.run(call)).await;
+        let mut retry = Retry::new(self, call_kind);
+        let answered = tokio::time::timeout(self.timeout, retry.run(call)).await;
         answered.unwrap_or_else(|_late| {
             let sentence = format!("no answer within {:?}", self.timeout);
             let mut error = CliError::new(Code::TimedOut, sentence);
-            let is_open = reaching.is_open();
-            match reaching.last {
+            let may_have_applied = retry.may_have_applied();
+            match retry.last {
                 // Every attempt was refused for lack of a leader, so nothing was changed.
-                Some(last) if last.is(Code::NoLeader) && !is_open => return Err(last),
-                Some(last) => error = error.fact(last.sentence),
+                Some(last) if last.is(Code::NoLeader) && !may_have_applied => return Err(last),
+                Some(last) => error = error.fact(last.message),
                 None => {}
             }
-            if is_open {
+            if may_have_applied {
                 error = error.fact("the call may still take effect; check before retrying");
             }
             Err(error.next("mete status --timeout 60s", "wait longer"))
@@ -259,7 +259,7 @@ impl Cluster {
         if let Some(behind) = self.behind() {
             note(&format!("warning: {behind}"));
         }
-        let names = |object: &Object| names::name_of(object.clone());
+        let names = |object: &Object| completions::name_of(object.clone());
         if let Some(exact) = found
             .iter()
             .position(|it| names(it).as_deref() == Some(name))
@@ -285,8 +285,8 @@ impl Cluster {
     pub async fn batch(&self) -> Outcome<BatchServiceClient<Channel>> {
         let channel = self.batch_channel().await?;
         Ok(BatchServiceClient::new(channel)
-            .max_decoding_message_size(MOST_BYTES)
-            .max_encoding_message_size(MOST_SENT_BYTES))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_BATCH_REQUEST_BYTES))
     }
 
     /// A channel to the batch framework, for its other services.
@@ -294,7 +294,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::batch`].
     pub async fn batch_channel(&self) -> Outcome<Channel> {
-        let until = tokio::time::Instant::now() + SETTLE.min(self.timeout);
+        let until = tokio::time::Instant::now() + BATCH_CONNECT_TIMEOUT.min(self.timeout);
         let address = loop {
             let found = self.batch_address().await;
             match found {
@@ -374,7 +374,7 @@ pub struct Client {
     /// The selected cluster.
     pub cluster: Cluster,
     /// How the cluster was selected.
-    pub chosen: Chosen,
+    pub chosen: SelectedCluster,
     /// How to print.
     pub style: Style,
     /// The flags of every command.
@@ -382,7 +382,7 @@ pub struct Client {
 }
 
 /// The request timeout without `--timeout`.
-const USUAL_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Creates a client for the cluster that the flags, environment or current context select.
@@ -391,7 +391,7 @@ impl Client {
     /// `NO_CONTEXT` when none is known.
     pub fn new(globals: &Globals) -> Outcome<Self> {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
-        let timeout = globals.timeout.map_or(USUAL_TIMEOUT, Duration::from);
+        let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
         Ok(Self {
             cluster: Cluster::new(chosen.masters.clone(), timeout).local(globals.local),
             chosen,
@@ -402,8 +402,8 @@ impl Client {
 
     /// Restores the default request timeout, for commands whose `--timeout` limits the whole wait.
     #[must_use]
-    pub fn patient(mut self) -> Self {
-        self.cluster.timeout = USUAL_TIMEOUT;
+    pub fn with_default_timeout(mut self) -> Self {
+        self.cluster.timeout = DEFAULT_TIMEOUT;
         self
     }
 }
@@ -426,25 +426,25 @@ pub async fn node(address: &str) -> Outcome<NodeServiceClient<Channel>> {
         )
         .fact(root_cause(&error))
     })?;
-    Ok(NodeServiceClient::new(channel).max_decoding_message_size(MOST_BYTES))
+    Ok(NodeServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// The admin service on a channel.
 #[must_use]
 pub fn admin(channel: Channel) -> AdminServiceClient<Channel> {
-    AdminServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    AdminServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The explain service on a channel.
 #[must_use]
 pub fn explain(channel: Channel) -> ExplainServiceClient<Channel> {
-    ExplainServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    ExplainServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The event service on a channel.
 #[must_use]
 pub fn events(channel: Channel) -> EventServiceClient<Channel> {
-    EventServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    EventServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The innermost cause: "connection refused" says more than "transport error".

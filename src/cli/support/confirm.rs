@@ -7,7 +7,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use mete_model::Code;
 
 use super::client::Client;
-use super::context::{Chosen, ClientConfig, config_path};
+use super::context::{ClientConfig, SelectedCluster, config_path};
 use super::error::{CliError, Outcome};
 use super::print::note;
 
@@ -63,12 +63,12 @@ fn say(client: &Client, what: &[String]) {
 }
 
 /// The protected context that is selected, by name or through one of its masters.
-fn protected(chosen: &Chosen) -> Outcome<Option<String>> {
+fn protected(chosen: &SelectedCluster) -> Outcome<Option<String>> {
     let config = ClientConfig::load(&config_path())?;
     Ok(protected_in(&config, chosen))
 }
 
-fn protected_in(config: &ClientConfig, chosen: &Chosen) -> Option<String> {
+fn protected_in(config: &ClientConfig, chosen: &SelectedCluster) -> Option<String> {
     let is_meant = |name: &String, masters: &[String]| {
         let is_named = chosen.context.as_ref() == Some(name);
         is_named || share_a_master(masters, &chosen.masters)
@@ -147,7 +147,7 @@ mod tests {
             let context = context(address, protected);
             config.contexts.insert(name.to_owned(), context);
         }
-        let meant = |masters: &str, context: Option<&str>| Chosen {
+        let meant = |masters: &str, context: Option<&str>| SelectedCluster {
             masters: vec![masters.to_owned()],
             context: context.map(str::to_owned),
             by: String::new(),

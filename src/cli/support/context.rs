@@ -96,7 +96,7 @@ pub fn flag_or_variable(flag: &str, variable: &str, value: &str) -> String {
 
 /// The selected cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Chosen {
+pub struct SelectedCluster {
     /// `host:port` of its masters.
     pub masters: Vec<String>,
     /// The context's name; `None` if the masters were given directly.
@@ -117,12 +117,12 @@ pub fn masters(flags: &[String], context: Option<&str>) -> Outcome<Vec<String>> 
 ///
 /// # Errors
 /// `NO_CONTEXT`, listing every source that was checked.
-pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<Chosen> {
+pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluster> {
     // clap reports METE_MASTER as the flag, but a named context overrides the variable.
     let variable = std::env::var("METE_MASTER").unwrap_or_default();
     let is_flag = variable.split(',').ne(flags.iter().map(String::as_str));
     if !flags.is_empty() && (is_flag || context.is_none()) {
-        return Ok(Chosen {
+        return Ok(SelectedCluster {
             masters: flags.to_vec(),
             context: None,
             by: flag_or_variable("--master", "METE_MASTER", &flags.join(",")),
@@ -151,7 +151,7 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<Chosen> {
             ));
     };
     match config.contexts.get(&chosen) {
-        Some(found) if !found.masters.is_empty() => Ok(Chosen {
+        Some(found) if !found.masters.is_empty() => Ok(SelectedCluster {
             masters: found.masters.clone(),
             by: match context {
                 Some(name) => flag_or_variable("--context", "METE_CONTEXT", name),
@@ -187,7 +187,7 @@ mod tests {
     fn an_unknown_key_is_named_with_its_line_and_the_nearest_one() {
         let text = "current = \"dev\"\n[contexts.dev]\nmaster = [\"a:1\"]\n";
         let error = toml::from_str::<ClientConfig>(text).expect_err("unknown key");
-        let shown = bad_toml(Path::new("c.toml"), text, &error).sentence;
+        let shown = bad_toml(Path::new("c.toml"), text, &error).message;
         assert!(shown.contains("c.toml, line 3"), "{shown}");
         assert!(shown.contains("did you mean 'masters'"), "{shown}");
     }

@@ -31,7 +31,7 @@ pub mod exit {
     /// `--check` of a plan: there are changes.
     pub const CHANGES: u8 = 10;
     /// `run`: mete failed before the remote command ran.
-    pub const OURS: u8 = 125;
+    pub const METE_FAILED: u8 = 125;
     /// `run`: the remote command cannot be executed.
     pub const NOT_EXECUTABLE: u8 = 126;
     /// `run`: the remote command was not found.
@@ -46,11 +46,11 @@ pub struct CliError {
     /// Stable code; boxed so that the error stays small.
     pub code: Box<str>,
     /// A one-line message that names the object and the values.
-    pub sentence: String,
+    pub message: String,
     /// Further details, in order.
     pub facts: Vec<String>,
     /// The details were already printed, so only JSON output repeats them.
-    pub is_told: bool,
+    pub facts_printed: bool,
     /// Command lines that can be pasted, with what they do.
     pub next: Vec<(String, String)>,
     /// Exit code of the process.
@@ -65,12 +65,12 @@ pub type Outcome<T = ()> = Result<T, CliError>;
 impl CliError {
     /// An error with a code and a sentence; the exit code follows from the code.
     #[must_use]
-    pub fn new(code: Code, sentence: impl Into<String>) -> Self {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code: code.as_str().into(),
-            sentence: sentence.into(),
+            message: message.into(),
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             exit: exit_of(code),
             cause: String::new(),
@@ -107,11 +107,11 @@ impl CliError {
     /// Sets exit code 125, which distinguishes mete's failure from the remote command's own exit
     /// codes. Usage errors keep their code.
     #[must_use]
-    pub fn of_ours(self) -> Self {
+    pub fn with_mete_exit_code(self) -> Self {
         if self.exit == exit::USAGE {
             self
         } else {
-            self.exit(exit::OURS)
+            self.exit(exit::METE_FAILED)
         }
     }
 
@@ -137,32 +137,32 @@ impl CliError {
         } else {
             reason.to_owned()
         };
-        let mut sentence = first_line(status.message());
+        let mut message = first_line(status.message());
         let mut code = code;
         if is_broken {
-            sentence = "the connection closed before the response was complete".to_owned();
+            message = "the connection closed before the response was complete".to_owned();
         }
         // A reason code that prefixes the message is more specific than the one in the details.
-        if let Some((exact, rest)) = sentence.split_once(": ")
+        if let Some((exact, rest)) = message.split_once(": ")
             && exact.parse::<Code>().is_ok()
         {
             code = exact.to_owned();
-            sentence = rest.to_owned();
+            message = rest.to_owned();
         }
         let known: Option<Code> = code.parse().ok();
         let mut error = Self {
             exit: known.map_or(exit::FAILED, exit_of),
             code: code.into(),
-            sentence,
+            message,
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             cause: format!("gRPC status {:?}: {}", status.code(), status.message()),
         };
         if let Some(bad) = status.get_details_bad_request() {
             for violation in bad.field_violations.iter().take(5) {
                 let fact = format!("{}: {}", violation.field, violation.description);
-                if !error.sentence.contains(&violation.description) {
+                if !error.message.contains(&violation.description) {
                     error.facts.push(fact);
                 }
             }
@@ -181,7 +181,7 @@ impl CliError {
 
     /// Returns whether the error is transient, so that a retry may succeed.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         let code: Option<Code> = self.code.parse().ok();
         code.is_some_and(|code| {
             code.is_retryable() || matches!(code, Code::Unreachable | Code::FrameworkAway)
@@ -194,9 +194,9 @@ impl CliError {
         let known: Option<Code> = code.parse().ok();
         Self {
             code: code.into(),
-            sentence: first_line(detail),
+            message: first_line(detail),
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             exit: known.map_or(exit::FAILED, exit_of),
             cause: String::new(),
@@ -216,7 +216,7 @@ impl CliError {
             "kind": "Error",
             "error": {
                 "code": self.code,
-                "message": self.sentence,
+                "message": self.message,
                 "facts": self.facts,
                 "next": next,
                 "exit": self.exit,
@@ -282,8 +282,8 @@ pub fn exit_of(code: Code) -> u8 {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}", self.code, self.sentence)?;
-        let shown = if self.is_told { 0 } else { 3 };
+        write!(f, "error[{}]: {}", self.code, self.message)?;
+        let shown = if self.facts_printed { 0 } else { 3 };
         for fact in self.facts.iter().take(shown) {
             write!(f, "\n  {fact}")?;
         }
@@ -335,9 +335,9 @@ mod tests {
         let said = CliError::from_status(&tonic::Status::internal("a defect"));
 
         assert!(
-            broken.is(Code::Unreachable) && broken.is_passing(),
+            broken.is(Code::Unreachable) && broken.is_transient(),
             "{broken}"
         );
-        assert!(said.is(Code::Internal) && !said.is_passing(), "{said}");
+        assert!(said.is(Code::Internal) && !said.is_transient(), "{said}");
     }
 }

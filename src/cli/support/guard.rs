@@ -12,19 +12,19 @@ use crate::args::{Cli, Command, batch};
 
 /// Classifies a command by the global flags that it supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Nature {
+enum FlagSupport {
     /// Shows cluster state; supports `--check` and `--watch`.
-    Judged,
+    CheckAndWatch,
     /// Computes a result once; supports `--check`.
-    Weighed,
+    CheckOnly,
     /// Shows cluster state; supports `--watch`.
-    Shown,
+    WatchOnly,
     /// Changes something; supports `--dry-run`.
     Change,
     /// Changes nothing, and supports neither `--check` nor `--watch`.
     Other,
     /// Has effects that cannot be previewed; rejects `--dry-run` too.
-    Work,
+    NoDryRun,
 }
 
 /// Refuses a flag that would have been ignored.
@@ -32,16 +32,26 @@ enum Nature {
 /// # Errors
 /// `USAGE`.
 pub fn guard(cli: &Cli) -> Outcome {
-    let nature = nature(&cli.command);
+    let flag_support = flag_support(&cli.command);
     let refuse = |flag: &str, what: &str| {
         let sentence = format!("{flag} does nothing here: {what}");
         Err(CliError::new(Code::Usage, sentence))
     };
     let globals = &cli.globals;
-    if globals.check && !matches!(nature, Nature::Judged | Nature::Weighed) {
+    if globals.check
+        && !matches!(
+            flag_support,
+            FlagSupport::CheckAndWatch | FlagSupport::CheckOnly
+        )
+    {
         return refuse("--check", "this command has no state to check");
     }
-    if globals.watch.is_some() && !matches!(nature, Nature::Judged | Nature::Shown) {
+    if globals.watch.is_some()
+        && !matches!(
+            flag_support,
+            FlagSupport::CheckAndWatch | FlagSupport::WatchOnly
+        )
+    {
         return refuse("--watch", "this command has no output to refresh");
     }
     if globals.local && !is_local(&cli.command) {
@@ -56,7 +66,7 @@ pub fn guard(cli: &Cli) -> Outcome {
             "a streaming watch needs the leader; use --watch=5 to poll instead",
         );
     }
-    if globals.dry_run && nature == Nature::Work {
+    if globals.dry_run && flag_support == FlagSupport::NoDryRun {
         return refuse("--dry-run", "this command has no dry-run mode");
     }
     Ok(())
@@ -95,24 +105,26 @@ pub fn is_local(command: &Command) -> bool {
     )
 }
 
-fn nature(command: &Command) -> Nature {
+fn flag_support(command: &Command) -> FlagSupport {
     match command {
-        Command::Status | Command::Why(_) | Command::Ps(_) => Nature::Judged,
-        Command::Events(_) | Command::Top(_) => Nature::Shown,
+        Command::Status | Command::Why(_) | Command::Ps(_) => FlagSupport::CheckAndWatch,
+        Command::Events(_) | Command::Top(_) => FlagSupport::WatchOnly,
         Command::Node(Node::List(_) | Node::Show { .. })
         | Command::Framework(Framework::List | Framework::Show { .. })
         | Command::Task(Task::List(_) | Task::Show { .. })
         | Command::Quota(Quota::Tree { .. } | Quota::Show { .. })
         | Command::Admin(Admin::Upgrade(_))
-        | Command::Agent(Agent::Show(_)) => Nature::Judged,
+        | Command::Agent(Agent::Show(_)) => FlagSupport::CheckAndWatch,
         // A cluster node can change; a captured machine cannot.
-        Command::Node(Node::Topo(look)) if look.node.is_some() => Nature::Shown,
-        Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => Nature::Judged,
-        Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => Nature::Weighed,
+        Command::Node(Node::Topo(look)) if look.node.is_some() => FlagSupport::WatchOnly,
+        Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => FlagSupport::CheckAndWatch,
+        Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => FlagSupport::CheckOnly,
         Command::Quota(Quota::History(_) | Quota::Export)
         | Command::Ticket(Ticket::List { .. } | Ticket::Show { .. })
         | Command::Offer(Offer::List(_) | Offer::History(_) | Offer::Show { .. })
-        | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => Nature::Shown,
+        | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => {
+            FlagSupport::WatchOnly
+        }
         Command::Node(
             Node::Rm { .. } | Node::Drain(_) | Node::Deactivate { .. } | Node::Reactivate { .. },
         )
@@ -126,10 +138,10 @@ fn nature(command: &Command) -> Nature {
             | Admin::Member(Member::Add(_) | Member::Promote { .. } | Member::Rm { .. }),
         )
         | Command::Run(_)
-        | Command::Submit(_) => Nature::Change,
-        Command::Batch(verb) => nature_of_batch(verb),
+        | Command::Submit(_) => FlagSupport::Change,
+        Command::Batch(verb) => batch_flag_support(verb),
         Command::Context(Context::Set { .. } | Context::Use { .. } | Context::Rm { .. }) => {
-            Nature::Change
+            FlagSupport::Change
         }
         Command::Context(Context::List | Context::Show { .. })
         | Command::Config(Config::Default { .. } | Config::Show { .. } | Config::Validate { .. })
@@ -141,7 +153,7 @@ fn nature(command: &Command) -> Nature {
         | Command::Agent(Agent::Check(_))
         | Command::Completion(_)
         | Command::Help(_)
-        | Command::Version => Nature::Other,
+        | Command::Version => FlagSupport::Other,
         Command::Dev(_)
         | Command::Demo(_)
         | Command::Admin(
@@ -155,14 +167,16 @@ fn nature(command: &Command) -> Nature {
         | Command::Simulate(_)
         | Command::Node(Node::Capture { .. })
         | Command::Task(Task::Exec(_) | Task::Attach(_) | Task::PortForward(_) | Task::Cp(_))
-        | Command::Man(_) => Nature::Work,
+        | Command::Man(_) => FlagSupport::NoDryRun,
     }
 }
 
-/// See [`nature`].
-fn nature_of_batch(verb: &batch::Batch) -> Nature {
+/// See [`flag_support`].
+fn batch_flag_support(verb: &batch::Batch) -> FlagSupport {
     match verb {
-        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => Nature::Judged,
+        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => {
+            FlagSupport::CheckAndWatch
+        }
         batch::Batch::Submit(_)
         | batch::Batch::Run(_)
         | batch::Batch::Cancel(_)
@@ -170,15 +184,17 @@ fn nature_of_batch(verb: &batch::Batch) -> Nature {
         | batch::Batch::Release(_)
         | batch::Batch::Requeue(_)
         | batch::Batch::Signal(_)
-        | batch::Batch::Set(_) => Nature::Change,
-        batch::Batch::Session(batch::Session::List(_)) => Nature::Judged,
-        batch::Batch::Session(_) => Nature::Change,
-        batch::Batch::Stats(_) => Nature::Shown,
-        batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => Nature::Other,
+        | batch::Batch::Set(_) => FlagSupport::Change,
+        batch::Batch::Session(batch::Session::List(_)) => FlagSupport::CheckAndWatch,
+        batch::Batch::Session(_) => FlagSupport::Change,
+        batch::Batch::Stats(_) => FlagSupport::WatchOnly,
+        batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => {
+            FlagSupport::Other
+        }
         batch::Batch::Start(_)
         | batch::Batch::Exec(_)
         | batch::Batch::Remote(_)
-        | batch::Batch::Executor(_) => Nature::Work,
+        | batch::Batch::Executor(_) => FlagSupport::NoDryRun,
     }
 }
 
@@ -188,7 +204,7 @@ mod tests {
 
     fn guarded(line: &str) -> Result<(), String> {
         let cli = Cli::read(line.split_whitespace()).expect("a command line");
-        guard(&cli).map_err(|error| error.sentence)
+        guard(&cli).map_err(|error| error.message)
     }
 
     #[test]

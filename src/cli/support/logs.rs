@@ -14,10 +14,10 @@ use mete_sdk::node::{
 use serde_json::json;
 
 use super::client::Cluster;
+use super::display;
 use super::error::{CliError, Outcome};
 use super::print::{note, out_bytes, reader_is_gone};
 use super::progress::Progress;
-use super::words;
 use crate::args::batch::Reading;
 use crate::args::globals::Progress as Mode;
 
@@ -73,7 +73,7 @@ pub enum Target {
 
 /// Options for streaming a log.
 #[derive(Clone, Debug, Default)]
-pub struct Copying {
+pub struct CopyOptions {
     /// The log flags.
     pub reading: Reading,
     /// The destination.
@@ -90,12 +90,12 @@ pub struct Copying {
 /// # Errors
 /// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
 /// `LOG_INCOMPLETE` after the last line if the agent has lost output.
-pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcome<LogEnd> {
+pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Outcome<LogEnd> {
     let mut position = Vec::new();
     let since_ms = how
         .reading
         .since
-        .map(|since| words::now().0.saturating_sub(since.0));
+        .map(|since| display::now().0.saturating_sub(since.0));
     let mut told = false;
     let mut middle = false;
     let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C to detach");
@@ -128,7 +128,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
             return Err(from_sdk(&source, &error));
         }
         let asked = source.node_address.clone();
-        let over = look_again(cluster, &mut source).await;
+        let over = refresh_source(cluster, &mut source).await;
         if source.node_address != asked {
             // Its agent listens somewhere else now, or this attempt ran on another node.
             continue;
@@ -151,7 +151,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
 
 /// The current preparation step of a task that has not started, if there is a slow one.
 pub async fn preparing(source: &Source) -> Option<String> {
-    match open(source, &Copying::default(), None, Vec::new())
+    match open(source, &CopyOptions::default(), None, Vec::new())
         .next()
         .await
     {
@@ -176,7 +176,7 @@ fn state_of(preparing: &LogPreparing) -> String {
     }
 }
 
-fn open(source: &Source, how: &Copying, since_ms: Option<u64>, resume: Vec<u8>) -> Logs {
+fn open(source: &Source, how: &CopyOptions, since_ms: Option<u64>, resume: Vec<u8>) -> Logs {
     let reading = &how.reading;
     let options = LogOptions {
         stream: reading.stderr.then_some(LogStream::Stderr),
@@ -200,7 +200,7 @@ fn end(reason: &str) -> LogEnd {
 
 /// Asks the masters about a task whose log cannot be read, and updates its agent's address. Returns
 /// what became of the task if there is no reason to wait for it any longer.
-async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<String> {
+async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String> {
     let name = format!("{}/{}", source.framework_id, source.run);
     let task = match cluster.get(Kind::Task, &name).await {
         Ok((_, object)) => match object.object {
@@ -219,7 +219,7 @@ async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<String> {
 }
 
 fn outcome(task: &Task) -> Option<String> {
-    let (node, phase) = (&task.node, words::phase(task.phase()));
+    let (node, phase) = (&task.node, display::phase(task.phase()));
     if task.ended_ms == 0 {
         let is_given_up = task.replaceable_since_ms != 0;
         return is_given_up.then(|| format!("node {node} has been unreachable for too long"));
@@ -231,7 +231,7 @@ fn outcome(task: &Task) -> Option<String> {
 }
 
 /// Writes lines in order. `middle` tracks whether the last line was partial.
-fn write(source: &Source, how: &Copying, lines: &[LogLine], middle: &mut bool) -> Outcome {
+fn write(source: &Source, how: &CopyOptions, lines: &[LogLine], middle: &mut bool) -> Outcome {
     let mut bytes = Vec::new();
     let mut to_stderr = false;
     for line in lines {
@@ -280,7 +280,7 @@ fn as_json(source: &Source, line: &LogLine) -> String {
     };
     let item = json!({
         "source": source.label,
-        "at": words::time(line.at_ns / 1_000_000),
+        "at": display::time(line.at_ns / 1_000_000),
         "stream": stream,
         "text": String::from_utf8_lossy(&line.text),
         "partial": line.partial,
@@ -303,12 +303,12 @@ fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
 }
 
 /// Prints why the log ended, on stderr.
-pub fn say_end(label: &str, end: &LogEnd) {
-    note(&format!("-- {label} {} --", last_word(end)));
+pub fn print_end(label: &str, end: &LogEnd) {
+    note(&format!("-- {label} {} --", end_summary(end)));
 }
 
 /// `finished, exit 0`: the phase first, unless the agent's reason says it already.
-fn last_word(end: &LogEnd) -> String {
+fn end_summary(end: &LogEnd) -> String {
     let phase = end
         .phase
         .map(|phase| phase.to_string().to_lowercase())
@@ -334,15 +334,15 @@ mod tests {
             exit: None,
         };
         assert_eq!(
-            last_word(&end("exit 7", Some(TaskPhase::Failed))),
+            end_summary(&end("exit 7", Some(TaskPhase::Failed))),
             "failed, exit 7"
         );
         assert_eq!(
-            last_word(&end("finished, exit 0", Some(TaskPhase::Finished))),
+            end_summary(&end("finished, exit 0", Some(TaskPhase::Finished))),
             "finished, exit 0"
         );
         assert_eq!(
-            last_word(&end("log removed by retention", None)),
+            end_summary(&end("log removed by retention", None)),
             "log removed by retention"
         );
     }

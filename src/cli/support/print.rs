@@ -118,7 +118,7 @@ pub struct Row {
     /// The JSON fields, which always include `name`.
     pub facts: Map<String, Value>,
     /// Why the row fails `--check`; empty if it passes.
-    pub amiss: String,
+    pub problem: String,
 }
 
 impl Row {
@@ -136,14 +136,14 @@ impl Row {
             name,
             cells,
             facts,
-            amiss: String::new(),
+            problem: String::new(),
         }
     }
 
     /// Sets why the row fails `--check`; an empty string means that it passes.
     #[must_use]
-    pub fn amiss(mut self, amiss: impl Into<String>) -> Self {
-        self.amiss = amiss.into();
+    pub fn problem(mut self, problem: impl Into<String>) -> Self {
+        self.problem = problem.into();
         self
     }
 
@@ -186,19 +186,19 @@ impl Listing {
 
     /// With `--check`, fails if any row is unhealthy.
     fn check(&self, style: &Style) -> Outcome {
-        let amiss = || self.rows.iter().filter(|row| !row.amiss.is_empty());
-        let Some(first) = amiss().next().filter(|_| style.check) else {
+        let problem = || self.rows.iter().filter(|row| !row.problem.is_empty());
+        let Some(first) = problem().next().filter(|_| style.check) else {
             return Ok(());
         };
-        let said = |row: &Row| format!("{} {}", row.name, row.amiss);
+        let said = |row: &Row| format!("{} {}", row.name, row.problem);
         let sentence = if let [_] = self.rows.as_slice() {
             said(first)
         } else {
-            let (bad, all) = (amiss().count(), self.rows.len());
+            let (bad, all) = (problem().count(), self.rows.len());
             format!("{bad} of {all} failed the check: {}", said(first))
         };
         let mut error = CliError::new(mete_model::Code::CheckFailed, sentence);
-        error.facts = amiss().skip(1).map(said).collect();
+        error.facts = problem().skip(1).map(said).collect();
         Err(error)
     }
 
@@ -269,7 +269,7 @@ impl Listing {
             let mut error = CliError::new(mete_model::Code::Usage, sentence)
                 .fact(format!("fields are {}", known.join(", ")));
             if let Some(near) = nearest(field, &known) {
-                error.sentence = format!("{}; did you mean '{near}'?", error.sentence);
+                error.message = format!("{}; did you mean '{near}'?", error.message);
             }
             return Err(error);
         }
@@ -393,7 +393,7 @@ pub fn print_checked(
     revision: Option<u64>,
     item: Value,
     text: &str,
-    amiss: &str,
+    problem: &str,
 ) -> Outcome {
     let name = item.get("name").and_then(Value::as_str).unwrap_or(kind);
     let mut listing = Listing {
@@ -401,7 +401,7 @@ pub fn print_checked(
         revision,
         columns: Vec::new(),
         narrow: 0,
-        rows: vec![Row::new(name.to_owned(), Vec::new(), item).amiss(amiss)],
+        rows: vec![Row::new(name.to_owned(), Vec::new(), item).problem(problem)],
         footer: String::new(),
         warnings: Vec::new(),
     };
@@ -606,9 +606,9 @@ mod tests {
         };
         let error = listing().check_fields(&style).expect_err("no such field");
         assert!(
-            error.sentence.contains("did you mean 'state'"),
+            error.message.contains("did you mean 'state'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -650,11 +650,11 @@ mod tests {
         let mut listing = listing();
         let mut style = Style::default();
         assert!(listing.check(&style).is_ok());
-        listing.rows[0].amiss = "is unreachable".to_owned();
+        listing.rows[0].problem = "is unreachable".to_owned();
         assert!(listing.check(&style).is_ok(), "nobody asked");
         style.check = true;
         let error = listing.check(&style).expect_err("amiss");
-        assert_eq!(error.sentence, "n1 is unreachable");
+        assert_eq!(error.message, "n1 is unreachable");
         assert_eq!(error.exit, super::super::error::exit::CHECK);
     }
 

@@ -10,10 +10,10 @@ use super::error::{CliError, Outcome, exit};
 use super::print::{nearest, note};
 
 /// Maximum file size.
-const MOST_BYTES: u64 = 256 << 10;
+const MAX_FILE_BYTES: u64 = 256 << 10;
 
 /// Maximum number of errors in text output; JSON output has all.
-const MOST_SHOWN: usize = 20;
+const MAX_ERRORS_SHOWN: usize = 20;
 
 /// Reads a text file. `kind` names it in errors, such as "job file".
 ///
@@ -24,13 +24,13 @@ pub fn read(path: &Path, kind: &str) -> Outcome<String> {
     // Not by its size: a pipe or a device has none, and may never end.
     let mut bytes = Vec::new();
     std::fs::File::open(path)
-        .and_then(|file| file.take(MOST_BYTES + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
         .map_err(unreadable)?;
-    if bytes.len() as u64 > MOST_BYTES {
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         let sentence = format!(
             "{} is larger than {}, the limit for a {kind}",
             path.display(),
-            Bytes(MOST_BYTES)
+            Bytes(MAX_FILE_BYTES)
         );
         return Err(CliError::new(Code::Usage, sentence));
     }
@@ -169,15 +169,15 @@ pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
         return CliError::new(Code::Usage, format!("{before}{only}"));
     }
     let mut sentence = format!("{subject} has {} errors", wrong.len());
-    if wrong.len() > MOST_SHOWN {
-        sentence = format!("{sentence}; showing the first {MOST_SHOWN}");
+    if wrong.len() > MAX_ERRORS_SHOWN {
+        sentence = format!("{sentence}; showing the first {MAX_ERRORS_SHOWN}");
     }
     // JSON output includes the whole list.
-    for one in wrong.iter().take(MOST_SHOWN) {
+    for one in wrong.iter().take(MAX_ERRORS_SHOWN) {
         note(&format!("{before}{one}"));
     }
     let mut error = CliError::new(Code::Usage, sentence);
-    (error.facts, error.is_told) = (wrong, true);
+    (error.facts, error.facts_printed) = (wrong, true);
     error
 }
 

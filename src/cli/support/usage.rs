@@ -11,7 +11,7 @@ use super::print::{is_near, out};
 use crate::args::Cli;
 
 /// Command names that users may guess, and the commands that they probably mean.
-const MEANT: [(&str, &str); 8] = [
+const SUGGESTIONS: [(&str, &str); 8] = [
     ("ui", "top"),
     ("history", "batch history"),
     ("topo", "node topo"),
@@ -60,7 +60,7 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     let family = family(arguments);
     let path = [family.as_str(), unknown.as_str()].join(" ");
     let path = path.trim_start();
-    let meant = MEANT.iter().find(|(said, _)| *said == path);
+    let meant = SUGGESTIONS.iter().find(|(said, _)| *said == path);
     let near = meant.map(|(_, meant)| (*meant).to_owned()).or(near);
     // Suggest a command from another group only at the top level.
     let near = near.or_else(|| family.is_empty().then(|| below(&unknown))?);
@@ -200,14 +200,14 @@ mod tests {
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(error.exit, 2);
         assert!(
-            error.sentence.contains("unknown flag '--stats'"),
+            error.message.contains("unknown flag '--stats'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert!(
-            error.sentence.contains("did you mean '--state'"),
+            error.message.contains("did you mean '--state'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.next[0].0, "mete node list --help");
     }
@@ -215,21 +215,21 @@ mod tests {
     #[test]
     fn a_flag_that_only_looks_alike_is_not_suggested() {
         let error = said("mete dev --port 0");
-        assert_eq!(error.sentence, "unknown flag '--port'");
+        assert_eq!(error.message, "unknown flag '--port'");
     }
 
     #[test]
     fn an_unknown_command_is_named_with_the_nearest_one() {
         let error = said("mete node lsit");
         assert!(
-            error.sentence.contains("unknown command 'lsit'"),
+            error.message.contains("unknown command 'lsit'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert!(
-            error.sentence.contains("did you mean 'list'"),
+            error.message.contains("did you mean 'list'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -237,9 +237,9 @@ mod tests {
     fn a_verb_without_its_noun_is_told_the_noun() {
         let error = said("mete wait sleep-1");
         assert!(
-            error.sentence.contains("did you mean 'batch wait'"),
+            error.message.contains("did you mean 'batch wait'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -248,7 +248,7 @@ mod tests {
         let error = said("mete topo n1");
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(
-            error.sentence,
+            error.message,
             "unknown command 'topo'; did you mean 'node topo'?"
         );
     }
@@ -257,12 +257,12 @@ mod tests {
     fn a_name_of_other_systems_leads_to_the_command_and_never_into_another_family() {
         let error = said("mete quota list");
         assert!(
-            error.sentence.contains("did you mean 'quota tree'"),
+            error.message.contains("did you mean 'quota tree'"),
             "{error}"
         );
         // There is a `wait` elsewhere; nobody who asks for quotas means it.
         let error = said("mete quota wait");
-        assert!(!error.sentence.contains("did you mean"), "{error}");
+        assert!(!error.message.contains("did you mean"), "{error}");
         assert!(error.facts[0].contains("tree, show, set, plan"), "{error}");
     }
 
@@ -287,7 +287,7 @@ mod tests {
         ] {
             let error = said(line);
             assert_eq!((&*error.code, error.exit), ("USAGE", 2), "{error}");
-            assert!(error.sentence.contains(flag), "{error}");
+            assert!(error.message.contains(flag), "{error}");
         }
     }
 
@@ -295,16 +295,16 @@ mod tests {
     fn a_bad_value_says_what_is_permitted() {
         let error = said("mete run --cpus many -- true");
         assert!(
-            error.sentence.contains("such as 2, 0.5 or 500m"),
+            error.message.contains("such as 2, 0.5 or 500m"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.next[0].0, "mete run --help");
         let error = said("mete why jub x");
         assert!(
-            error.sentence.contains("did you mean 'job'"),
+            error.message.contains("did you mean 'job'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn nothing_at_all_is_told_how_to_begin() {
         let error = said("mete node");
-        assert_eq!(error.sentence, "a command is missing");
+        assert_eq!(error.message, "a command is missing");
         assert_eq!(error.exit, 2);
     }
 }

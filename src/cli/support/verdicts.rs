@@ -28,7 +28,7 @@ pub fn show(
         let facts = json!({
             "name": name,
             "code": verdict.code,
-            "detail": super::words::known(&verdict.detail),
+            "detail": super::display::known(&verdict.detail),
             "facts": verdict.facts,
             "dry_run": client.globals.dry_run,
         });
@@ -64,8 +64,8 @@ pub fn show(
         ));
     }
     let mut error = CliError::from_verdict(&first.code, &first.detail);
-    if !error.sentence.contains(name.as_str()) {
-        error.sentence = format!("{name}: {}", error.sentence);
+    if !error.message.contains(name.as_str()) {
+        error.message = format!("{name}: {}", error.message);
     }
     Err(error)
 }

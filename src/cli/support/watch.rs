@@ -19,7 +19,7 @@ use super::print::{CLEAR, Format, Listing, note, out, reader_is_gone};
 use crate::cli::quota::tree::ROOT;
 
 /// Delay before reopening a broken stream.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Shows the rows of a kind that pass the filter; with `--watch` until Ctrl-C.
 ///
@@ -66,15 +66,15 @@ pub async fn show(
         };
         if let Some(error) = broken {
             let error: super::error::CliError = error;
-            if !error.is_passing() {
+            if !error.is_transient() {
                 return Err(error);
             }
             note(&format!(
                 "the watch was interrupted ({}); resuming after revision {after}",
-                error.sentence
+                error.message
             ));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 

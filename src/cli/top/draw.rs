@@ -6,7 +6,7 @@ use mete_proto::types::v1 as types;
 
 use super::{Frame, Waiting};
 use crate::cli::quota::bar;
-use crate::cli::support::words;
+use crate::cli::support::display;
 
 /// Cells per line of the node map in plain output.
 const STRIP: usize = 60;
@@ -86,7 +86,7 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
     let mut tasks: Vec<(&String, u64)> = status.tasks.iter().map(|(p, c)| (p, *c)).collect();
     tasks.sort();
     let bar = |name: &str, used: u64, all: u64, shown: String| {
-        format!("{name:<8} {}  {shown} granted", words::bar(used, all))
+        format!("{name:<8} {}  {shown} granted", display::bar(used, all))
     };
     let mut lines = vec![
         format!(
@@ -98,26 +98,26 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
             "cpu",
             granted.cpu_milli,
             total.cpu_milli,
-            words::cpu_of(granted.cpu_milli, total.cpu_milli),
+            display::cpu_of(granted.cpu_milli, total.cpu_milli),
         ),
         bar(
             "memory",
             granted.memory_bytes,
             total.memory_bytes,
-            words::memory_of(granted.memory_bytes, total.memory_bytes),
+            display::memory_of(granted.memory_bytes, total.memory_bytes),
         ),
     ];
-    let used = words::by_class(&granted);
-    for (class, all) in words::by_class(&total) {
+    let used = display::by_class(&granted);
+    for (class, all) in display::by_class(&total) {
         let used = used.get(&class).copied().unwrap_or(0);
-        lines.push(bar(&class, used, all, words::cpu_of(used, all)));
+        lines.push(bar(&class, used, all, display::cpu_of(used, all)));
     }
     lines
 }
 
 /// The role's figures for its dominant resource, and the cluster's capacity of it.
 fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNumbers, u64)> {
-    let devices = words::by_class(total);
+    let devices = display::by_class(total);
     let all = |kind: &str| match kind {
         "cpu" => total.cpu_milli,
         "mem" => total.memory_bytes,
@@ -253,9 +253,9 @@ pub(super) fn nodes(nodes: &[Node]) -> Vec<Line> {
             "{:<24} {:<14} {} {:>14} {:>16} {:>6}",
             node.name,
             node.state,
-            words::bar(granted_percent(node), 100),
-            words::cpu_of(granted.cpu_milli, total.cpu_milli),
-            words::memory_of(granted.memory_bytes, total.memory_bytes),
+            display::bar(granted_percent(node), 100),
+            display::cpu_of(granted.cpu_milli, total.cpu_milli),
+            display::memory_of(granted.memory_bytes, total.memory_bytes),
             node.tasks
         );
         Line {

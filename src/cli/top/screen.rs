@@ -15,7 +15,7 @@ use crate::cli::support::print::{CLEAR, out};
 use crate::cli::why;
 
 /// Capacity of the key queue.
-const MOST_KEYS: usize = 64;
+const MAX_QUEUED_KEYS: usize = 64;
 
 /// The saved terminal settings, restored on drop.
 struct Terminal(Termios);
@@ -63,7 +63,7 @@ enum Key {
 
 /// Reads keys on a separate thread, because terminal reads block.
 fn keys() -> mpsc::Receiver<Key> {
-    let (sender, receiver) = mpsc::channel(MOST_KEYS);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_KEYS);
     std::thread::spawn(move || {
         let mut bytes = [0_u8; 16];
         while let Ok(count) = std::io::stdin().lock().read(&mut bytes) {
@@ -119,7 +119,7 @@ This view is read-only.";
 
 /// The action that a key triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wish {
+enum Action {
     Draw,
     Leave,
     Why(Subject),
@@ -148,9 +148,9 @@ impl View {
         lines.into_iter().filter_map(|line| line.subject).collect()
     }
 
-    fn press(&mut self, key: Key, frame: &Frame) -> Wish {
+    fn press(&mut self, key: Key, frame: &Frame) -> Action {
         if self.over.take().is_some() {
-            return Wish::Draw;
+            return Action::Draw;
         }
         if self.typing {
             match key {
@@ -161,7 +161,7 @@ impl View {
                 Key::Char(_) | Key::Up | Key::Down => {}
             }
             self.selected = 0;
-            return Wish::Draw;
+            return Action::Draw;
         }
         let panes = [
             (Key::Char('n'), Pane::Nodes),
@@ -171,24 +171,24 @@ impl View {
         let pane = panes.into_iter().find(|(wanted, _)| *wanted == key);
         if let Some((_, pane)) = pane {
             (self.pane, self.selected) = (pane, 0);
-            return Wish::Draw;
+            return Action::Draw;
         }
         let last = self.subjects(frame).len().saturating_sub(1);
         match key {
-            Key::Char('x') => return Wish::Leave,
+            Key::Char('x') => return Action::Leave,
             Key::Char('/') => self.typing = true,
             Key::Char('?') => self.over = Some(HELP.to_owned()),
             Key::Up => self.selected = self.selected.saturating_sub(1),
             Key::Down => self.selected = self.selected.saturating_add(1).min(last),
             Key::Char('w') => {
                 if let Some(subject) = self.subjects(frame).into_iter().nth(self.selected) {
-                    return Wish::Why(subject);
+                    return Action::Why(subject);
                 }
             }
             Key::Escape => self.filter.clear(),
             Key::Char(_) | Key::Enter | Key::Back => {}
         }
-        Wish::Draw
+        Action::Draw
     }
 
     /// The screen, cut to `width` columns and `height` lines.
@@ -292,7 +292,7 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
                     frame = new;
                     view.trouble.clear();
                 }
-                Err(error) if error.is_passing() => view.trouble = error.sentence,
+                Err(error) if error.is_transient() => view.trouble = error.message,
                 Err(error) => return Err(error),
             },
             _ = resized.recv() => {}
@@ -300,9 +300,9 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
             key = keys.recv() => {
                 let Some(key) = key else { return Ok(()) };
                 match view.press(key, &frame) {
-                    Wish::Draw => {}
-                    Wish::Leave => return Ok(()),
-                    Wish::Why(subject) => view.over = Some(ask(client, subject).await),
+                    Action::Draw => {}
+                    Action::Leave => return Ok(()),
+                    Action::Why(subject) => view.over = Some(ask(client, subject).await),
                 }
             }
         }
@@ -345,10 +345,10 @@ mod tests {
     #[test]
     fn keys_choose_a_pane_and_a_line_and_ask_why() {
         let (mut view, frame) = (View::default(), frame());
-        assert_eq!(view.press(Key::Down, &frame), Wish::Draw);
+        assert_eq!(view.press(Key::Down, &frame), Action::Draw);
         assert_eq!(
             view.press(Key::Char('w'), &frame),
-            Wish::Why(("role", "ml".to_owned()))
+            Action::Why(("role", "ml".to_owned()))
         );
         for _ in 0..9 {
             view.press(Key::Down, &frame);
@@ -356,8 +356,8 @@ mod tests {
         assert_eq!(view.selected, 2, "not below the last line");
         view.press(Key::Char('n'), &frame);
         assert_eq!((view.pane, view.selected), (Pane::Nodes, 0));
-        assert_eq!(view.press(Key::Char('w'), &frame), Wish::Draw, "no node");
-        assert_eq!(view.press(Key::Char('x'), &frame), Wish::Leave);
+        assert_eq!(view.press(Key::Char('w'), &frame), Action::Draw, "no node");
+        assert_eq!(view.press(Key::Char('x'), &frame), Action::Leave);
     }
 
     #[test]

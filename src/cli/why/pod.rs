@@ -9,19 +9,19 @@ use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
 use super::ask;
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::words;
 use crate::cli::task::run_name;
 
 /// The namespace of a pod that is named without one.
-const USUAL: &str = "default";
+const DEFAULT_NAMESPACE: &str = "default";
 
 /// Explains the pod `NAMESPACE/NAME`, or `NAME`.
 ///
 /// # Errors
 /// `NOT_FOUND`, `FRAMEWORK_AWAY`, or the refusal of a master.
 pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
-    let (namespace, name) = pod.split_once('/').unwrap_or((USUAL, pod));
+    let (namespace, name) = pod.split_once('/').unwrap_or((DEFAULT_NAMESPACE, pod));
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
@@ -73,7 +73,7 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
     let mut answer = ask(client, Subject::Task, &run_name(task), false).await?;
     answer.title = format!("{title}   {}", answer.title);
     if task.ended_ms == 0 {
-        let detail = format!("granted {}", words::amounts(&task.resources));
+        let detail = format!("granted {}", display::amounts(&task.resources));
         answer.reasons.push(reason("OK", "role", detail));
     }
     Ok(answer)
@@ -174,7 +174,7 @@ async fn waiting(
     let is_waiting = known.node.is_none() && known.phase == "Pending";
     answer.state = if is_waiting { "waiting" } else { "known" }.to_owned();
     answer.title = format!("{title}  {}", known.phase.to_uppercase());
-    let (namespace, name) = title.split_once('/').unwrap_or((USUAL, title));
+    let (namespace, name) = title.split_once('/').unwrap_or((DEFAULT_NAMESPACE, title));
     answer.helps.push(Help {
         who: "wait".to_owned(),
         text: "see its events".to_owned(),

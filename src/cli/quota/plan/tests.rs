@@ -1,4 +1,4 @@
-use super::wanted::{Guarantees, moved};
+use super::request::{Guarantees, moved};
 use super::*;
 
 fn guarantees(roles: &[(&str, Option<u64>)]) -> Guarantees {
@@ -46,7 +46,7 @@ fn a_part_moves_between_two_roles_and_those_above_them_follow_where_they_have_th
         ["ml=36", "ml/lab=0", "ml/vision=20", "web=4"]
     );
     let much = after(&roles, "cpu=9 ml/lab web").expect_err("too much");
-    assert!(much.sentence.contains("is guaranteed 8 cpu"), "{much}");
+    assert!(much.message.contains("is guaranteed 8 cpu"), "{much}");
     assert!(after(&roles, "cpu=1 ml/lab gone").is_err_and(|error| error.is(Code::NotFound)));
     assert!(after(&roles, "cpu=none ml/lab web").is_err());
 }

@@ -16,10 +16,10 @@ use super::client::Cluster;
 use super::context::{self, ClientConfig, config_path};
 
 /// Timeout for fetching candidates.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum number of candidates.
-const MOST: usize = 200;
+const MAX_CANDIDATES: usize = 200;
 
 /// Names of nodes.
 #[must_use]
@@ -82,7 +82,7 @@ pub fn codes() -> ArgValueCandidates {
 fn candidates(names: Vec<String>) -> Vec<CompletionCandidate> {
     names
         .into_iter()
-        .take(MOST)
+        .take(MAX_CANDIDATES)
         .map(CompletionCandidate::new)
         .collect()
 }
@@ -128,9 +128,9 @@ where
     let Ok(runtime) = runtime else {
         return Vec::new();
     };
-    let cluster = Cluster::new(masters, PATIENCE);
+    let cluster = Cluster::new(masters, TIMEOUT);
     runtime.block_on(async {
-        tokio::time::timeout(PATIENCE, ask(cluster))
+        tokio::time::timeout(TIMEOUT, ask(cluster))
             .await
             .unwrap_or_default()
     })

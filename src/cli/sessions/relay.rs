@@ -8,17 +8,17 @@ use mete_sdk::node::{Session, SessionEvent, SessionInput};
 use tokio::sync::mpsc;
 
 use super::refused;
-use super::terminal::{self, Happened, Raw, Signals};
+use super::terminal::{self, Raw, SignalEvent, Signals};
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::{out_bytes, reader_is_gone};
 
 /// Ctrl-].
-const LEAVE: u8 = 0x1d;
+const DETACH_KEY: u8 = 0x1d;
 
 /// How to relay a session.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Manner {
+pub(super) struct RelayOptions {
     /// Forward stdin.
     pub(super) input: bool,
     /// Put the local terminal in raw mode, because the remote side has a terminal.
@@ -31,7 +31,7 @@ pub(super) struct Manner {
 
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
+pub(super) enum SessionEnd {
     /// The remote side ended; `None` if its exit status is unknown.
     Ended(Option<Exit>),
     /// The user pressed the detach key.
@@ -44,7 +44,11 @@ pub(super) enum Over {
 ///
 /// # Errors
 /// The connection broke, or the output cannot be written.
-pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> Outcome<Over> {
+pub(super) async fn relay(
+    place: &Source,
+    session: Session,
+    options: RelayOptions,
+) -> Outcome<SessionEnd> {
     let Session {
         input, mut output, ..
     } = session;
@@ -55,35 +59,35 @@ pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> O
             format!("cannot install signal handlers: {error}"),
         )
     })?;
-    let _as_it_was = manner.raw.then(Raw::begin).flatten();
-    let typed = manner.input.then(terminal::input);
-    let fed = feed(typed, input.clone(), manner.may_leave);
+    let _as_it_was = options.raw.then(Raw::begin).flatten();
+    let typed = options.input.then(terminal::input);
+    let fed = feed(typed, input.clone(), options.may_leave);
     tokio::pin!(fed);
     loop {
         tokio::select! {
             event = output.next() => match event.map_err(|error| broken(place, &error))? {
-                Some(SessionEvent::Stdout(bytes)) if !manner.to_stderr => {
+                Some(SessionEvent::Stdout(bytes)) if !options.to_stderr => {
                     out_bytes(&bytes)?;
                     if reader_is_gone() {
-                        return Ok(Over::Signal(SIGPIPE));
+                        return Ok(SessionEnd::Signal(SIGPIPE));
                     }
                 }
                 Some(SessionEvent::Stdout(bytes) | SessionEvent::Stderr(bytes)) => {
                     // A failed write to stderr cannot be reported.
                     let _ = std::io::stderr().lock().write_all(&bytes);
                 }
-                Some(SessionEvent::Ended { exit, .. }) => return Ok(Over::Ended(exit)),
-                None => return Ok(Over::Ended(None)),
+                Some(SessionEvent::Ended { exit, .. }) => return Ok(SessionEnd::Ended(exit)),
+                None => return Ok(SessionEnd::Ended(None)),
             },
             happened = signals.next() => match happened {
-                Happened::Resized if manner.raw => {
+                SignalEvent::Resized if options.raw => {
                     // Resizing fails only if the session has ended.
                     let _over = input.resize(terminal::size()).await;
                 }
-                Happened::Resized => {}
-                Happened::Ended(number) => return Ok(Over::Signal(number)),
+                SignalEvent::Resized => {}
+                SignalEvent::Ended(number) => return Ok(SessionEnd::Signal(number)),
             },
-            () = &mut fed => return Ok(Over::Left),
+            () = &mut fed => return Ok(SessionEnd::Left),
         }
     }
 }
@@ -101,7 +105,9 @@ pub(super) async fn feed(
         return pending().await;
     };
     while let Some(bytes) = typed.recv().await {
-        let left = bytes.iter().position(|byte| may_leave && *byte == LEAVE);
+        let left = bytes
+            .iter()
+            .position(|byte| may_leave && *byte == DETACH_KEY);
         let ours = bytes.get(..left.unwrap_or(bytes.len()));
         if input.stdin(ours.unwrap_or_default()).await.is_err() {
             return pending().await;

@@ -20,7 +20,7 @@ pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;
 ///
 /// # Errors
 /// What is wrong with the flags or the file; the refusal of the list of roles.
-pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
+pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
     if wanted.role.is_none() && wanted.flags != RoleFlags::default() {
         let sentence = "missing ROLE: quota options need a role";
         return Err(CliError::new(Code::Usage, sentence)

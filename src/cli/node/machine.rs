@@ -8,14 +8,14 @@ use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
 
 use crate::args::Globals;
-use crate::args::node::{Granted, Look};
+use crate::args::node::{Granted, MachineSource};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::task::LIVE;
 
 /// A machine's topology and resources.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct Machine {
     pub(super) name: String,
     /// The revision at which it was read, for a cluster node.
     pub(super) revision: Option<u64>,
@@ -26,27 +26,27 @@ pub(super) struct Seen {
     pub(super) owners: Vec<(String, CpuSet)>,
 }
 
-impl Seen {
+impl Machine {
     /// Loads the machine and subtracts the `--granted` resources.
     ///
     /// # Errors
     /// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
-    pub(super) async fn at(globals: &Globals, look: &Look) -> Outcome<Self> {
-        let mut seen = match &look.node {
+    pub(super) async fn at(globals: &Globals, look: &MachineSource) -> Outcome<Self> {
+        let mut machine = match &look.node {
             Some(name) => Self::node(&Client::new(globals)?, name).await?,
             None => Self::files(look)?,
         };
         for granted in &look.granted {
-            let taken = seen.named(granted)?;
-            seen.free.subtract(&taken).map_err(|short| {
-                let fault = format!("not enough is free on {}: {short}", seen.name);
+            let taken = machine.named(granted)?;
+            machine.free.subtract(&taken).map_err(|short| {
+                let fault = format!("not enough is free on {}: {short}", machine.name);
                 CliError::flag("--granted", fault)
             })?;
         }
-        Ok(seen)
+        Ok(machine)
     }
 
-    fn files(look: &Look) -> Outcome<Self> {
+    fn files(look: &MachineSource) -> Outcome<Self> {
         let inventory = crate::offline::machine::read(&look.sysroot, look.reserved.as_ref())?;
         let topology = inventory.topology.as_deref().cloned();
         Ok(Self {
@@ -78,7 +78,7 @@ impl Seen {
         let mut free = total.clone();
         free.saturating_subtract(&resources(node.granted, "granted"));
         let topology = read_topology(node.topology, At::root("topology"), &mut faults).flatten();
-        let topology = topology.map_or_else(|| one_place(&total.cores), |told| (*told).clone());
+        let topology = topology.map_or_else(|| flat_topology(&total.cores), |told| (*told).clone());
         Ok(Self {
             name: node.name,
             revision: Some(revision),
@@ -129,7 +129,7 @@ impl Seen {
 }
 
 /// A flat topology for a node that reports none, such as a simulated one.
-fn one_place(cores: &CpuSet) -> Topology {
+fn flat_topology(cores: &CpuSet) -> Topology {
     let core = |cpu| Core {
         threads: [cpu].into_iter().collect(),
         core: cpu,

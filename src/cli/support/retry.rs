@@ -22,26 +22,26 @@ use super::error::{CliError, Outcome};
 const REDIRECTS_AT_ONCE: u32 = 3;
 
 /// Backoff between attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long to keep retrying; many times the longest election.
-const PATIENCE: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Initial timeout for a read when there are other masters to try; it doubles on each attempt. It
 /// exceeds the 2 s for which a master holds a call while there is no leader.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Initial timeout of the liveness probe. It doubles after each failure, as all masters may be
 /// slow.
-const SIGN_WITHIN: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longest time to connect.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a call changes state. Both kinds are retried, since admin calls are idempotent. But a
 /// retried change may fail because of its own first attempt, for example with "already exists".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Nature {
+pub(super) enum CallKind {
     Read,
     Change,
 }
@@ -50,26 +50,26 @@ pub(super) enum Nature {
 enum Attempt<T> {
     Done(T),
     /// A redirect to the leader at this address.
-    Elsewhere(String),
+    Redirect(String),
     /// The master is unreachable.
-    Absent(String),
+    Unreachable(String),
     /// A transient failure.
-    Passing(CliError),
+    Transient(CliError),
     /// A final error.
-    Over(CliError),
+    Failed(CliError),
 }
 
 /// The retry state of one call.
-pub(super) struct Reaching<'a> {
+pub(super) struct Retry<'a> {
     cluster: &'a Cluster,
-    nature: Nature,
+    call_kind: CallKind,
     begun: Instant,
     /// Index of the current master; `None` if a cached connection is used.
     turn: Option<usize>,
     hint: Option<String>,
     redirects: u32,
-    answer_within: Duration,
-    sign_within: Duration,
+    read_timeout: Duration,
+    probe_timeout: Duration,
     /// Address of the last attempt; empty if it used the cached connection.
     asked: String,
     /// Addresses that failed the liveness probe. Each is skipped once, even on a redirect.
@@ -84,17 +84,17 @@ pub(super) struct Reaching<'a> {
     is_lost: bool,
 }
 
-impl<'a> Reaching<'a> {
-    pub(super) fn new(cluster: &'a Cluster, nature: Nature) -> Self {
+impl<'a> Retry<'a> {
+    pub(super) fn new(cluster: &'a Cluster, call_kind: CallKind) -> Self {
         Self {
             cluster,
-            nature,
+            call_kind,
             begun: Instant::now(),
             turn: None,
             hint: None,
             redirects: 0,
-            answer_within: ANSWER_WITHIN,
-            sign_within: SIGN_WITHIN,
+            read_timeout: READ_TIMEOUT,
+            probe_timeout: PROBE_TIMEOUT,
             asked: String::new(),
             silent: Vec::new(),
             absent: Vec::new(),
@@ -105,13 +105,13 @@ impl<'a> Reaching<'a> {
     }
 
     /// Returns whether a change may have taken effect, or still may.
-    pub(super) fn is_open(&self) -> bool {
-        self.nature == Nature::Change && (self.is_sent || self.is_lost)
+    pub(super) fn may_have_applied(&self) -> bool {
+        self.call_kind == CallKind::Change && (self.is_sent || self.is_lost)
     }
 
     /// Adds a warning to a final error if the change may have taken effect.
     fn conclude(&self, error: CliError) -> CliError {
-        if self.is_open() {
+        if self.may_have_applied() {
             let fact = "an earlier attempt may have succeeded, but its response was lost; \
                         check before retrying";
             return error.fact(fact);
@@ -127,11 +127,11 @@ impl<'a> Reaching<'a> {
         loop {
             match self.attempt(&call).await {
                 Attempt::Done(answer) => return Ok(answer),
-                Attempt::Over(error) => {
+                Attempt::Failed(error) => {
                     self.cluster.keep(None);
                     return Err(self.conclude(error));
                 }
-                Attempt::Elsewhere(leader) => {
+                Attempt::Redirect(leader) => {
                     self.absent.clear();
                     self.cluster.keep(None);
                     self.hint = Some(leader);
@@ -142,7 +142,7 @@ impl<'a> Reaching<'a> {
                     let sentence = "the masters disagree about who the leader is; try again later";
                     self.last = Some(CliError::new(Code::NoLeader, sentence));
                 }
-                Attempt::Absent(why) => {
+                Attempt::Unreachable(why) => {
                     self.absent.push(why);
                     self.pass_over();
                     if self.absent.len() >= self.cluster.masters().len() {
@@ -150,18 +150,18 @@ impl<'a> Reaching<'a> {
                     }
                     continue;
                 }
-                Attempt::Passing(error) => {
+                Attempt::Transient(error) => {
                     self.absent.clear();
                     self.pass_over();
                     self.last = Some(error);
                 }
             }
-            if self.begun.elapsed() > PATIENCE
+            if self.begun.elapsed() > RETRY_TIMEOUT
                 && let Some(error) = self.last.take()
             {
                 return Err(self.conclude(error));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -173,18 +173,18 @@ impl<'a> Reaching<'a> {
             Ok(channel) => channel,
             Err(attempt) => return attempt,
         };
-        let (several, nature) = (self.has_several(), self.nature);
-        if several && let Err(why) = sign_of_life(channel.clone(), self.sign_within).await {
-            self.sign_within = self.sign_within.saturating_mul(2);
+        let (several, call_kind) = (self.has_several(), self.call_kind);
+        if several && let Err(why) = probe(channel.clone(), self.probe_timeout).await {
+            self.probe_timeout = self.probe_timeout.saturating_mul(2);
             self.silent.push(std::mem::take(&mut self.asked));
-            return Attempt::Passing(why);
+            return Attempt::Transient(why);
         }
-        let answer = if several && nature == Nature::Read {
-            let within = self.answer_within;
-            self.answer_within = within.saturating_mul(2);
+        let answer = if several && call_kind == CallKind::Read {
+            let within = self.read_timeout;
+            self.read_timeout = within.saturating_mul(2);
             match tokio::time::timeout(within, call(channel.clone())).await {
                 Ok(answer) => answer,
-                Err(_late) => return Attempt::Passing(silent(within)),
+                Err(_late) => return Attempt::Transient(silent(within)),
             }
         } else {
             self.is_sent = true;
@@ -199,21 +199,21 @@ impl<'a> Reaching<'a> {
             Err(status) => status,
         };
         if let Some(leader) = leader_of(&status) {
-            return Attempt::Elsewhere(leader);
+            return Attempt::Redirect(leader);
         }
         let error = CliError::from_status(&status);
         if error.is(Code::NoLeader) || error.is(Code::NotLeader) {
-            return Attempt::Passing(error);
+            return Attempt::Transient(error);
         }
         let is_broken = is_broken(&status);
         if !is_broken && !error.is(Code::Unknown) {
-            return Attempt::Over(error);
+            return Attempt::Failed(error);
         }
         self.is_lost = true;
         if is_broken && !several {
-            return Attempt::Over(error);
+            return Attempt::Failed(error);
         }
-        Attempt::Passing(error)
+        Attempt::Transient(error)
     }
 
     /// Moves on from the master that was just tried.
@@ -234,13 +234,13 @@ impl<'a> Reaching<'a> {
         self.asked.clear();
         if let Some(leader) = self.hint.take() {
             if self.was_silent(&leader) {
-                return Err(Attempt::Passing(silent(self.sign_within)));
+                return Err(Attempt::Transient(silent(self.probe_timeout)));
             }
             self.asked.clone_from(&leader);
             return dial(&leader).await.map_err(|why| {
                 let sentence = format!("the leader at {leader} cannot be reached");
                 // The redirecting master has not yet noticed that the leader is gone.
-                Attempt::Passing(CliError::new(Code::Unreachable, sentence).fact(why))
+                Attempt::Transient(CliError::new(Code::Unreachable, sentence).fact(why))
             });
         }
         self.turn = None;
@@ -250,16 +250,16 @@ impl<'a> Reaching<'a> {
         let (masters, turn) = (self.cluster.masters(), self.cluster.first());
         let at = turn.checked_rem(masters.len()).unwrap_or(0);
         let Some(master) = masters.get(at) else {
-            return Err(Attempt::Over(self.nobody()));
+            return Err(Attempt::Failed(self.nobody()));
         };
         self.turn = Some(turn);
         if self.was_silent(master) {
-            return Err(Attempt::Passing(silent(self.sign_within)));
+            return Err(Attempt::Transient(silent(self.probe_timeout)));
         }
         self.asked.clone_from(master);
         dial(master)
             .await
-            .map_err(|why| Attempt::Absent(format!("{master} {why}")))
+            .map_err(|why| Attempt::Unreachable(format!("{master} {why}")))
     }
 
     /// Returns whether the address failed its last liveness probe, and forgets the failure.
@@ -284,7 +284,7 @@ impl<'a> Reaching<'a> {
 
 async fn dial(address: &str) -> Result<Channel, String> {
     let dial = TcpDial {
-        connect_timeout: CONNECT_WITHIN,
+        connect_timeout: CONNECT_TIMEOUT,
         ..TcpDial::default()
     };
     let dialled = dial.dial(address).await;
@@ -293,7 +293,7 @@ async fn dial(address: &str) -> Result<Channel, String> {
 
 /// Checks that a master responds. A stopped process still accepts connections and would swallow the
 /// real call.
-async fn sign_of_life(channel: Channel, within: Duration) -> Result<(), CliError> {
+async fn probe(channel: Channel, within: Duration) -> Result<(), CliError> {
     let mut admin = admin(channel);
     match tokio::time::timeout(within, admin.get_raft(GetRaftRequest {})).await {
         Ok(Ok(_)) => Ok(()),
