@@ -1,4 +1,4 @@
-//! Readers of values that the model has no type for. Each refusal says what is permitted.
+//! Parsers for flag values that the model has no type for. Each error says what is expected.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,11 @@ use super::rules::After;
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        Some(_) | None => Err("it has the form NAME=VALUE".to_owned()),
+        Some(_) | None => Err("expected NAME=VALUE".to_owned()),
     }
 }
 
-/// A directory of the node in a container: `SOURCE`, `SOURCE:TARGET`, with `:ro` behind it if it
-/// may only be read there.
+/// A bind mount: `SOURCE` or `SOURCE:TARGET`, followed by `:ro` if it is read-only.
 pub fn mount(text: &str) -> Result<Mount, String> {
     let (paths, read_only) = match text.strip_suffix(":ro") {
         Some(paths) => (paths, true),
@@ -28,7 +27,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     };
     let (source, target) = paths.split_once(':').unwrap_or((paths, paths));
     if !source.starts_with('/') || !target.starts_with('/') || target.contains(':') {
-        return Err("it has the form /ON/THE/NODE[:/IN/THE/CONTAINER][:ro]".to_owned());
+        return Err("expected /NODE/PATH[:/CONTAINER/PATH][:ro]".to_owned());
     }
     Ok(Mount {
         source: source.to_owned(),
@@ -38,10 +37,10 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     })
 }
 
-/// A text that says something: an unset variable must not silently mean the default.
+/// A non-empty string, so that an unset shell variable does not silently select the default.
 pub fn some_text(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        return Err("it is empty; leave the flag out for the default".to_owned());
+        return Err("the value is empty; omit the flag to use the default".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -63,7 +62,7 @@ pub fn after(text: &str) -> Result<After, String> {
     Ok(After(format!("{word}:{job}")))
 }
 
-/// Names with their values, each name once: of two values one would silently mean nothing.
+/// Collects pairs into a map, and rejects a name that is given twice.
 pub fn once(
     pairs: impl IntoIterator<Item = (String, String)>,
 ) -> Result<BTreeMap<String, String>, String> {
@@ -91,7 +90,7 @@ pub fn bytes(text: &str) -> Result<Bytes, String> {
 
 /// `host:port`.
 pub fn host_port(text: &str) -> Result<String, String> {
-    let bad = || "it has the form HOST:PORT, such as 127.0.0.1:7443".to_owned();
+    let bad = || "expected HOST:PORT, such as 127.0.0.1:7443".to_owned();
     let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
     let plain = !host.is_empty() && !host.contains(['/', ' ', '@', '?', '#']);
     match port.parse::<u16>() {
@@ -100,12 +99,12 @@ pub fn host_port(text: &str) -> Result<String, String> {
     }
 }
 
-/// A port of this machine, and the port of a task that it leads to.
+/// A local port and the task port that it is forwarded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortPair {
-    /// Here; 0 = any that is free.
+    /// The local port; 0 picks a free one.
     pub local: u16,
-    /// There.
+    /// The task's port.
     pub remote: u16,
 }
 
@@ -115,8 +114,8 @@ pub fn port_pair(text: &str) -> Result<PortPair, String> {
     match (local.parse(), remote.parse()) {
         (Ok(local), Ok(remote)) if remote != 0 => Ok(PortPair { local, remote }),
         _ => Err(
-            "it has the form PORT or LOCAL:PORT, such as 9000:8080; ports are 1 to 65535, \
-                  and LOCAL may be 0 for any that is free"
+            "expected PORT or LOCAL:PORT, such as 9000:8080; ports are 1 to 65535, and LOCAL may \
+             be 0 to pick a free port"
                 .to_owned(),
         ),
     }
@@ -131,15 +130,15 @@ pub struct Share {
     pub memory: Bytes,
 }
 
-/// `500m,1GiB`; no part of a machine is smaller than 10m,64MiB.
+/// `500m,1GiB`; the minimum is `10m,64MiB`.
 pub fn share(text: &str) -> Result<Share, String> {
-    let form = || "it has the form CPUS,MEMORY, such as 500m,1GiB".to_owned();
+    let form = || "expected CPUS,MEMORY, such as 500m,1GiB".to_owned();
     let (cpu, memory) = text.split_once(',').ok_or_else(form)?;
     let cpu: MilliCpu = cpu.trim().parse().map_err(|error| format!("{error}"))?;
     let memory = bytes(memory.trim())?;
     if cpu.0 < LEAST_CPU_MILLI || memory.0 < LEAST_MEMORY_BYTES {
         return Err(format!(
-            "the smallest part of a machine is {} CPUs and {}, such as 10m,64MiB",
+            "the minimum share is {} CPUs and {} (10m,64MiB)",
             MilliCpu(LEAST_CPU_MILLI),
             Bytes(LEAST_MEMORY_BYTES)
         ));
@@ -147,18 +146,18 @@ pub fn share(text: &str) -> Result<Share, String> {
     Ok(Share { cpu, memory })
 }
 
-/// Some time, more than none.
+/// A positive duration.
 pub fn some_time(text: &str) -> Result<Span, String> {
     let span: Span = text.parse().map_err(|error| format!("{error}"))?;
     if span == Span::ZERO {
-        return Err("it must be more than nothing: at least 1ms, such as 30s or 5m".to_owned());
+        return Err("must be at least 1ms, such as 30s or 5m".to_owned());
     }
     Ok(span)
 }
 
-/// Seconds between two looks, as `2`, `0.5` or `500ms`; `0` stands for "when something changes".
+/// The `--watch` interval: `2`, `0.5` or `500ms`. `0` means "on every change".
 pub fn pause(text: &str) -> Result<Span, String> {
-    let form = || "it is a number of seconds such as 2 or 0.5, or a time such as 500ms".to_owned();
+    let form = || "expected seconds, such as 2 or 0.5, or a duration such as 500ms".to_owned();
     let milli = text
         .parse::<MilliCpu>()
         .map(|seconds| Span(seconds.0))
@@ -166,12 +165,12 @@ pub fn pause(text: &str) -> Result<Span, String> {
         .filter(|_| !text.ends_with('m'));
     let span = milli.or_else(|| text.parse().ok()).ok_or_else(form)?;
     if span.0 != 0 && span.0 < 100 || span.0 > 86_400_000 {
-        return Err("two looks are 0.1 seconds to a day apart".to_owned());
+        return Err("the interval must be between 0.1 seconds and one day".to_owned());
     }
     Ok(span)
 }
 
-/// A directory, made absolute at once: daemons and what they start work in other directories.
+/// A path, made absolute because daemons and their children change directory.
 pub fn directory(text: &str) -> Result<std::path::PathBuf, String> {
     std::path::absolute(text).map_err(|error| error.to_string())
 }
@@ -182,50 +181,50 @@ pub fn master(text: &str) -> Result<u64, String> {
     match number.parse() {
         Ok(0) => Err("masters are numbered from 1, such as m1".to_owned()),
         Ok(id) => Ok(id),
-        Err(_) => Err("a master is named by its number, such as m2".to_owned()),
+        Err(_) => Err("expected a master's number, such as m2".to_owned()),
     }
 }
 
-/// A node's name, by the rule of agents and masters.
+/// A node name, validated as agents and masters validate it.
 pub fn node_name(text: &str) -> Result<String, String> {
     mete_agent::config::check_node_name(text).map_err(|bad| bad.rule.to_owned())?;
     Ok(text.to_owned())
 }
 
-/// The id of a cluster. The nil id stands for "none" wherever it is met: no cluster has it.
+/// A cluster ID. The nil UUID is rejected because it means "no cluster" everywhere.
 pub fn cluster(text: &str) -> Result<uuid::Uuid, String> {
     let example = "such as 3f0c2a9e-5d1b-4c7e-9f60-1a2b3c4d5e6f";
     match text.parse::<uuid::Uuid>() {
         Ok(id) if id.is_nil() => Err(format!(
-            "no cluster has the id of zeros; give the one that the first founder has printed, \
+            "a cluster ID cannot be all zeros; use the ID that the first `master init` printed, \
              {example}"
         )),
         Ok(id) => Ok(id),
         Err(_) => Err(format!(
-            "the id of a cluster has 32 hexadecimal digits, {example}"
+            "expected a cluster ID of 32 hexadecimal digits, {example}"
         )),
     }
 }
 
-/// CPUs, more than none.
+/// A positive CPU amount.
 pub fn some_cpus(text: &str) -> Result<MilliCpu, String> {
     match text.parse() {
-        Ok(MilliCpu(0)) => Err("it must be more than nothing, such as 2, 0.5 or 500m".to_owned()),
+        Ok(MilliCpu(0)) => Err("must be greater than zero, such as 2, 0.5 or 500m".to_owned()),
         Ok(cpus) => Ok(cpus),
         Err(error) => Err(format!("{error}")),
     }
 }
 
-/// How many of something, at least one.
+/// A positive count.
 pub fn some(text: &str) -> Result<u32, String> {
     match text.parse() {
-        Ok(0) => Err("it is a whole number from 1; leave the flag out for none".to_owned()),
+        Ok(0) => Err("expected a whole number from 1; omit the flag for none".to_owned()),
         Ok(number) => Ok(number),
-        Err(_) => Err("it is a whole number from 1".to_owned()),
+        Err(_) => Err("expected a whole number from 1".to_owned()),
     }
 }
 
-/// So many devices of a class.
+/// A number of devices of one class.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceCount {
     /// Class without the kind's prefix, "gpu/a100".
@@ -236,7 +235,8 @@ pub struct DeviceCount {
 
 impl DeviceCount {
     fn read(class: String, count: &str) -> Result<Self, String> {
-        let bad = || format!("'{count}' is no number of devices: 1, 2, … or a part such as 0.5");
+        let bad =
+            || format!("'{count}' is not a device count; use 1, 2, … or a fraction such as 0.5");
         let MilliCpu(milli) = count.parse().map_err(|_| bad())?;
         let whole = milli >= 1000 && milli.is_multiple_of(1000);
         if milli == 0 || (milli > 1000 && !whole) {
@@ -257,7 +257,7 @@ pub fn gpus(text: &str) -> Result<DeviceCount, String> {
 
 /// `CLASS=N`.
 pub fn device_count(text: &str) -> Result<DeviceCount, String> {
-    let form = || "it has the form CLASS=N, such as gpu/a100=2".to_owned();
+    let form = || "expected CLASS=N, such as gpu/a100=2".to_owned();
     let (class, count) = text.split_once('=').ok_or_else(form)?;
     if class.is_empty() {
         return Err(form());
@@ -271,11 +271,11 @@ pub fn device_id(text: &str) -> Result<(String, String), String> {
         Some((class, id)) if !class.is_empty() && !id.is_empty() => {
             Ok((class.to_owned(), id.to_owned()))
         }
-        Some(_) | None => Err("it has the form CLASS=ID, such as gpu/a100=GPU-7f3a".to_owned()),
+        Some(_) | None => Err("expected CLASS=ID, such as gpu/a100=GPU-7f3a".to_owned()),
     }
 }
 
-/// A weight, in thousandths; 0 is what nobody else wants.
+/// A weight, in thousandths.
 pub fn weight(text: &str) -> Result<u32, String> {
     let bad = || "a weight is a number such as 1, 2.5, 0.1 or 0".to_owned();
     let MilliCpu(milli) = text.parse().map_err(|_| bad())?;
@@ -349,13 +349,13 @@ pub fn insist(text: &str) -> Result<Insist, String> {
         "true" => Ok(Insist::On),
         "false" => Ok(Insist::Off),
         "inherit" | "none" => Ok(Insist::Inherit),
-        _ => Err("it is true, false or inherit".to_owned()),
+        _ => Err("expected true, false or inherit".to_owned()),
     }
 }
 
 /// An amount of a kind, or `none` to unset it: `cpu=8`, `mem=16GiB`, `gpu/a100=2`, `xcpu=4`.
 pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
-    let form = "it has the form KIND=AMOUNT, such as cpu=8, mem=16GiB, gpu=4, gpu/a100=2, \
+    let form = "expected KIND=AMOUNT, such as cpu=8, mem=16GiB, gpu=4, gpu/a100=2, \
                 count/licence=10, or KIND=none";
     let (kind, amount) = text.split_once('=').ok_or(form)?;
     let kind = quota_kind(kind)?;
@@ -377,7 +377,7 @@ pub fn quota_amount(text: &str) -> Result<(Kind, Option<u64>), String> {
 
 /// `matlab=20` or `matlab=none`.
 pub fn counted(text: &str) -> Result<(Kind, Option<u64>), String> {
-    let form = "it has the form NAME=NUMBER, such as matlab=20, or NAME=none";
+    let form = "expected NAME=NUMBER, such as matlab=20, or NAME=none";
     if text.starts_with("count/") || !text.contains('=') {
         return Err(form.to_owned());
     }
@@ -387,7 +387,7 @@ pub fn counted(text: &str) -> Result<(Kind, Option<u64>), String> {
 /// `2MiB=512`: huge pages of a size.
 pub fn pages(text: &str) -> Result<(Bytes, u64), String> {
     let form =
-        "it has the form SIZE=N, such as 2MiB=512: a size that is a power of two, and how many";
+        "expected SIZE=N, such as 2MiB=512, where SIZE is a power of two and N is at least 1";
     let (size, count) = text.split_once('=').ok_or(form)?;
     let size: Bytes = size.parse().map_err(|bad: BadText| bad.to_string())?;
     match count.parse() {
@@ -404,22 +404,22 @@ pub fn licence(text: &str) -> Result<(CountedName, u64), String> {
     let name = CountedName::new(name).map_err(|bad| bad.to_string())?;
     match count.parse() {
         Ok(count) if (1..=LARGEST).contains(&count) => Ok((name, count)),
-        _ => Err("it has the form NAME=N, such as matlab=2, with a whole number from 1".to_owned()),
+        _ => Err("expected NAME=N, such as matlab=2, with a whole number from 1".to_owned()),
     }
 }
 
-/// Which rules a role may use.
+/// A reclaim policy by name.
 pub fn reclaim_policy(text: &str) -> Result<ReclaimPolicy, String> {
     let mut all = ReclaimPolicy::ALL.into_iter();
     all.find(|policy| policy.as_str() == text)
-        .ok_or_else(|| "it is never, guarantee or fair".to_owned())
+        .ok_or_else(|| "expected never, guarantee or fair".to_owned())
 }
 
 /// A band by its name.
 pub fn band(text: &str) -> Result<Band, String> {
     let mut all = Band::ALL.into_iter();
     all.find(|band| band.as_str() == text)
-        .ok_or_else(|| "it is spill, batch, production or system".to_owned())
+        .ok_or_else(|| "expected spill, batch, production or system".to_owned())
 }
 
 /// Where a stream of events begins.
@@ -427,7 +427,7 @@ pub fn band(text: &str) -> Result<Band, String> {
 pub enum Since {
     /// After this revision.
     Revision(u64),
-    /// So many milliseconds ago.
+    /// This many milliseconds ago.
     Ago(u64),
 }
 
@@ -440,7 +440,7 @@ pub fn since(text: &str) -> Result<Since, String> {
         return Ok(Since::Revision(revision));
     }
     let ago = text.parse::<mete_model::Span>();
-    let form = "it is a revision such as 88213 or a length of time such as 5m";
+    let form = "expected a revision such as 88213 or a duration such as 5m";
     ago.map(|ago| Since::Ago(ago.0))
         .map_err(|_| form.to_owned())
 }
@@ -473,7 +473,7 @@ mod tests {
         }
         for text in ["0", "0m", "0.0"] {
             let fault = some_cpus(text).expect_err(text);
-            assert!(fault.contains("more than nothing"), "{fault}");
+            assert!(fault.contains("greater than zero"), "{fault}");
         }
         let fault = master("0").expect_err("no master");
         assert!(fault.contains("from 1"), "{fault}");

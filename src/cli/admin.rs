@@ -1,4 +1,4 @@
-//! `mete admin`: the masters and the log they share.
+//! `mete admin`: Raft status, leadership transfer and membership changes.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use serde_json::json;
 
 use super::support::client::{Client, Cluster, admin};
 use super::support::confirm::confirm;
+use super::support::display;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Listing, Row, note, print_one};
-use super::support::words;
 use super::{bundle, snapshot, upgrade};
 use crate::args::Globals;
 use crate::args::objects::{Admin as Command, Debug, Member, MemberAdd, Raft, Upgrade};
 
-/// How long the leader is asked beside the master that has answered.
-const LEADER_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for asking the leader after a follower has answered.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     let client = || Client::new(globals);
     match command {
@@ -45,8 +45,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
     }
 }
 
-/// How the masters stand, as the leader knows it; where that is not to be had, as the one knows it
-/// that answers.
+/// The Raft status from the leader or, failing that, from the master that answers.
 ///
 /// # Errors
 /// No master answers.
@@ -61,7 +60,7 @@ pub async fn raft(client: &Client) -> Outcome<GetRaftResponse> {
     let Some(leader) = leader.filter(|leader| !leader.address.is_empty()) else {
         return Ok(said);
     };
-    let cluster = Cluster::new(vec![leader.address.clone()], LEADER_WITHIN);
+    let cluster = Cluster::new(vec![leader.address.clone()], LEADER_TIMEOUT);
     Ok(cluster.read(call).await.unwrap_or(said))
 }
 
@@ -73,11 +72,11 @@ async fn transfer(client: &Client, to: Option<u64>) -> Outcome {
     let call = |channel| async move { admin(channel).transfer_leadership(request).await };
     let answer = client.cluster.call(call).await?;
     let word = if client.globals.dry_run {
-        "would go"
+        "would be transferred"
     } else {
-        "goes"
+        "is being transferred"
     };
-    let text = format!("the leadership {word} to {}", name(answer.to));
+    let text = format!("leadership {word} to {}", name(answer.to));
     let item = json!({
         "name": name(answer.to),
         "id": answer.to,
@@ -107,9 +106,9 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
         "dry_run": client.globals.dry_run,
     });
     let text = if client.globals.dry_run {
-        format!("{address} would be taken in")
+        format!("{address} would be added")
     } else {
-        format!("{} at {address} is taken in", name(id))
+        format!("added {} at {address}", name(id))
     };
     print_one(
         &client.style,
@@ -120,13 +119,14 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
     )?;
     if !client.globals.dry_run {
         note(&format!(
-            "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node {id}"
+            "next, on its machine: mete master init --state-dir DIR --cluster {cluster} --node \
+             {id}"
         ));
         note(&format!(
             "                      mete master start --state-dir DIR --listen {address}"
         ));
         if !add.learner {
-            note("it gets its vote by itself once it has caught up: mete admin raft status");
+            note("it becomes a voter when it has caught up; see mete admin raft status");
         }
     }
     Ok(())
@@ -139,7 +139,7 @@ async fn promote(client: &Client, master: u64) -> Outcome {
     };
     let call = |channel| async move { admin(channel).promote_master(request).await };
     let answer = client.cluster.call(call).await?;
-    let text = format!("{} gets its vote once it has caught up", name(master));
+    let text = format!("{} becomes a voter when it has caught up", name(master));
     let item = json!({
         "name": name(master),
         "id": master,
@@ -158,9 +158,9 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     let raft = raft(client).await?;
     let known = raft.masters.iter().find(|known| known.id == master);
     let Some(known) = known else {
-        let detail = format!("no master {} is known", name(master));
+        let detail = format!("master {} is not a member of this cluster", name(master));
         return Err(CliError::new(Code::NotFound, detail)
-            .next("mete admin member list".to_owned(), "who they are"));
+            .next("mete admin member list".to_owned(), "list the masters"));
     };
     let request = |dry_run| RemoveMasterRequest {
         id: master,
@@ -170,21 +170,21 @@ async fn remove(client: &Client, master: u64) -> Outcome {
         let call = move |channel| async move { admin(channel).remove_master(request).await };
         client.cluster.call(call)
     };
-    // What would be refused anyway is not asked about first.
+    // Do a dry run first, so that the user is not asked to confirm a call that would fail.
     ask(request(true)).await?;
     let what = format!(
-        "master {} at {} leaves for ever; its number is never used again",
+        "master {} at {} will be removed permanently; its number is never reused",
         name(master),
         known.address,
     );
     confirm(client, &[what])?;
     let answer = ask(request(client.globals.dry_run)).await?;
     let word = if client.globals.dry_run {
-        "would leave"
+        "would be removed"
     } else {
-        "leaves"
+        "is being removed"
     };
-    let text = format!("master {} {word} the cluster", name(master));
+    let text = format!("master {} {word} from the cluster", name(master));
     let item = json!({
         "name": name(master),
         "id": master,
@@ -199,19 +199,19 @@ async fn remove(client: &Client, master: u64) -> Outcome {
     )
 }
 
-/// How long one master is waited for when each of them is asked.
-const EACH_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout per master in [`local_statuses`].
+const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A master that was not heard for so many milliseconds does not answer.
-const SILENCE: u64 = 3_000;
+/// A master counts as unresponsive after this many milliseconds without contact.
+const CONTACT_TIMEOUT_MS: u64 = 3_000;
 
-/// What each master says of itself, with what the others know of it.
-pub async fn each(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
+/// Asks every master for its local status, concurrently.
+pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
     let mut asked = Vec::new();
     for master in &raft.masters {
         let master = master.clone();
         asked.push(tokio::spawn(async move {
-            let cluster = Cluster::new(vec![master.address.clone()], EACH_WITHIN);
+            let cluster = Cluster::new(vec![master.address.clone()], MASTER_TIMEOUT);
             let request = GetStatusRequest { local: true };
             let call = |channel| async move { admin(channel).get_status(request).await };
             let said = cluster.read(call).await;
@@ -220,23 +220,27 @@ pub async fn each(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusRespo
     }
     let mut said = Vec::new();
     for asking in asked {
-        // One that panicked has said why.
+        // A panic has already been reported by the hook.
         said.extend(asking.await.ok());
     }
     said
 }
 
-/// A master by its number, as people type it.
+/// A master's display name, such as `m2`.
 #[must_use]
 pub fn name(id: u64) -> String {
     format!("m{id}")
 }
 
-/// How many more voters may be lost. One with a full disk answers, and no majority can count on it.
+/// How many more voters can fail without losing quorum. One with a full disk counts as failed.
 #[must_use]
 pub fn can_lose(raft: &GetRaftResponse) -> u32 {
-    // One that is silent is not among those that answer, whatever it has said before.
-    let is_there = |master: &&Master| master.last_contact_ms.is_some_and(|ago| ago < SILENCE);
+    // An unresponsive master is already excluded from `answering`.
+    let is_there = |master: &&Master| {
+        master
+            .last_contact_ms
+            .is_some_and(|ago| ago < CONTACT_TIMEOUT_MS)
+    };
     let full = raft.masters.iter().filter(is_there);
     let full = full.filter(|master| master.voter && master.takes_no_entries);
     let full = u32::try_from(full.count()).unwrap_or(u32::MAX);
@@ -255,22 +259,22 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
         )
     } else {
         format!(
-            "{voters} voters, {needed} are needed; {} answers and does not lead, so it does not \
-             know who else does",
+            "{voters} voters, {needed} are needed; {} is not the leader, so it cannot tell which \
+             voters answer",
             name(raft.answered_by)
         )
     };
     let mut warnings = Vec::new();
     if raft.changing {
-        warnings.push("a change of the members is not finished".to_owned());
+        warnings.push("a membership change is in progress".to_owned());
     }
     if raft.voters == 2 {
-        warnings.push("two voters can lose none: add a third one".to_owned());
+        warnings.push("a cluster with two voters cannot survive a failure: add a third".to_owned());
     }
     let full = raft.masters.iter().filter(|master| master.takes_no_entries);
     warnings.extend(full.map(|master| {
         let name = name(master.id);
-        format!("the disk of {name} is full: it takes nothing of the log until there is room")
+        format!("the disk of {name} is full: it accepts no log entries until space is freed")
     }));
     let slow = raft.masters.iter().filter(|master| master.disk_slow);
     warnings.extend(slow.map(|master| {
@@ -346,14 +350,14 @@ fn row(master: &Master, raft: &GetRaftResponse) -> Row {
         ],
         json!({
             "id": master.id,
-            "address": words::known(&master.address),
+            "address": display::known(&master.address),
             "role": master.role,
             "term": master.term,
             "applied": master.applied,
             "lag": master.lag,
-            "version": words::known(&master.version),
+            "version": display::known(&master.version),
             "voter": master.voter,
-            "wish": words::known(&master.wish),
+            "wish": display::known(&master.wish),
             "replaces": master.replaces,
             "last_contact_ms": master.last_contact_ms,
             "receives_snapshot": master.receives_snapshot,
@@ -412,6 +416,6 @@ mod tests {
         assert!(warning.contains("disk of m3 is full"), "{warning}");
         raft.answered_by = 2;
         let text = shown(&raft).expect("a table");
-        assert!(text.contains("m2 answers and does not lead"), "{text}");
+        assert!(text.contains("m2 is not the leader"), "{text}");
     }
 }

@@ -1,10 +1,9 @@
-//! `mete admin debug bundle`: what a cluster says of itself, in one file that is read before it is
-//! sent on.
+//! `mete admin debug bundle`: writes the cluster's status, objects and events to one file.
 //!
-//! Lines of JSON, not an archive: whoever sends it can see with any tool what leaves the house, and
-//! each line has the fields that the commands print. What tasks are started with (their commands)
-//! is left out; environments, stored records and job files are never asked for. What cannot be had
-//! is a line too: a bundle is wanted most when something is broken.
+//! The format is JSON Lines rather than an archive, so that users can review it before sharing it.
+//! Each line has the fields that the commands print. Task commands are redacted; environments,
+//! framework stores and job files are never read. A part that cannot be fetched is recorded as
+//! missing, since a bundle is most needed when something is broken.
 
 use std::path::Path;
 
@@ -13,43 +12,39 @@ use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use serde_json::{Value, json};
 
+use super::support::atomic_file::{Output, Target};
 use super::support::client::Client;
+use super::support::display;
 use super::support::error::{CliError, Outcome, exit};
 use super::support::print::{Listing, note, print_one};
 use super::support::progress::Progress;
-use super::support::whole_file::{Output, Target};
-use super::support::words;
 use super::{admin, events, framework, node, offer, quota, status, task, ticket};
 
-/// Name of the form of a bundle.
+/// The bundle's format identifier.
 const SCHEMA: &str = "mete.bundle/v1";
 
 /// How far back events are asked for.
 const EVENTS_BACK_MS: u64 = 24 * 3_600_000;
 
-/// The newest events that are kept.
-const EVENTS: usize = 20_000;
+/// Maximum number of events; the newest are kept.
+const MAX_EVENTS: usize = 20_000;
 
-/// What is not in it, for whoever reads it.
+/// What the bundle omits, listed in its header.
 const LEFT_OUT: [&str; 4] = [
     "commands and environments of tasks",
     "job files",
-    "what frameworks keep in their stores",
+    "the contents of framework stores",
     "logs of tasks and of mete's own processes (journalctl -u 'mete-*' on their machines)",
 ];
 
-/// Writes it, whole or not at all.
+/// Writes the bundle atomically.
 ///
 /// # Errors
 /// No master answers; the file cannot be written.
 pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let target = Target::new(file, force, "mete admin debug bundle")?;
-    let status = status::at_present(client).await?;
-    let mut progress = Progress::new(
-        client.globals.progress,
-        target.name(),
-        "Ctrl-C leaves no file behind",
-    );
+    let status = status::fetch(client).await?;
+    let mut progress = Progress::new(client.globals.progress, target.name(), "Ctrl-C to cancel");
     let mut lines = Lines {
         out: target.begin()?,
         count: 0,
@@ -59,7 +54,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let written = tokio::select! {
         written = gather(client, &status, &mut lines, &mut progress) => written,
         () = crate::daemon::stop_signal(), if !target.is_stdout() => {
-            let sentence = format!("left; {} is not written", target.name());
+            let sentence = format!("interrupted; {} was not written", target.name());
             Err(CliError::new(Code::TimedOut, sentence).exit(exit::SIGNAL_BASE.saturating_add(2)))
         }
     };
@@ -73,7 +68,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     } = lines;
     out.finish()?;
     let mut text = format!(
-        "{} holds {count} lines, {}: read it before you send it on",
+        "wrote {} ({count} lines, {}); review it before sharing it",
         target.name(),
         mete_model::Bytes(bytes)
     );
@@ -117,12 +112,12 @@ impl Lines<'_> {
         self.out.write(line.as_bytes())
     }
 
-    /// All of one kind, or a line that says why there are none.
+    /// Writes all items of a part, or a `missing` line with the error.
     fn put_all(&mut self, part: &str, all: Outcome<Vec<Value>>) -> Outcome {
         match all {
             Ok(all) => all.into_iter().try_for_each(|facts| self.put(part, facts)),
             Err(error) => {
-                let why = format!("{part}: {}: {}", error.code, error.sentence);
+                let why = format!("{part}: {}: {}", error.code, error.message);
                 self.missing.push(why.clone());
                 self.put("missing", json!({ "what": part, "why": why }))
             }
@@ -138,7 +133,7 @@ async fn gather(
 ) -> Outcome {
     let head = json!({
         "schema": SCHEMA,
-        "taken": words::time(words::now().0),
+        "taken": display::time(display::now().0),
         "client_version": env!("CARGO_PKG_VERSION"),
         "revision": status.revision,
         "left_out": LEFT_OUT,
@@ -147,13 +142,13 @@ async fn gather(
     lines.put("status", status::facts(status))?;
     let raft = admin::raft(client).await;
     if let Ok(raft) = &raft {
-        for (master, said) in admin::each(raft).await {
+        for (master, said) in admin::local_statuses(raft).await {
             let own = said.map(|said| vec![status::facts(&said)]);
             lines.put_all(&format!("status of {}", admin::name(master.id)), own)?;
         }
     }
     lines.put_all("master", raft.map(|raft| facts(admin::listing(&raft))))?;
-    // Without a leader any master tells what it has.
+    // Without a leader, read from any master.
     let without_leader = status.leader_address.is_empty();
     let cluster = client.cluster.clone().local(without_leader);
     for (part, kind) in [
@@ -170,12 +165,12 @@ async fn gather(
         let all = listed.map(|(revision, objects)| rows(kind, revision, objects));
         lines.put_all(part, all)?;
     }
-    progress.say(&format!("{} lines, now the events", lines.count));
-    let latest = events::latest(client, EVENTS_BACK_MS, EVENTS);
+    progress.say(&format!("{} lines written, fetching events", lines.count));
+    let latest = events::latest(client, EVENTS_BACK_MS, MAX_EVENTS);
     let latest = tokio::time::timeout(client.cluster.timeout(), latest).await;
-    let late = || CliError::new(Code::TimedOut, "they did not come in time");
+    let late = || CliError::new(Code::TimedOut, "timed out fetching events");
     lines.put_all("event", latest.unwrap_or_else(|_late| Err(late())))?;
-    // Only a whole bundle has it.
+    // The trailer marks the bundle as complete.
     let count = lines.count;
     lines.put("end", json!({ "lines_before": count }))
 }
@@ -210,7 +205,7 @@ fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
     }
 }
 
-/// A command line may hold a password; how many words it had is enough to tell commands apart.
+/// Replaces a task's command, which may contain a password, with its word count.
 fn redact(task: &mut Value) {
     if let Some(command) = task.get_mut("command") {
         let words = command.as_array().map_or(0, Vec::len);

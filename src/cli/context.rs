@@ -1,4 +1,4 @@
-//! `mete context`: clusters this user knows.
+//! `mete context`: manages the named clusters in the user's configuration file.
 
 use mete_model::Code;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::support::print::{Listing, Row, Style, nearest, print_one};
 use crate::args::Globals;
 use crate::args::objects::Context as Command;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
 /// `NO_CONTEXT` for an unknown one, `FILE` when the configuration cannot be written.
@@ -41,7 +41,7 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
             if config.current.as_ref() == Some(&name) {
                 config.current = None;
             }
-            let said = format!("'{name}' is forgotten");
+            let said = format!("removed context '{name}'");
             (name, said)
         }
     };
@@ -66,7 +66,7 @@ fn set(
 ) -> Outcome<String> {
     let mut context = config.contexts.get(&name).cloned().unwrap_or_default();
     context.protected = protected.unwrap_or(context.protected);
-    // The variable is no word about this context, as long as something else is said of it.
+    // When only --protected changes, METE_MASTER must not overwrite the context's masters.
     let is_kept = protected.is_some() && !context.masters.is_empty();
     let is_said = !(is_kept && is_variable(&globals.masters));
     if is_said && !globals.masters.is_empty() {
@@ -76,16 +76,16 @@ fn set(
         return Err(
             CliError::new(Code::Usage, format!("no master was given for '{name}'")).next(
                 format!("mete context set {name} --master 127.0.0.1:7443"),
-                "say where it is",
+                "give its address",
             ),
         );
     }
     let word = if context.protected { ", protected" } else { "" };
-    let said = format!("'{name}' is {}{word}", context.masters.join(", "));
+    let said = format!("context '{name}' uses {}{word}", context.masters.join(", "));
     config.contexts.insert(name.clone(), context);
     if config.current.is_none() {
         config.current = Some(name);
-        return Ok(format!("{said}; current, because no other is"));
+        return Ok(format!("{said}; it is now the current context"));
     }
     Ok(said)
 }
@@ -107,13 +107,13 @@ fn missing(config: &ClientConfig, name: &str) -> CliError {
     let near =
         nearest(name, &known).map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     let have = if known.is_empty() {
-        "none is known".to_owned()
+        "none".to_owned()
     } else {
         known.join(", ")
     };
     CliError::new(Code::NotFound, format!("no context '{name}'{near}"))
         .fact(format!("known: {have}"))
-        .next("mete context set NAME --master HOST:PORT", "make one")
+        .next("mete context set NAME --master HOST:PORT", "create one")
 }
 
 fn listing(config: &ClientConfig, only: Option<&str>) -> Listing {
@@ -178,9 +178,9 @@ mod tests {
             .insert("prod".to_owned(), Context::default());
         let error = find(&config, "prdo").expect_err("unknown");
         assert!(
-            error.sentence.contains("did you mean 'prod'"),
+            error.message.contains("did you mean 'prod'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.exit, 3);
     }

@@ -1,4 +1,5 @@
-//! `mete events`: what happened, once each and in order, also over a broken stream.
+//! `mete events`: lists or follows cluster events. After a disconnect it resumes in order and
+//! without duplicates.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,25 +10,25 @@ use mete_proto::events::v1::{Event, WatchRequest};
 use serde_json::{Value, json};
 
 use super::support::client::{Client, admin, events};
+use super::support::display;
 use super::support::error::{CliError, Outcome};
 use super::support::print::{Format, Listing, Row, note, out, reader_is_gone};
-use super::support::words;
 use crate::args::objects::Events;
 use crate::args::values::Since;
 
-/// Looked back when nothing is said and nothing is followed.
-const USUAL_BACK_MS: u64 = 3_600_000;
+/// How far back to list without `--since` or `--follow`.
+const DEFAULT_LOOKBACK_MS: u64 = 3_600_000;
 
-/// Looked back after a gap: what was shown already is passed over.
-const GAP_BACK_MS: u64 = 600_000;
+/// How far back to resume after a compacted revision. Events already shown are skipped.
+const GAP_LOOKBACK_MS: u64 = 600_000;
 
-/// How long after a broken stream it is opened again.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Delay before reopening a broken stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// Shows them.
+/// Runs the command.
 ///
 /// # Errors
-/// The refusal: `COMPACTED` when what was asked for is no longer held.
+/// `COMPACTED` if the requested events have been discarded, or any other failure of the call.
 pub async fn run(client: &Client, flags: Events) -> Outcome {
     let follow = flags.follow || client.globals.watch.is_some();
     let mut request = WatchRequest {
@@ -40,7 +41,7 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
             request.from_revision = Some(revision);
         }
         Some(Since::Ago(ms)) => request.since_ms_ago = Some(ms),
-        None if !follow => request.since_ms_ago = Some(USUAL_BACK_MS),
+        None if !follow => request.since_ms_ago = Some(DEFAULT_LOOKBACK_MS),
         None => {}
     }
     let mut printer = Printer {
@@ -53,37 +54,38 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
         match copy(client, &request, &mut printer).await {
             Ok(()) if !follow || reader_is_gone() => return printer.finish(),
             Ok(()) => {}
-            Err(error) if follow && error.is_passing() => {
-                note(&format!("the stream broke ({}), going on", error.sentence));
+            Err(error) if follow && error.is_transient() => {
+                note(&format!(
+                    "the event stream was interrupted ({}); reconnecting",
+                    error.message
+                ));
             }
-            // Each master holds what it has seen itself; another one may answer now.
+            // Each master keeps its own event history, and a different one may be answering.
             Err(error) if follow && printer.last.0 > 0 && error.is(Code::Compacted) => {
                 let last = printer.last.0;
                 note(&format!(
-                    "what happened right after revision {last} is no longer held: some events may \
-                     be missing here"
+                    "events after revision {last} have been discarded: some may be missing here"
                 ));
                 request.from_revision = None;
-                request.since_ms_ago = Some(GAP_BACK_MS);
-                tokio::time::sleep(PAUSE).await;
+                request.since_ms_ago = Some(GAP_LOOKBACK_MS);
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
             Err(error) => return Err(error),
         }
-        // The last revision again, since it may have had more events than came; they are told
-        // apart.
+        // Request the last revision again, as it may have more events. Duplicates are skipped.
         if printer.last.0 > 0 {
             request.from_revision = Some(printer.last.0.saturating_sub(1));
             request.since_ms_ago = None;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// Says so when nothing has happened after `revision` because the cluster has not come that far.
+/// Reports a `--since` revision that the cluster has not reached yet.
 ///
 /// # Errors
-/// `INVALID` when nobody would wait for it.
+/// `INVALID` unless following.
 async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome {
     let call =
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
@@ -95,8 +97,10 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
             Ok(())
         }
         Some(said) => Err(CliError::new(Code::Invalid, said)
-            .fact("is it another cluster's, or older than a cluster that was founded anew?")
-            .next("mete events --since 1h", "the last hour")
+            .fact(
+                "the revision may be from another cluster, or from before this one was re-created",
+            )
+            .next("mete events --since 1h", "show the last hour")
             .next(
                 format!("mete events -f --since {revision}"),
                 "wait until it is reached",
@@ -104,7 +108,7 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
     }
 }
 
-/// What is to be said of a revision that is not reached yet.
+/// The message for a revision that is not reached yet.
 fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     let said = format!("revision {revision} is not reached yet, the newest is {newest}");
     let waits = if follow {
@@ -196,10 +200,10 @@ impl Printer<'_> {
     }
 }
 
-/// The newest events of the last so many ms, at most `most`, as facts.
+/// The newest `most` events of the last `back_ms` milliseconds, as JSON.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<Value>> {
     let request = WatchRequest {
         since_ms_ago: Some(back_ms),
@@ -230,7 +234,7 @@ fn listing(rows: Vec<Row>) -> Listing {
 }
 
 fn row(event: &Event) -> Row {
-    let time = words::time(event.at_ms);
+    let time = display::time(event.at_ms);
     Row::new(
         format!("{}.{}", event.revision, event.number),
         vec![
@@ -248,7 +252,7 @@ fn row(event: &Event) -> Row {
             "kind": event.kind,
             "object": event.object,
             "message": event.message,
-            "actor": words::known(&event.actor),
+            "actor": display::known(&event.actor),
             "facts": event.facts,
         }),
     )
@@ -284,9 +288,9 @@ mod tests {
     #[test]
     fn an_event_that_comes_again_after_a_broken_stream_is_shown_once() {
         let client = Client {
-            cluster: Cluster::new(Vec::new(), PAUSE),
+            cluster: Cluster::new(Vec::new(), RECONNECT_DELAY),
             style: Style::default(),
-            chosen: crate::cli::support::context::Chosen::default(),
+            chosen: crate::cli::support::context::SelectedCluster::default(),
             globals: Globals::default(),
         };
         let mut printer = Printer {

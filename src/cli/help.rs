@@ -1,4 +1,4 @@
-//! `mete help`: pages of the reason codes, and help of commands.
+//! `mete help`: prints command help, the embedded reason-code pages and the output schema.
 
 use clap::CommandFactory;
 use mete_model::Code;
@@ -179,9 +179,9 @@ fn page(word: &str) -> Outcome {
         nearest(&code, &known).map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     Err(CliError::new(
         Code::NotFound,
-        format!("no reason is called '{code}'{near}"),
+        format!("unknown reason code '{code}'{near}"),
     )
-    .next("mete help codes", "all of them"))
+    .next("mete help codes", "list all reason codes"))
 }
 
 fn command(words: &[String]) -> Outcome {
@@ -199,10 +199,10 @@ fn command(words: &[String]) -> Outcome {
                 let known: Vec<&str> = known.iter().map(String::as_str).collect();
                 let near = nearest(word, &known)
                     .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-                let sentence = format!("no command '{}'{near}", words.join(" "));
+                let sentence = format!("unknown command '{}'{near}", words.join(" "));
                 return Err(CliError::new(Code::NotFound, sentence)
-                    .next("mete help", "all commands")
-                    .next("mete help codes", "all reason codes"));
+                    .next("mete help", "list all commands")
+                    .next("mete help codes", "list all reason codes"));
             }
         }
     }
@@ -231,10 +231,10 @@ mod tests {
     #[test]
     fn an_unknown_topic_is_told_the_nearest_one() {
         let error = help(&["NO_CAPACTY".to_owned()], &Style::default()).expect_err("unknown");
-        assert!(error.sentence.contains("NO_CAPACITY"), "{error}");
+        assert!(error.message.contains("NO_CAPACITY"), "{error}");
         let error =
             help(&["node".to_owned(), "lst".to_owned()], &Style::default()).expect_err("unknown");
-        assert!(error.sentence.contains("did you mean 'list'"), "{error}");
+        assert!(error.message.contains("did you mean 'list'"), "{error}");
         assert_eq!(error.exit, 3);
     }
 }

@@ -1,9 +1,8 @@
-//! The command line: parses, asks, prints. It decides nothing that a broker or framework decides.
+//! The command line: parses the arguments and dispatches to one module per command.
 //!
-//! [`start`] is the whole life of a command. Client commands speak gRPC as any other client does
-//! ([`support`] connects, prints and fails for all of them, one room for each noun beside it);
-//! daemons and benches are started in their own rooms. Data goes to stdout, all else to stderr; the
-//! exit code says who failed.
+//! [`start`] is the entry point. Client commands are ordinary gRPC clients and make no scheduling
+//! decisions; [`support`] holds their shared code. Data goes to stdout and everything else to
+//! stderr.
 
 use std::ffi::OsString;
 use std::pin::Pin;
@@ -34,7 +33,7 @@ pub mod node;
 pub mod offer;
 pub mod quota;
 #[cfg(test)]
-mod reach;
+mod rpc_coverage;
 pub mod sessions;
 pub mod shell;
 pub mod snapshot;
@@ -56,8 +55,8 @@ use support::print::{
 };
 use support::usage;
 
-/// Between two looks of a command that `--watch` repeats, when nothing is said.
-const USUAL_PAUSE: Duration = Duration::from_secs(2);
+/// The default polling interval of `--watch`.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs one command and gives its exit code.
 #[must_use]
@@ -85,7 +84,7 @@ pub fn start() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// The format of a command line that could not be parsed: even then programs get JSON.
+/// Guesses the output format of an unparsable command line, so that its error can still be JSON.
 fn spoken_format(arguments: &[OsString]) -> Format {
     let words: Vec<&str> = arguments.iter().filter_map(|word| word.to_str()).collect();
     let own = words
@@ -127,27 +126,27 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
     let runtime = runtime.map_err(|error| {
         CliError::new(
             Code::Internal,
-            format!("the runtime does not start: {error}"),
+            format!("cannot start the async runtime: {error}"),
         )
     })?;
     let has_local = is_local(&cli.command) && !cli.globals.local;
     let outcome = guard(&cli).and_then(|()| runtime.block_on(Box::pin(repeated(cli))));
     let outcome = outcome.map_err(|error| match error.is(Code::NoLeader) {
-        true if has_local => {
-            error.next("the same with --local", "what one master has, perhaps old")
-        }
-        true => error.next("mete status --local", "what one master has, perhaps old"),
+        true if has_local => error.next("--local", "read one master's state, which may be stale"),
+        true => error.next(
+            "mete status --local",
+            "read one master's state, which may be stale",
+        ),
         false => error,
     });
-    // A thread that still waits for something (a name, a disk) must not keep a command from ending.
+    // A thread blocked on DNS or disk must not delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     outcome
 }
 
-/// Threads that serve streams and calls. A master keeps one core for its loop: threads that take
-/// it away from the loop, and wake each other for single messages, cost more than they bring.
-/// So does the Kubernetes framework, for its walks over pods and nodes.
-/// Clients that measure commits have one thread: what they take is not there for the servers.
+/// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
+/// framework one to its reconciliation, because competing workers cost more than they gain. The
+/// commit benchmark uses one, to leave the rest to the servers.
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(
         command,
@@ -161,13 +160,13 @@ fn workers(command: &Command, cores: usize) -> usize {
     }
 }
 
-/// Does it once, or with `--watch` again and again until Ctrl-C.
+/// Runs the command once, or with `--watch` repeatedly until Ctrl-C.
 async fn repeated(cli: Cli) -> Outcome<u8> {
     if !is_repeated(&cli) {
         return Box::pin(run(cli)).await;
     }
     let pause = cli.globals.watch.filter(|pause| pause.0 > 0);
-    let pause = pause.map_or(USUAL_PAUSE, Duration::from);
+    let pause = pause.map_or(DEFAULT_INTERVAL, Duration::from);
     loop {
         open_frame();
         let done = Box::pin(run(cli.clone())).await;
@@ -175,8 +174,8 @@ async fn repeated(cli: Cli) -> Outcome<u8> {
         match done {
             Ok(_) if reader_is_gone() => return Ok(0),
             Ok(_) => {}
-            Err(error) if error.is_passing() || error.is(Code::CheckFailed) => {
-                note(&format!("-- {}; looking again --", error.sentence));
+            Err(error) if error.is_transient() || error.is(Code::CheckFailed) => {
+                note(&format!("-- {}; retrying --", error.message));
             }
             Err(error) => return Err(error),
         }
@@ -228,7 +227,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
     }
 }
 
-/// Boxed: following a job with all its logs takes much room.
+/// Boxed because the future is large.
 fn jobs(
     globals: &Globals,
     command: Batch,
@@ -244,7 +243,7 @@ fn version(style: &Style) -> Outcome {
     print_one(style, "Version", None, item, &format!("mete {version}"))
 }
 
-/// What runs long or measures.
+/// Runs a daemon or a benchmark.
 async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
     use crate::daemon::{self, commands, start_log};
     use crate::settings::sources::load;
@@ -291,12 +290,12 @@ async fn daemon(globals: &Globals, command: Command) -> Outcome<u8> {
         | Command::Simulate(_)
         | Command::Version => Err(CliError::new(
             Code::Internal,
-            "a client command was sent to the daemons",
+            "a client command was dispatched as a daemon",
         )),
     }
 }
 
-/// A panic is a defect of ours: said in the shape of every error, with how to report it.
+/// Installs a hook that prints a panic as an `INTERNAL` error and asks for a bug report.
 fn report_panics() {
     std::panic::set_hook(Box::new(move |panic| {
         if crate::daemon::answers_panics() {
@@ -312,21 +311,15 @@ fn report_panics() {
             .map(|text| (*text).to_owned())
             .or_else(|| payload.downcast_ref::<String>().cloned())
             .unwrap_or_default();
-        let error = CliError::new(
-            Code::Internal,
-            format!("a defect of mete at {place}: {text}"),
-        )
-        .fact(format!(
-            "mete {}, {}",
-            env!("CARGO_PKG_VERSION"),
-            std::env::consts::ARCH
-        ))
-        .fact("please report it, with these lines and the command line")
-        .next(
-            "RUST_BACKTRACE=1 mete …",
-            "the same again, with a backtrace",
-        )
-        .exit(exit::FAILED);
+        let error = CliError::new(Code::Internal, format!("mete panicked at {place}: {text}"))
+            .fact(format!(
+                "mete {}, {}",
+                env!("CARGO_PKG_VERSION"),
+                std::env::consts::ARCH
+            ))
+            .fact("this is a bug; please report it with these lines and the command line")
+            .next("RUST_BACKTRACE=1 mete …", "rerun with a backtrace")
+            .exit(exit::FAILED);
         show_error(&error, Format::Table, Color::Auto, 0);
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             note(&std::backtrace::Backtrace::capture().to_string());

@@ -1,4 +1,5 @@
-//! `mete quota`: who owns, borrows and lends what; changes of that, planned or made at once.
+//! `mete quota`: shows and changes the role tree. `set` and `rm` are here; submodules implement the
+//! other subcommands.
 
 pub mod bar;
 pub mod change;
@@ -27,10 +28,10 @@ use super::support::watch;
 use crate::args::objects::{Quota as Command, QuotaSet};
 use change::Change;
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn run(client: &Client, command: Command) -> Outcome {
     match command {
         Command::Tree { resource } => {
@@ -89,7 +90,7 @@ fn amounts_of(amounts: &[types::Amount]) -> Value {
     Value::Object(set.collect())
 }
 
-/// What a role is promised, as JSON.
+/// A role's settings as JSON.
 fn facts_of(quota: &types::RoleQuota) -> Value {
     let band = match quota.max_band() {
         types::Band::Unspecified => None,
@@ -171,9 +172,9 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
         })
         .await?;
     let verb = match (answer.created, client.globals.dry_run) {
-        (true, false) => "made",
+        (true, false) => "created",
         (false, false) => "set",
-        (true, true) => "would be made",
+        (true, true) => "would be created",
         (false, true) => "would be set",
     };
     let weight = weight.map_or_else(String::new, |weight| {
@@ -196,7 +197,7 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
 }
 
 async fn remove(client: &Client, path: String) -> Outcome {
-    confirm_protected(client, &[format!("role {path} is removed")])?;
+    confirm_protected(client, &[format!("role {path} will be removed")])?;
     let request = RemoveRoleRequest {
         path,
         dry_run: client.globals.dry_run,

@@ -1,5 +1,5 @@
-//! `mete admin snapshot`: backups of the replicated state. Taking one is here; what needs no
-//! cluster is with the daemons.
+//! `mete admin snapshot`: downloads and verifies a backup of the replicated state. The offline
+//! subcommands, `inspect` and `restore`, are implemented with the daemons.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -11,24 +11,24 @@ use mete_proto::freshness::leader_heard;
 use serde_json::json;
 use tonic::Streaming;
 
+use super::support::atomic_file::{Output, Target};
 use super::support::client::{Client, admin};
+use super::support::display;
 use super::support::error::{CliError, Outcome, exit};
 use super::support::print::{Style, note, print_one};
 use super::support::progress::Progress;
-use super::support::whole_file::{Output, Target};
-use super::support::words;
 use crate::args::Globals;
 use crate::args::objects::{Snapshot as Command, SnapshotSave};
 use crate::daemon::backup::{self, checksum, digest};
 use crate::daemon::stop_signal;
 
-/// The command that takes one.
+/// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";
 
-/// Does what was asked.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// The refusal; `SNAPSHOT_DAMAGED` or `SNAPSHOT_FOREIGN` for a file that is no good.
+/// The call fails; `SNAPSHOT_DAMAGED` or `SNAPSHOT_FOREIGN` for an unusable file.
 pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::Save(flags) => save(&Client::new(globals)?, flags).await,
@@ -40,22 +40,22 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
 async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     let target = Target::new(&flags.file, flags.force, SAVE)?;
     if target.is_stdout() && std::io::stdout().is_terminal() {
-        let sentence = "a backup is no text for a terminal";
+        let sentence = "refusing to write a binary backup to a terminal";
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete admin snapshot save FILE", "into a file")
-            .next("mete admin snapshot save - | …", "into a pipe"));
+            .next("mete admin snapshot save FILE", "write to a file")
+            .next("mete admin snapshot save - | …", "write to a pipe"));
     }
     let request = SaveSnapshotRequest {
         local: client.globals.local,
     };
     let call = |channel| async move { admin(channel).save_snapshot(request).await };
     let stream = client.cluster.read(call).await?;
-    let leave = "Ctrl-C leaves no file behind";
+    let leave = "Ctrl-C to cancel";
     let mut progress = Progress::new(client.globals.progress, target.name(), leave);
     let mut out = target.begin()?;
     let received = tokio::select! {
         received = receive(stream, client.cluster.timeout(), &mut out, &mut progress) => received,
-        // A write into a pipe that nobody reads ends by the signal itself, and leaves no file.
+        // With stdout there is no file to clean up, so the signal keeps its default action.
         () = stop_signal(), if !target.is_stdout() => Err(left(&target)),
     };
     progress.clear();
@@ -69,7 +69,7 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
         "term": head.term,
         "level": head.level,
         "version": head.version,
-        "taken": words::time(head.taken_ms),
+        "taken": display::time(head.taken_ms),
         "master": head.master,
         "leads": head.leads,
         "behind": head.behind,
@@ -94,11 +94,11 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     print_one(&client.style, "SnapshotSaved", Some(index), item, &text)
 }
 
-/// Told to stop in the middle.
+/// The error for an interrupted download.
 fn left(target: &Target) -> CliError {
-    let sentence = format!("left; {} is not written", target.name());
+    let sentence = format!("interrupted; {} was not written", target.name());
     CliError::new(Code::TimedOut, sentence)
-        .next("mete admin snapshot save FILE", "take it again")
+        .next("mete admin snapshot save FILE", "try again")
         .exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
@@ -107,14 +107,14 @@ fn lag(head: &SnapshotHead) -> String {
         return String::new();
     }
     format!(
-        "; from m{}, which does not lead: {}, and knows of {} entries that it has not applied",
+        "; taken from m{}, which does not lead: {}, and has {} known entries still to apply",
         head.master,
         leader_heard(head.leader_heard_ms),
         head.behind
     )
 }
 
-/// Takes the stream to its end; whatever is missing or changed on the way is an error.
+/// Receives the backup and verifies its length and checksum.
 async fn receive(
     mut stream: Streaming<SaveSnapshotResponse>,
     patience: Duration,
@@ -122,16 +122,16 @@ async fn receive(
     progress: &mut Progress,
 ) -> Outcome<(SnapshotHead, SnapshotEnd)> {
     let broken = |what: &str| {
-        let sentence = format!("the backup did not arrive whole: {what}");
+        let sentence = format!("the backup was damaged in transit: {what}");
         CliError::new(Code::SnapshotDamaged, sentence)
-            .next("mete admin snapshot save FILE", "take it again")
+            .next("mete admin snapshot save FILE", "try again")
     };
     let mut head = None;
     let (mut bytes, mut sum) = (0_u64, 0_u32);
     loop {
         let next = tokio::time::timeout(patience, stream.message()).await;
         let next = next.map_err(|_late| {
-            let sentence = format!("nothing of the backup came for {patience:?}");
+            let sentence = format!("no backup data arrived for {patience:?}");
             CliError::new(Code::TimedOut, sentence)
         })??;
         match next.map(|next| next.message) {
@@ -143,10 +143,11 @@ async fn receive(
                 progress.say(&format!("{} received", Bytes(bytes)));
             }
             Some(Some(Message::End(end))) => {
-                let head = head.ok_or_else(|| broken("it has no head"))?;
+                let head = head.ok_or_else(|| broken("the header is missing"))?;
                 if (end.bytes, end.checksum) != (bytes, sum) {
                     let what = format!(
-                        "{bytes} bytes with checksum {} came of {} with {}",
+                        "received {bytes} bytes with checksum {}, expected {} bytes with checksum \
+                         {}",
                         checksum(sum),
                         end.bytes,
                         checksum(end.checksum)
@@ -155,7 +156,7 @@ async fn receive(
                 }
                 return Ok((head, end));
             }
-            // Of a newer master; what it means is not needed for the file.
+            // Ignore message types from a newer master.
             Some(None) => {}
             None => return Err(broken("the stream ended early")),
         }

@@ -1,4 +1,5 @@
-//! `mete top`: roles, nodes and what waits, live; the master's own sums, never its whole state.
+//! `mete top`: a live view of roles, nodes and waiting claims. It polls the leader's aggregates, so
+//! its cost is bounded in a large cluster.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -19,23 +20,22 @@ use crate::args::objects::Top;
 mod draw;
 mod screen;
 
-/// Nodes that are drawn one by one at the most; of more there are only sums, so that looking costs
-/// the master no more in a large cluster than in a small one.
-const MOST_NODES: u32 = 1_000;
+/// Above this many nodes, only totals are fetched.
+const MAX_NODES: u32 = 1_000;
 
-/// Claims that are grouped by reason at the most: one page.
-const MOST_CLAIMS: u32 = 1_000;
+/// Maximum number of claims fetched and grouped by reason.
+const MAX_CLAIMS: u32 = 1_000;
 
-/// Between two looks when nothing is said.
-const USUAL_PAUSE: Duration = Duration::from_secs(2);
+/// The default refresh interval.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What one look has found.
+/// The data of one refresh.
 #[derive(Clone, Debug, Default)]
 struct Frame {
     status: GetStatusResponse,
     roles: Vec<Role>,
     nodes: Vec<Node>,
-    /// Nodes that are in the sums only.
+    /// Nodes that appear only in the totals.
     nodes_not_listed: u32,
     waiting: Vec<Waiting>,
     /// There were more claims than are read at a time.
@@ -53,13 +53,13 @@ struct Waiting {
     detail: String,
 }
 
-/// Shows it: on a terminal until a key ends it, else one plain frame.
+/// Runs the interactive view on a terminal, and otherwise prints a plain frame.
 ///
 /// # Errors
-/// The refusal; on a terminal what passes is shown and asked again.
+/// A call fails. The interactive view shows transient errors and retries.
 pub async fn run(client: &Client, flags: &Top) -> Outcome {
     let pause = client.globals.watch.filter(|pause| pause.0 > 0);
-    let pause = pause.map_or(USUAL_PAUSE, Duration::from);
+    let pause = pause.map_or(DEFAULT_INTERVAL, Duration::from);
     let machine = client.style.format.is_machine();
     let terminal = std::io::stdout().is_terminal() && std::io::stdin().is_terminal();
     if terminal && !machine && !flags.once {
@@ -75,7 +75,7 @@ pub async fn run(client: &Client, flags: &Top) -> Outcome {
     }
 }
 
-/// Asks the leader: four calls at the most, each of one page.
+/// Fetches a frame from the leader in at most four single-page calls.
 async fn look(client: &Client) -> Outcome<Frame> {
     let call =
         |channel| async move { admin(channel).get_status(GetStatusRequest::default()).await };
@@ -92,7 +92,7 @@ async fn look(client: &Client) -> Outcome<Frame> {
         ..Frame::default()
     };
     let nodes: u32 = status.nodes.values().sum();
-    if nodes <= MOST_NODES {
+    if nodes <= MAX_NODES {
         let (_, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
         let nodes = nodes.into_iter().filter_map(|object| {
             let Content::Node(node) = object.object? else {
@@ -115,7 +115,7 @@ async fn look(client: &Client) -> Outcome<Frame> {
 async fn waiting(client: &Client, frame: &mut Frame) -> Outcome {
     let request = ListRequest {
         kind: Kind::Claim.into(),
-        page_size: MOST_CLAIMS,
+        page_size: MAX_CLAIMS,
         ..ListRequest::default()
     };
     let page = client
@@ -193,7 +193,7 @@ fn facts(frame: &Frame) -> Value {
                 "claims": group.claims,
                 "tasks": group.tasks,
                 "example": group.example,
-                "detail": super::support::words::known(&group.detail),
+                "detail": super::support::display::known(&group.detail),
             })
         })
         .collect();

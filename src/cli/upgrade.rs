@@ -1,29 +1,28 @@
-//! `mete admin upgrade check`: may one master after another be stopped for another release?
+//! `mete admin upgrade check`: checks that one master can be stopped for a rolling upgrade.
 //!
-//! Asked before each of them, so a cluster with two releases side by side is no fault: that is how
-//! a roll looks in its middle.
+//! It is run before each master, so a cluster with two releases passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master};
 
-use super::admin::{can_lose, each, name, raft};
+use super::admin::{can_lose, local_statuses, name, raft};
 use super::support::checks::{self, Check, Found};
 use super::support::client::Client;
 use super::support::error::Outcome;
 use super::support::print::Listing;
 
-/// Entries that a master may be behind: under load some are always on their way.
-const LAG: u64 = 1_000;
+/// Maximum replication lag in entries; some lag is normal under load.
+const MAX_LAG: u64 = 1_000;
 
-/// What is judged.
+/// The input of the checks.
 #[derive(Clone, Debug, Default)]
-struct Facts {
+struct ClusterHealth {
     raft: GetRaftResponse,
-    /// Masters that did not answer when they were asked themselves, with why.
+    /// Masters that did not answer a direct request, with the errors.
     silent: Vec<String>,
-    /// Nodes by release and by state; those that were given up apart.
+    /// Node counts by release and by state, excluding removed nodes.
     releases: BTreeMap<String, usize>,
     states: BTreeMap<String, usize>,
 }
@@ -31,17 +30,17 @@ struct Facts {
 /// Asks every master, and the leader for its nodes.
 ///
 /// # Errors
-/// No master answers; nobody leads.
+/// No master answers, or there is no leader.
 pub async fn check(client: &Client) -> Outcome {
     let raft = raft(client).await?;
-    let mut facts = Facts::default();
-    for (master, said) in each(&raft).await {
+    let mut facts = ClusterHealth::default();
+    for (master, said) in local_statuses(&raft).await {
         if let Err(error) = said {
             let silent = format!(
                 "{} at {}: {}",
                 name(master.id),
                 master.address,
-                error.sentence
+                error.message
             );
             facts.silent.push(silent);
         }
@@ -59,7 +58,7 @@ pub async fn check(client: &Client) -> Outcome {
     listing(revision, &judge(&facts)).print(&client.style)
 }
 
-fn judge(facts: &Facts) -> Vec<Check> {
+fn judge(facts: &ClusterHealth) -> Vec<Check> {
     vec![
         leader(&facts.raft),
         masters(facts),
@@ -80,7 +79,7 @@ fn found(name: &'static str, fault: Option<Found>, fact: String, fix: &'static s
 fn leader(raft: &GetRaftResponse) -> Check {
     let leads = raft.leader != 0 && raft.leader == raft.answered_by;
     let fact = if leads {
-        format!("{} leads, term {}", name(raft.leader), raft.term)
+        format!("{} is the leader, term {}", name(raft.leader), raft.term)
     } else {
         "no leader answers".to_owned()
     };
@@ -88,7 +87,7 @@ fn leader(raft: &GetRaftResponse) -> Check {
     found("leader", (!leads).then_some(Found::Fail), fact, fix)
 }
 
-fn masters(facts: &Facts) -> Check {
+fn masters(facts: &ClusterHealth) -> Check {
     let all = facts.raft.masters.len();
     let fact = if facts.silent.is_empty() {
         format!("all {all} answer")
@@ -100,15 +99,10 @@ fn masters(facts: &Facts) -> Check {
         )
     };
     let fault = (!facts.silent.is_empty()).then_some(Found::Fail);
-    found(
-        "masters",
-        fault,
-        fact,
-        "bring them back, or replace them, first",
-    )
+    found("masters", fault, fact, "restart or replace them first")
 }
 
-/// One is stopped at a time: the others must be a majority without it.
+/// Checks that a majority remains when one master stops.
 fn quorum(raft: &GetRaftResponse) -> Check {
     let spare = can_lose(raft);
     let fact = format!(
@@ -117,23 +111,23 @@ fn quorum(raft: &GetRaftResponse) -> Check {
         raft.voters,
         raft.needed,
         if spare > 0 {
-            "one may stop"
+            "one can be stopped"
         } else {
-            "none may stop; tasks would run on, and nothing new would start"
+            "none can be stopped; running tasks would continue, but no new ones would start"
         }
     );
     let is_full = raft.masters.iter().any(|master| master.takes_no_entries);
     let fix = if raft.answering < raft.voters {
-        "bring back, or replace, those that do not answer: mete admin raft status"
+        "bring back or replace the masters that do not answer: mete admin raft status"
     } else if is_full {
-        "free space where the log is not taken"
+        "free space on the masters whose disks are full"
     } else {
-        "have three masters: mete master init --join HOST:PORT"
+        "add masters until there are three: mete master init --join HOST:PORT"
     };
     found("quorum", (spare == 0).then_some(Found::Fail), fact, fix)
 }
 
-/// One with a full disk answers all the same, and nothing is committed with its help.
+/// Checks for full disks. Such a master answers, but cannot help to commit.
 fn disks(raft: &GetRaftResponse) -> Check {
     let full = raft.masters.iter().filter(|master| master.takes_no_entries);
     let full: Vec<String> = full.map(|master| name(master.id)).collect();
@@ -141,10 +135,10 @@ fn disks(raft: &GetRaftResponse) -> Check {
         "every master has room for the log".to_owned()
     } else {
         let full = full.join(", ");
-        format!("full, and nothing of the log is taken there: {full}")
+        format!("disk full, accepting no log entries: {full}")
     };
     let fault = (!full.is_empty()).then_some(Found::Fail);
-    found("disks", fault, fact, "free space there first")
+    found("disks", fault, fact, "free space on those masters first")
 }
 
 fn members(raft: &GetRaftResponse) -> Check {
@@ -155,19 +149,19 @@ fn members(raft: &GetRaftResponse) -> Check {
     });
     let mut moving: Vec<String> = coming.map(|master| name(master.id)).collect();
     if moving.is_empty() && raft.changing {
-        moving.push("a step".to_owned());
+        moving.push("a configuration change".to_owned());
     }
     let fact = if moving.is_empty() {
-        "nobody joins or leaves".to_owned()
+        "no membership change is in progress".to_owned()
     } else {
-        format!("not finished: {}", moving.join(", "))
+        format!("membership change in progress: {}", moving.join(", "))
     };
     let fault = (!moving.is_empty()).then_some(Found::Fail);
     found(
         "members",
         fault,
         fact,
-        "wait until it is: mete admin raft status",
+        "wait until it finishes: mete admin raft status",
     )
 }
 
@@ -176,21 +170,21 @@ fn lag(raft: &GetRaftResponse) -> Check {
     let last = raft.masters.iter().filter(behind).max_by_key(|it| it.lag);
     let (lag, who) = last.map_or((0, String::new()), |it| (it.lag, name(it.id)));
     let fact = match lag {
-        0 => "nobody is behind".to_owned(),
+        0 => "no master is behind".to_owned(),
         lag => format!("{who} is {lag} entries behind"),
     };
     let fix = "wait until it has caught up";
-    found("lag", (lag > LAG).then_some(Found::Fail), fact, fix)
+    found("lag", (lag > MAX_LAG).then_some(Found::Fail), fact, fix)
 }
 
-/// `0.4.1` as numbers that can be compared; nothing for what is no release.
+/// Parses the major and minor numbers of a version such as `0.4.1`.
 fn release(text: &str) -> Option<(u64, u64)> {
     let mut parts = text.split(['.', '-', '+']);
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
 /// Masters go first, and agents are at most one minor release behind them.
-fn releases(facts: &Facts) -> Check {
+fn releases(facts: &ClusterHealth) -> Check {
     let of_masters: BTreeSet<&str> = facts
         .raft
         .masters
@@ -222,11 +216,11 @@ fn releases(facts: &Facts) -> Check {
         agents.iter().any(|agent| *agent < before)
     });
     if of_masters.len() > 2 {
-        let fix = "bring all masters to one release first";
+        let fix = "upgrade all masters to the same release first";
         return found("releases", Some(Found::Fail), fact, fix);
     }
     if is_behind {
-        let fix = "bring the oldest agents nearer first: masters serve those of one minor before";
+        let fix = "upgrade the oldest agents first: they may be at most one minor release behind";
         return found("releases", Some(Found::Fail), fact, fix);
     }
     let fault = is_ahead.then_some(Found::Warn);
@@ -234,12 +228,12 @@ fn releases(facts: &Facts) -> Check {
         "releases",
         fault,
         fact,
-        "masters go first, agents after them",
+        "upgrade the masters before the agents",
     )
 }
 
-/// Nodes that are away learn of the new leader later, and are not told apart from those it loses.
-fn nodes(facts: &Facts) -> Check {
+/// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
+fn nodes(facts: &ClusterHealth) -> Check {
     let away = facts.states.iter().filter(|(state, _)| *state != "ready");
     let away: Vec<String> = away
         .map(|(state, count)| format!("{count} {state}"))
@@ -248,10 +242,10 @@ fn nodes(facts: &Facts) -> Check {
     let fact = if away.is_empty() {
         format!("all {all} are ready")
     } else {
-        format!("of {all} {}", away.join(", "))
+        format!("{all} nodes, of which {}", away.join(", "))
     };
     let fault = (!away.is_empty()).then_some(Found::Warn);
-    found("nodes", fault, fact, "see why: mete node list")
+    found("nodes", fault, fact, "see which: mete node list")
 }
 
 fn listing(revision: u64, checks: &[Check]) -> Listing {
@@ -271,7 +265,7 @@ fn listing(revision: u64, checks: &[Check]) -> Listing {
 mod tests {
     use super::*;
 
-    fn facts() -> Facts {
+    fn facts() -> ClusterHealth {
         let master = |id| Master {
             id,
             version: "0.4.1".to_owned(),
@@ -279,7 +273,7 @@ mod tests {
             wish: "voter".to_owned(),
             ..Master::default()
         };
-        Facts {
+        ClusterHealth {
             raft: GetRaftResponse {
                 masters: vec![master(1), master(2), master(3)],
                 leader: 2,
@@ -296,7 +290,7 @@ mod tests {
     }
 
     /// Names of the checks that are not content, with their word.
-    fn faults(change: impl FnOnce(&mut Facts)) -> Vec<String> {
+    fn faults(change: impl FnOnce(&mut ClusterHealth)) -> Vec<String> {
         let mut facts = facts();
         change(&mut facts);
         let checks = judge(&facts).into_iter();
@@ -329,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_voter_with_a_full_disk_answers_and_is_not_counted_on() {
-        let full = |it: &mut Facts| {
+        let full = |it: &mut ClusterHealth| {
             it.raft.masters[2].takes_no_entries = true;
             it.raft.masters[2].last_contact_ms = Some(100);
         };
@@ -364,11 +358,11 @@ mod tests {
             "one of three is full"
         );
         assert!(
-            fix(2, 2, 2, false).starts_with("have three"),
+            fix(2, 2, 2, false).starts_with("add masters"),
             "two are too few"
         );
         assert!(
-            fix(1, 1, 1, false).starts_with("have three"),
+            fix(1, 1, 1, false).starts_with("add masters"),
             "one is too few"
         );
         assert_eq!(fix(3, 3, 2, false), "");

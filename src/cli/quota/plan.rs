@@ -1,6 +1,7 @@
-//! `mete quota plan` and `apply`: what a change would come to, and making it.
+//! `mete quota plan` and `apply`: previews a quota change with a dry run on the leader, and applies
+//! the plan.
 
-mod wanted;
+mod request;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,19 +19,19 @@ use super::tree::numbers_of;
 use crate::args::objects::QuotaPlan;
 use crate::cli::support::client::{Client, admin};
 use crate::cli::support::confirm::confirm_protected;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::print::print_one;
-use crate::cli::support::words;
 
-/// Lines of one part that people are shown; programs get all.
-const MOST_SHOWN: usize = 20;
+/// Maximum lines per section in text output; JSON output has all.
+const MAX_SECTION_LINES: usize = 20;
 
-/// Says what a change would come to.
+/// Prints the forecast for a change.
 ///
 /// # Errors
 /// The refusal; with `--check` exit codes say whether it is possible, and whether anything changes.
 pub(super) async fn plan(client: &Client, wanted: QuotaPlan) -> Outcome {
-    let request = wanted::request(client, wanted).await?;
+    let request = request::build(client, wanted).await?;
     let check = client.style.check;
     let plan = ask(client, request).await.map_err(|error| {
         let is_impossible = check && (error.is(Code::Invalid) || error.is(Code::InUse));
@@ -71,12 +72,12 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
     apply(client, &ask(client, request).await?.id).await
 }
 
-/// Makes the changes of a plan. One that does not hold any more is planned again and shown.
+/// Applies a plan. If it is out of date, plans it again and prints the new plan.
 ///
 /// # Errors
 /// `CONFLICT` with the new plan to look at; the refusal.
 pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
-    confirm_protected(client, &[format!("the changes of plan {plan} are made")])?;
+    confirm_protected(client, &[format!("plan {plan} will be applied")])?;
     let request = ApplyPlanRequest {
         plan: plan.to_owned(),
         dry_run: client.globals.dry_run,
@@ -110,7 +111,7 @@ pub(super) async fn apply(client: &Client, plan: &str) -> Outcome {
     )
 }
 
-/// The refusal of a plan that does not hold, with what the same changes come to now.
+/// Prints a fresh plan for the same changes, and adds its apply command to the error.
 async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
     let request = PlanRolesRequest {
         again: stale.to_owned(),
@@ -123,7 +124,7 @@ async fn anew(client: &Client, stale: &str, error: CliError) -> CliError {
         return error;
     }
     let command = format!("mete quota apply --plan {}", plan.id);
-    error.next(command, "carry the new plan out")
+    error.next(command, "apply the new plan")
 }
 
 fn print(client: &Client, plan: &RolePlan) -> Outcome {
@@ -170,15 +171,15 @@ fn reclaim_facts(reclaim: &PlannedReclaim) -> Value {
         "task": task_of(&reclaim.run),
         "framework": reclaim.framework,
         "framework_id": reclaim.framework_id,
-        "job": words::known(&reclaim.job),
+        "job": display::known(&reclaim.job),
         "role": reclaim.role,
-        "claim": words::known(&reclaim.claim),
+        "claim": display::known(&reclaim.claim),
         "node": reclaim.node,
-        "resources": words::resources(&reclaim.resources),
+        "resources": display::resources(&reclaim.resources),
         "cause": reclaim.cause,
-        "makes_room_for": words::known(&reclaim.makes_room_for),
+        "makes_room_for": display::known(&reclaim.makes_room_for),
         "grace_ms": reclaim.grace_ms,
-        "running": words::time(reclaim.running_since_ms),
+        "running": display::time(reclaim.running_since_ms),
     })
 }
 
@@ -187,23 +188,23 @@ fn tasks_facts(tasks: &PlannedTasks) -> Value {
         "claim": tasks.claim,
         "framework": tasks.framework,
         "framework_id": tasks.framework_id,
-        "job": words::known(&tasks.job),
+        "job": display::known(&tasks.job),
         "role": tasks.role,
         "tasks": tasks.tasks,
         "nodes": tasks.nodes,
-        "reason": words::known(&tasks.reason),
-        "reason_detail": words::known(&tasks.reason_detail),
+        "reason": display::known(&tasks.reason),
+        "reason_detail": display::known(&tasks.reason_detail),
     })
 }
 
 /// A plan as people read it.
 fn text(plan: &RolePlan) -> String {
     let mut text = format!(
-        "plan {} of revision {}: a forecast, not a promise\n",
+        "plan {} of revision {} (a forecast; actual results may differ)\n",
         plan.id, plan.revision
     );
     if plan.edits.is_empty() {
-        return text + "everything is like that already\n";
+        return text + "no changes\n";
     }
     text += &part("changes", changed(&plan.edits));
     text += &part("reclaims", reclaims(&plan.reclaims));
@@ -211,25 +212,25 @@ fn text(plan: &RolePlan) -> String {
     text += &part("then waits", plan.waits.iter().map(waits).collect());
     text += &part("roles", plan.roles.iter().filter_map(used).collect());
     if plan.reclaims_total == 0 {
-        text += "nobody has to make room for it\n";
+        text += "no task would be preempted\n";
     }
     if plan.partial {
-        text += "it does not come to rest soon: this is only what happens first\n";
+        text += "the simulation did not settle: only the first effects are shown\n";
     }
     let command = format!("mete quota apply --plan {}", plan.id);
-    text + &format!("next        {command}   refused if more would have to go by then\n")
+    text + &format!("next        {command}   refused if it would preempt more than planned\n")
 }
 
-/// Lines behind the name of their part.
+/// A section: its lines, with the name in front of the first.
 fn part(name: &str, lines: Vec<String>) -> String {
-    let more = lines.len().saturating_sub(MOST_SHOWN);
+    let more = lines.len().saturating_sub(MAX_SECTION_LINES);
     let mut text = String::new();
-    for (at, line) in lines.iter().take(MOST_SHOWN).enumerate() {
+    for (at, line) in lines.iter().take(MAX_SECTION_LINES).enumerate() {
         let head = if at == 0 { name } else { "" };
         text += &format!("{head:<11} {line}\n");
     }
     if more > 0 {
-        text += &format!("{:<11} and {more} more: -o json has all\n", "");
+        text += &format!("{:<11} and {more} more; use -o json to see all\n", "");
     }
     text
 }
@@ -240,7 +241,7 @@ fn changed(edits: &[RoleEdit]) -> Vec<String> {
     lines.collect()
 }
 
-/// What people call it: its job, else its claim.
+/// `FRAMEWORK/JOB`, or `FRAMEWORK/CLAIM` if there is no job.
 fn called(framework: &str, job: &str, claim: &str) -> String {
     let name = if job.is_empty() { claim } else { job };
     format!("{framework}/{name}")
@@ -251,7 +252,7 @@ fn count(number: usize, what: &str) -> String {
     format!("{number} {what}{s}")
 }
 
-/// Tasks that leave, those of one job for one claim together.
+/// The preempted tasks, one line per job and beneficiary.
 fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     let mut groups: BTreeMap<(String, &str, &str, u64), Vec<&PlannedReclaim>> = BTreeMap::new();
     for reclaim in reclaims {
@@ -276,18 +277,18 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
             let oldest = tasks.iter().map(|task| task.running_since_ms).min();
             let running = oldest.filter(|since| *since > 0);
             let running = running.map_or_else(String::new, |since| {
-                format!(", running {}", words::ago(since))
+                format!(", running {}", display::ago(since))
             });
             let whom = if whom.is_empty() {
-                "to be within its limit".to_owned()
+                "to enforce its limit".to_owned()
             } else {
                 format!("for {whom}")
             };
             format!(
                 "{name}  {} of {role}, {}   grace {}{running}   {whom}",
                 count(tasks.len(), "task"),
-                words::amounts(&Some(sum)),
-                words::span(grace),
+                display::amounts(&Some(sum)),
+                display::span(grace),
             )
         });
     lines.collect()
@@ -314,7 +315,7 @@ fn waits(tasks: &PlannedTasks) -> String {
     )
 }
 
-/// What a role uses and has lent, now and then.
+/// How a role's used, borrowed and lent amounts would change.
 fn used(role: &RoleOutlook) -> Option<String> {
     let mut changes: Vec<String> = Vec::new();
     for after in &role.after {

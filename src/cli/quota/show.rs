@@ -1,5 +1,4 @@
-//! One role in full: what it is promised, what it has of each kind, what waits in it, and who
-//! changed it last.
+//! `mete quota show`: a role's settings, usage per kind, claims and last change.
 
 use mete_model::quota::Kind as Counted;
 use mete_model::{Code, MilliCpu};
@@ -13,12 +12,12 @@ use super::tree::{ROOT, facts, row};
 use super::{edits, facts_of, insist_of, promised, role_of, root_row, warnings};
 use crate::cli::framework;
 use crate::cli::support::client::{Client, admin};
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{Listing, Row, note, print_checked};
-use crate::cli::support::words;
 
-/// The role with this path, else the only one whose last part it is. The beginning of a path does
-/// not count: it names a role above, which may be another one.
+/// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
+/// an ancestor.
 fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     let mut below = Vec::new();
     for object in objects {
@@ -35,16 +34,16 @@ fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
     if below.len() > 1 {
         let paths = below.iter().take(5).map(|role| role.path.as_str());
         let paths: Vec<&str> = paths.collect();
-        let sentence = format!("'{name}' may be {}", paths.join(", "));
+        let sentence = format!("'{name}' is ambiguous: it matches {}", paths.join(", "));
         return Err(CliError::new(Code::Ambiguous, sentence));
     }
     below.pop().ok_or_else(|| {
         CliError::new(Code::NotFound, format!("no role '{name}'"))
-            .next("mete quota tree", "see which roles there are")
+            .next("mete quota tree", "list the roles")
     })
 }
 
-/// Shows it.
+/// Runs the command.
 ///
 /// # Errors
 /// `NOT_FOUND`, `AMBIGUOUS`; the refusal.
@@ -95,8 +94,8 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     if !claims.rows.is_empty() {
         text = format!("{text}\n{}", claims.text(&client.style.as_table())?);
     }
-    let amiss = row((&role, String::new()), &[], None).amiss;
-    print_checked(&client.style, "Role", Some(revision), item, &text, &amiss)
+    let problem = row((&role, String::new()), &[], None).problem;
+    print_checked(&client.style, "Role", Some(revision), item, &text, &problem)
 }
 
 /// The effective `insist` and where it comes from; empty if nothing sets it.
@@ -116,16 +115,16 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
 
 /// What is set for a role.
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
-    let span = |ms: Option<u64>| words::span(ms.unwrap_or(0));
+    let span = |ms: Option<u64>| display::span(ms.unwrap_or(0));
     let facts = facts_of(quota);
     let word = |name: &str| facts[name].as_str().unwrap_or_default().to_owned();
     let strict = if quota.strict_owner == Some(true) {
-        "never below its guarantee for a lump"
+        "yes: never preempted below its guarantee for an indivisible victim"
     } else {
         ""
     };
     let tickets = role.tickets.iter().map(|ticket| ticket.id.as_str());
-    words::sheet(&[
+    display::sheet(&[
         ("role", role.path.clone()),
         ("guarantee", promised(Setting::Guarantee.of(quota))),
         ("reserve", promised(Setting::Reserve.of(quota))),
@@ -137,7 +136,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
         ("highest band", word("max_band")),
         ("strict owner", strict.to_owned()),
         ("insist", insist),
-        ("offered", words::amounts(&role.offered)),
+        ("offered", display::amounts(&role.offered)),
         ("waiting", format!("{} tasks", role.waiting)),
         ("tickets", tickets.collect::<Vec<&str>>().join(", ")),
         ("frameworks", role.frameworks.join(", ")),
@@ -147,11 +146,11 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
 fn root(role: &Role) -> String {
     let root = role.root.clone().unwrap_or_default();
     let overcommit = if root.overcommit == Some(true) {
-        "guarantees may pass what there is"
+        "guarantees may exceed the cluster's capacity"
     } else {
-        "guarantees are within what there is"
+        "guarantees must fit the cluster's capacity"
     };
-    words::sheet(&[
+    display::sheet(&[
         ("root", overcommit.to_owned()),
         ("counted", promised((&root.counted, &[]))),
         (
@@ -160,7 +159,7 @@ fn root(role: &Role) -> String {
                 .map(|it| it.to_string())
                 .unwrap_or_default(),
         ),
-        ("offered", words::amounts(&role.offered)),
+        ("offered", display::amounts(&role.offered)),
     ])
 }
 
@@ -170,7 +169,7 @@ async fn last_change(client: &Client, role: &str) -> Option<String> {
         role: role.to_owned(),
         limit: 0,
     };
-    // A master that does not lead may be asked for the role alone.
+    // Only the leader serves the history.
     if client.globals.local {
         return None;
     }
@@ -184,7 +183,7 @@ async fn last_change(client: &Client, role: &str) -> Option<String> {
         .into_iter()
         .find(|it| it.edit.as_ref().is_some_and(is_own))?;
     let what = edits::changes(&changed.edit?).join(", ");
-    let (ago, actor) = (words::ago(changed.at_ms), changed.actor);
+    let (ago, actor) = (display::ago(changed.at_ms), changed.actor);
     let revision = changed.revision;
     Some(format!(
         "changed {ago} ago by {actor} (revision {revision}): {what}\n"

@@ -1,4 +1,4 @@
-//! Roles as a tree: what each owns, uses, has borrowed and lent, and waits for.
+//! `mete quota tree`: the role hierarchy with each role's guarantee, usage and waiting demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,14 @@ use serde_json::{Map, Value, json};
 
 use super::change::Setting;
 use super::{amounts_of, facts_of, insist_of, promised, role_of, warnings};
+use crate::cli::support::display;
 use crate::cli::support::print::{Listing, Row};
-use crate::cli::support::words;
 
 /// What the root of the tree is called.
 pub const ROOT: &str = "/";
 
-/// Siblings named as lenders at the most.
-const LENDERS: usize = 3;
+/// Maximum number of lenders named in a row.
+const MAX_LENDERS: usize = 3;
 
 /// Roles as a tree by their paths.
 #[must_use]
@@ -67,7 +67,7 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
     }
 }
 
-/// That nobody has anything of a kind, and which kinds there are.
+/// A warning for a `--resource` kind that no role has.
 fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
     let kinds = roles.iter().flat_map(|role| &role.numbers);
     let kinds: BTreeSet<&str> = kinds.map(|numbers| numbers.kind.as_str()).collect();
@@ -78,11 +78,11 @@ fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
     let kinds: Vec<&str> = kinds.into_iter().collect();
     let kinds = kinds.join(", ");
     Some(format!(
-        "nothing here has or wants {wanted}; there are: {kinds}"
+        "the cluster has no resource {wanted}; known kinds: {kinds}"
     ))
 }
 
-/// The role above another one, as far as it is in the list: its place.
+/// The index of a role's nearest listed ancestor.
 fn above(path: &str, places: &BTreeMap<&str, usize>) -> Option<usize> {
     let mut ends = path.rmatch_indices('/').map(|(at, _)| at);
     let known = ends.find_map(|end| places.get(path.get(..end)?).copied());
@@ -94,7 +94,7 @@ fn names(roles: &[Role]) -> Vec<String> {
     let places = roles.iter().enumerate();
     let places: BTreeMap<&str, usize> = places.map(|(at, role)| (role.path.as_str(), at)).collect();
     let parents: Vec<Option<usize>> = roles.iter().map(|it| above(&it.path, &places)).collect();
-    // The last child of each: behind it nothing is drawn.
+    // Each parent's last child, after which the vertical line ends.
     let mut last: BTreeMap<usize, usize> = BTreeMap::new();
     for (at, parent) in parents.iter().enumerate() {
         if let Some(parent) = parent {
@@ -128,7 +128,7 @@ fn below<'a>(path: &'a str, parent: Option<&Role>) -> &'a str {
     rest.strip_prefix('/').unwrap_or(rest)
 }
 
-/// One role as a row, named as it is shown; with a kind, only its numbers, and bare.
+/// One role as a row. With `resource`, the cells hold only that kind's amounts, without its name.
 #[must_use]
 pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counted>) -> Row {
     let quota = role.quota.clone().unwrap_or_default();
@@ -142,8 +142,8 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
         }
     };
     let tickets = role.tickets.iter().map(|ticket| {
-        let left = ticket.deadline_ms.saturating_sub(words::now().0);
-        format!("{} in {}", ticket.id, words::span(left))
+        let left = ticket.deadline_ms.saturating_sub(display::now().0);
+        format!("{} in {}", ticket.id, display::span(left))
     });
     Row::new(
         role.path.clone(),
@@ -161,32 +161,32 @@ pub fn row((role, name): (&Role, String), all: &[Role], resource: Option<&Counte
             MilliCpu(u64::from(role.weight_milli)).to_string(),
             quota.tier.unwrap_or(0).to_string(),
             cell(|numbers| Some(numbers.demand)),
-            words::amounts(&role.offered),
+            display::amounts(&role.offered),
             tickets.collect::<Vec<String>>().join(", "),
             role.frameworks.join(","),
         ],
         facts(role, &quota),
     )
-    .amiss(match role.waiting {
+    .problem(match role.waiting {
         0 => String::new(),
-        1 => "has 1 task that waits".to_owned(),
-        waiting => format!("has {waiting} tasks that wait"),
+        1 => "has 1 waiting task".to_owned(),
+        waiting => format!("has {waiting} waiting tasks"),
     })
 }
 
-/// A role's facts with its name.
+/// A role as JSON, including its name.
 #[must_use]
 pub fn named(role: &Role) -> Map<String, Value> {
     row((role, String::new()), &[], None).facts
 }
 
-/// A role's facts.
+/// A role as JSON.
 #[must_use]
 pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
     let tickets = role.tickets.iter().map(|ticket| {
         json!({
             "id": ticket.id,
-            "deadline": words::time(ticket.deadline_ms),
+            "deadline": display::time(ticket.deadline_ms),
             "tasks": ticket.tasks,
         })
     });
@@ -194,8 +194,8 @@ pub fn facts(role: &Role, quota: &types::RoleQuota) -> Value {
     json!({
         "path": role.path,
         "weight_milli": role.weight_milli,
-        "used": words::resources(&role.used),
-        "offered": words::resources(&role.offered),
+        "used": display::resources(&role.used),
+        "offered": display::resources(&role.offered),
         "frameworks": role.frameworks,
         "waiting": role.waiting,
         "quota": facts_of(quota),
@@ -224,7 +224,7 @@ pub fn cell(
         }
         let text = number(numbers).map(|amount| (amount, kind.amount(amount)));
         match text {
-            // The unit stands in the question already.
+            // `--resource` already names the kind.
             Some((_, text)) if resource.is_some() => {
                 let bare = text.rsplit_once(' ').map(|(number, _)| number.to_owned());
                 parts.push(bare.unwrap_or(text));
@@ -240,7 +240,7 @@ pub fn cell(
     }
 }
 
-/// One kind of one role as facts.
+/// A role's figures for one kind, as JSON.
 #[must_use]
 pub fn numbers_of(numbers: &RoleNumbers) -> Value {
     json!({
@@ -256,7 +256,7 @@ pub fn numbers_of(numbers: &RoleNumbers) -> Value {
     })
 }
 
-/// What the numbers do not say by themselves: who lends, and what nobody else gets.
+/// The notes column: lenders and idle reserve.
 fn said(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
     let quota = role.quota.clone().unwrap_or_default();
     let mut said = Vec::new();
@@ -281,7 +281,7 @@ fn said(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
         }
     }
     said.dedup();
-    // Not nothing, which would be shown as a dash.
+    // An empty cell would be shown as a dash.
     if said.is_empty() {
         " ".to_owned()
     } else {
@@ -298,7 +298,7 @@ fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
         let is_sibling = other.path != ROOT && family(&other.path) == own;
         is_sibling && lent.is_some_and(|numbers| numbers.lent > 0)
     };
-    let lenders = all.iter().filter(lends).take(LENDERS);
+    let lenders = all.iter().filter(lends).take(MAX_LENDERS);
     lenders.map(|role| role.path.as_str()).collect()
 }
 

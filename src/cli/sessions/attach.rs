@@ -1,9 +1,10 @@
-//! `mete task attach`: the input and output of a task itself. `mete run` has it with `-i` and `-t`.
+//! `mete task attach`: connects to a task's own stdin and output. `mete run -i` and `-t` use it
+//! too.
 
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
 
-use super::conversation::{Manner, Over, carry, code, feed};
+use super::relay::{RelayOptions, SessionEnd, code, feed, relay};
 use super::{open, terminal};
 use crate::args::sessions::TaskAttach;
 use crate::cli::support::client::Client;
@@ -14,12 +15,12 @@ use crate::cli::support::print::note;
 /// SIGINT.
 const INTERRUPT: u8 = 2;
 
-/// How it was over.
+/// How an attachment ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Talked {
-    /// The task ended; nobody may know how.
+pub enum AttachEnd {
+    /// The task ended, with its exit status if known.
     Ended(Option<Exit>),
-    /// The caller left it, with this exit code.
+    /// The user detached; exit with this code.
     Left(u8),
 }
 
@@ -31,7 +32,7 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
     let label = &place.label;
     let container = flags.container.as_deref().unwrap_or_default();
     match converse(client, place, container, flags.stdin).await? {
-        Talked::Ended(Some(exit)) => {
+        AttachEnd::Ended(Some(exit)) => {
             let how = match exit {
                 Exit::Code(code) => format!("exit {code}"),
                 Exit::Signal(signal) => format!("signal {signal}"),
@@ -39,13 +40,14 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
             note(&format!("-- {label} has ended, {how} --"));
             Ok(code(exit))
         }
-        Talked::Ended(None) => {
-            let sentence =
-                format!("{label} is not heard any more: it has ended, or its runtime is away");
+        AttachEnd::Ended(None) => {
+            let sentence = format!(
+                "lost the connection to {label}: it has ended, or its runtime is unavailable"
+            );
             Err(CliError::new(Code::ExitUnknown, sentence)
-                .next(format!("mete task show {label}"), "what has become of it"))
+                .next(format!("mete task show {label}"), "check its state"))
         }
-        Talked::Left(code) => Ok(code),
+        AttachEnd::Left(code) => Ok(code),
     }
 }
 
@@ -58,8 +60,8 @@ async fn session(client: &Client, place: &Source, container: &str) -> Outcome<Se
     .await
 }
 
-/// The same, whatever the end is to mean. With `stdin` what is read here goes there though nobody
-/// types it.
+/// Attaches and returns how the attachment ended. With `stdin`, input is forwarded even if it is
+/// not a terminal.
 ///
 /// # Errors
 /// As [`attach`].
@@ -68,59 +70,59 @@ pub async fn converse(
     place: &Source,
     container: &str,
     stdin: bool,
-) -> Outcome<Talked> {
+) -> Outcome<AttachEnd> {
     let session = session(client, place, container).await?;
     let label = &place.label;
     if stdin && !session.takes_input {
-        let sentence = format!("{label} reads no input: it was started without one");
+        let sentence = format!("{label} accepts no input: it was started without stdin");
         return Err(CliError::new(Code::Unsupported, sentence).next(
             format!("mete task exec {label} -i -- …"),
-            "a command of its own beside it",
+            "run another command in the task",
         ));
     }
     let raw = session.is_terminal && session.takes_input && terminal::is_typed();
     if raw {
-        // It shows itself at the size of this terminal.
+        // Make the task redraw at this terminal's size.
         let _over = session.input.resize(terminal::size()).await;
     }
     let key = if raw { "Ctrl-]" } else { "Ctrl-C" };
-    note(&format!("-- attached to {label}; {key} leaves it --"));
-    let manner = Manner {
+    note(&format!("-- attached to {label}; {key} to detach --"));
+    let options = RelayOptions {
         input: session.takes_input && (stdin || terminal::is_typed()),
         raw,
         may_leave: raw,
         to_stderr: false,
     };
     let left = || {
-        note(&format!("-- left; {label} goes on --"));
-        note(&format!("  again:   mete task attach {label}"));
+        note(&format!("-- detached; {label} keeps running --"));
+        note(&format!("  reattach: mete task attach {label}"));
     };
-    Ok(match carry(place, session, manner).await? {
-        Over::Ended(exit) => Talked::Ended(exit),
-        Over::Left => {
+    Ok(match relay(place, session, options).await? {
+        SessionEnd::Ended(exit) => AttachEnd::Ended(exit),
+        SessionEnd::Left => {
             left();
-            Talked::Left(0)
+            AttachEnd::Left(0)
         }
-        Over::Signal(number) => {
+        SessionEnd::Signal(number) => {
             if number == INTERRUPT {
                 left();
             }
-            Talked::Left(code(Exit::Signal(number)))
+            AttachEnd::Left(code(Exit::Signal(number)))
         }
     })
 }
 
-/// Only sends what is read here, and its end. What the task writes is in its log.
+/// Forwards stdin only. The caller reads the output from the log.
 ///
 /// # Errors
-/// The refusal.
+/// A call fails or is refused.
 pub async fn send_input(client: &Client, place: &Source) -> Outcome {
     let session = session(client, place, "").await?;
     let mut output = session.output;
     let fed = feed(Some(terminal::input()), session.input, false);
     tokio::select! {
         () = fed => {}
-        // Taken away, since the agent would wait for who does not read.
+        // Discard the output, or the agent would block on it.
         () = async { while let Ok(Some(_)) = output.next().await {} } => {}
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `mete task cp`: files out of a task or into it, by `tar` beside the task.
+//! `mete task cp`: copies files to or from a task by running `tar` in it, as `kubectl cp` does.
 
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::archive::{Landing, pack};
-use super::conversation::code;
+use super::archive::{Destination, pack};
+use super::relay::code;
 use super::{open, refused, terminal};
 use crate::args::sessions::TaskCopy;
 use crate::cli::support::client::Client;
@@ -19,21 +19,21 @@ use crate::cli::support::logs::Source;
 use crate::cli::support::print::{note, out_bytes, print_one, reader_is_gone};
 use crate::cli::task::place;
 
-/// Pieces between this side's files and the session.
-const MOST_PIECES: usize = 4;
+/// Chunks buffered between the local files and the session.
+const MAX_QUEUED_CHUNKS: usize = 4;
 
-/// The longest of them, in bytes.
-const LONGEST_PIECE: usize = 64 << 10;
+/// Maximum chunk size in bytes.
+const MAX_CHUNK_BYTES: usize = 64 << 10;
 
-/// Of what `tar` says of its troubles, bytes.
-const MOST_SAID: usize = 8 << 10;
+/// Maximum bytes kept of `tar`'s stderr.
+const MAX_STDERR_BYTES: usize = 8 << 10;
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
 enum Side<'a> {
     /// stdin or stdout, as a tar archive.
     Archive,
-    /// A path here.
+    /// A local path.
     Here(&'a Path),
     /// A path in a task.
     There(&'a str, &'a str),
@@ -52,7 +52,7 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Copies.
+/// Runs the command.
 ///
 /// # Errors
 /// Neither or both sides are a task; the task has no `tar`, or that fails; a file here cannot be
@@ -80,17 +80,17 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
             tar.bring(from, path).await?
         }
         (Side::There(..), Side::There(..)) => {
-            let sentence = "both sides are tasks; copy by way of this machine";
+            let sentence = "cannot copy directly between two tasks";
             return Err(CliError::new(Code::Usage, sentence).next(
                 format!(
                     "mete task cp {} - | mete task cp - {}",
                     flags.from, flags.to
                 ),
-                "without a file between",
+                "copy through a pipe",
             ));
         }
         (Side::Archive | Side::Here(_), Side::Archive | Side::Here(_)) => {
-            let sentence = "neither side is a task; one of them has the form TASK:PATH";
+            let sentence = "either the source or the destination must be TASK:PATH";
             return Err(CliError::new(Code::Usage, sentence));
         }
     };
@@ -101,29 +101,30 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
     print_one(&client.style, "Copied", None, item, "")
 }
 
-/// The file that is written where something is there already: the one that a link leads to. What
-/// is no file stays what it is.
+/// Resolves symlinks in an existing destination, and refuses to replace a special file.
 fn file_behind(path: &Path) -> Outcome<PathBuf> {
     let Ok(found) = std::fs::metadata(path) else {
         return Ok(path.to_path_buf());
     };
     if !found.is_file() && !found.is_dir() {
-        let sentence = format!("{} is a device or the like, not a file", path.display());
-        return Err(CliError::new(Code::File, sentence)
-            .next("mete task cp TASK:PATH - | tar -xO > FILE", "write into it"));
+        let sentence = format!("{} is not a regular file or directory", path.display());
+        return Err(CliError::new(Code::File, sentence).next(
+            "mete task cp TASK:PATH - | tar -xO > FILE",
+            "write to it through a pipe",
+        ));
     }
     path.canonicalize()
         .map_err(|error| CliError::file("find", path, &error))
 }
 
-/// `tar` beside a task.
+/// Runs `tar` in a task.
 struct Tar<'a> {
     client: &'a Client,
     place: Source,
     container: String,
 }
 
-/// A directory and a name in it. A path that ends in no name is a directory to look into.
+/// Splits a path into its directory and last name. A path such as `/` or `..` has no name.
 fn split(path: &str) -> (String, Option<PathBuf>) {
     let path = Path::new(if path.is_empty() { "." } else { path });
     let last = path.components().next_back();
@@ -141,15 +142,15 @@ fn split(path: &str) -> (String, Option<PathBuf>) {
 }
 
 fn broken(error: &tokio::task::JoinError) -> CliError {
-    CliError::new(Code::Internal, format!("the copy broke off: {error}"))
+    CliError::new(Code::Internal, format!("the copy was aborted: {error}"))
 }
 
 fn here(what: &str, error: &io::Error) -> CliError {
-    CliError::new(Code::File, format!("{what}: {error}"))
+    CliError::new(Code::File, format!("cannot {what} the files: {error}"))
 }
 
 impl Tar<'_> {
-    /// Out of the task. Gives the size of the archive.
+    /// Copies from the task and returns the archive's size.
     async fn fetch(&self, path: &str, to: &Side<'_>) -> Outcome<u64> {
         let (directory, name) = split(path);
         let entry = name
@@ -165,26 +166,26 @@ impl Tar<'_> {
             // What was asked for may be a link to a directory; nothing else may.
             None => to.canonicalize().unwrap_or_else(|_| to.to_path_buf()),
         };
-        let landing = Landing { root, first: name };
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
-        let unpacking = spawn_blocking(move || landing.unpack(Pieces::new(receiver)));
+        let landing = Destination { root, first: name };
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let unpacking = spawn_blocking(move || landing.unpack(ChannelReader::new(receiver)));
         let ran = self.run(command.into(), None, Out::To(sender)).await;
         let unpacked = unpacking.await.map_err(|error| broken(&error))?;
         let bytes = match ran {
-            // What went wrong here ended it there.
+            // A local unpack failure stopped the remote `tar`; report that instead.
             Err(error) if error.is(Code::Internal) && unpacked.is_err() => 0,
             ran => ran?,
         };
         let left_out = unpacked.map_err(|error| here("unpack", &error))?;
         if left_out > 0 {
             note(&format!(
-                "-- {left_out} devices, sockets or pipes were left out --"
+                "-- skipped {left_out} devices, sockets or pipes --"
             ));
         }
         Ok(bytes)
     }
 
-    /// Into the task. Gives the size of the archive.
+    /// Copies to the task and returns the archive's size.
     async fn bring(&self, from: &Side<'_>, path: &str) -> Outcome<u64> {
         let unpack = |directory: &str| {
             let command = ["tar", "-xof", "-", "-C", directory];
@@ -206,13 +207,13 @@ impl Tar<'_> {
             (directory, name.unwrap_or(own))
         };
         let from = from.to_path_buf();
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
-        let packing = spawn_blocking(move || pack(Sending(sender), &from, &name));
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let packing = spawn_blocking(move || pack(ChannelWriter(sender), &from, &name));
         let ran = self.run(unpack(&directory), Some(receiver), Out::Nowhere);
         let ran = ran.await;
         let packed = packing.await.map_err(|error| broken(&error))?;
         match packed {
-            // It was not taken: the other side says why.
+            // The remote `tar` stopped reading; report its error.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ran,
             Err(error) => Err(here("read", &error)),
             Ok(()) => ran,
@@ -224,13 +225,13 @@ impl Tar<'_> {
         let ended = self.carry(command, None, Out::Nowhere).await;
         match ended {
             Ok((exit, ..)) => Ok(exit == Exit::Code(0)),
-            // Nothing there can say so.
+            // The task has no `test` command.
             Err(error) if error.is(Code::ExecFailed) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Runs `tar` to its end, which has to be a good one.
+    /// Runs `tar` and fails unless it exits with 0.
     async fn run(
         &self,
         command: Vec<String>,
@@ -243,12 +244,12 @@ impl Tar<'_> {
             if !error.is(Code::ExecFailed) {
                 return error;
             }
-            let sentence = format!("{label} has no `tar`, which copies files");
+            let sentence = format!("{label} has no `tar`, which is needed to copy files");
             CliError::new(Code::Unsupported, sentence)
-                .fact(error.sentence)
+                .fact(error.message)
                 .next(
                     format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
-                    "one file, without it",
+                    "copy one file without tar",
                 )
         })?;
         if exit == Exit::Code(0) {
@@ -256,14 +257,17 @@ impl Tar<'_> {
         }
         let said = String::from_utf8_lossy(&said).into_owned();
         let mut lines = said.lines().filter(|line| !line.trim().is_empty());
-        let first = lines.next().unwrap_or("it did not say why").to_owned();
-        let sentence = format!("`tar` in {label} ended with {}: {first}", code(exit));
+        let first = lines.next().unwrap_or("no error message").to_owned();
+        let sentence = format!(
+            "`tar` in {label} failed with exit code {}: {first}",
+            code(exit)
+        );
         let mut error = CliError::new(Code::File, sentence);
         error.facts = lines.take(3).map(str::to_owned).collect();
         Err(error.exit(crate::cli::support::error::exit::FAILED))
     }
 
-    /// Runs a command: how it ended, what it said on stderr, how many bytes were copied.
+    /// Runs a command and returns its exit status, its stderr and the bytes transferred.
     async fn carry(
         &self,
         command: Vec<String>,
@@ -294,7 +298,7 @@ impl Tar<'_> {
                 sent += size(&piece);
             }
             let _over = session.input.end_stdin().await;
-            // Whoever packs for nobody has to hear of it.
+            // Close the channel so that the packer stops.
             drop(input);
             std::future::pending::<()>().await;
         };
@@ -307,14 +311,14 @@ impl Tar<'_> {
                         output.take(bytes).await?;
                     }
                     Some(SessionEvent::Stderr(bytes)) => {
-                        let room = MOST_SAID.saturating_sub(said.len());
+                        let room = MAX_STDERR_BYTES.saturating_sub(said.len());
                         said.extend(bytes.into_iter().take(room));
                     }
                     Some(SessionEvent::Ended {
                         exit: Some(exit), ..
                     }) => return Ok(exit),
                     Some(SessionEvent::Ended { exit: None, .. }) | None => {
-                        let sentence = format!("{} ended before all was copied", place.label);
+                        let sentence = format!("{} ended before the copy finished", place.label);
                         return Err(CliError::new(Code::AlreadyTerminal, sentence));
                     }
                 }
@@ -332,12 +336,12 @@ fn size(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// Where the archive goes that comes.
+/// Where an incoming archive goes.
 enum Out {
     Nowhere,
     /// stdout.
     Here,
-    /// Whoever unpacks it.
+    /// The unpacking thread.
     To(mpsc::Sender<Vec<u8>>),
 }
 
@@ -348,32 +352,35 @@ impl Out {
             Self::Here => {
                 out_bytes(&bytes)?;
                 if reader_is_gone() {
-                    let sentence = "nobody reads the archive any more";
+                    let sentence = "stdout was closed before the archive was complete";
                     return Err(CliError::new(Code::File, sentence));
                 }
                 Ok(())
             }
             Self::To(sender) => sender.send(bytes).await.map_err(|_stopped| {
-                CliError::new(Code::Internal, "nobody unpacks the archive any more")
+                CliError::new(
+                    Code::Internal,
+                    "unpacking stopped before the archive was complete",
+                )
             }),
         }
     }
 }
 
-/// What comes piece by piece, as a file.
-struct Pieces {
+/// Adapts a channel of chunks to [`Read`].
+struct ChannelReader {
     receiver: mpsc::Receiver<Vec<u8>>,
     piece: io::Cursor<Vec<u8>>,
 }
 
-impl Pieces {
+impl ChannelReader {
     fn new(receiver: mpsc::Receiver<Vec<u8>>) -> Self {
         let piece = io::Cursor::default();
         Self { receiver, piece }
     }
 }
 
-impl Read for Pieces {
+impl Read for ChannelReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.piece.read(into)?;
@@ -388,12 +395,12 @@ impl Read for Pieces {
     }
 }
 
-/// A file that goes piece by piece.
-struct Sending(mpsc::Sender<Vec<u8>>);
+/// Adapts a channel of chunks to [`Write`].
+struct ChannelWriter(mpsc::Sender<Vec<u8>>);
 
-impl Write for Sending {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.get(..LONGEST_PIECE).unwrap_or(bytes);
+        let piece = bytes.get(..MAX_CHUNK_BYTES).unwrap_or(bytes);
         let sent = self.0.blocking_send(piece.to_vec());
         sent.map_err(|_nobody| io::ErrorKind::BrokenPipe)?;
         Ok(piece.len())

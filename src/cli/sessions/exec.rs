@@ -1,4 +1,4 @@
-//! `mete task exec` and `mete batch exec`: a command beside a task.
+//! `mete task exec` and `mete batch exec`: run an additional command in a running task.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
 use serde_json::json;
 
-use super::conversation::{Manner, Over, carry, code};
+use super::relay::{RelayOptions, SessionEnd, code, relay};
 use super::{open, terminal};
-use crate::args::sessions::Beside;
+use crate::args::sessions::ExecOptions;
 use crate::args::values;
 use crate::cli::batch::ending::not_executed;
 use crate::cli::support::client::Client;
@@ -16,15 +16,15 @@ use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::print_one;
 
-/// Runs a command beside a task and gives its exit code.
+/// Runs a command in a task and returns its exit code.
 ///
 /// # Errors
-/// Exit 125 when it did not run for our reasons or was ended with its task, 126 or 127 when it
-/// could not be executed.
+/// Exit 125 if mete failed or the task ended first, 126 or 127 if the command could not be
+/// executed.
 pub async fn exec(
     client: &Client,
     place: &Source,
-    beside: Beside,
+    beside: ExecOptions,
     command: Vec<String>,
 ) -> Outcome<u8> {
     let environment = values::once(beside.environment);
@@ -45,31 +45,34 @@ pub async fn exec(
     });
     let session = opened.await.map_err(why_not)?;
     let is_machine = client.style.format.is_machine();
-    let manner = Manner {
+    let options = RelayOptions {
         input: beside.stdin,
         raw: beside.tty && beside.stdin,
         may_leave: false,
         to_stderr: is_machine,
     };
-    let over = carry(place, session, manner).await;
-    match over.map_err(CliError::of_ours)? {
-        Over::Ended(Some(exit)) => {
+    let over = relay(place, session, options).await;
+    match over.map_err(CliError::with_mete_exit_code)? {
+        SessionEnd::Ended(Some(exit)) => {
             if is_machine {
                 say(client, place, &command, exit)?;
             }
             Ok(code(exit))
         }
-        Over::Ended(None) => {
-            let sentence = format!("{} ended, and the command beside it too", place.label);
-            let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::OURS);
-            Err(error.next(format!("mete task show {}", place.label), "see how"))
+        SessionEnd::Ended(None) => {
+            let sentence = format!("{} ended, which stopped the command", place.label);
+            let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::METE_FAILED);
+            Err(error.next(
+                format!("mete task show {}", place.label),
+                "see how it ended",
+            ))
         }
-        Over::Left => Ok(0),
-        Over::Signal(number) => Ok(code(Exit::Signal(number))),
+        SessionEnd::Left => Ok(0),
+        SessionEnd::Signal(number) => Ok(code(Exit::Signal(number))),
     }
 }
 
-/// What this terminal understands, unless something else is said.
+/// Passes on a local environment variable unless `--env` sets it.
 fn take_over(name: &str, environment: &mut BTreeMap<String, String>) {
     if let Ok(value) = std::env::var(name) {
         environment.entry(name.to_owned()).or_insert(value);
@@ -78,10 +81,10 @@ fn take_over(name: &str, environment: &mut BTreeMap<String, String>) {
 
 fn why_not(error: CliError) -> CliError {
     if !error.is(Code::ExecFailed) {
-        return error.of_ours();
+        return error.with_mete_exit_code();
     }
-    // Behind the name of the task.
-    let said = error.sentence.split_once(": ").map(|(_, said)| said);
+    // Skip the task name that prefixes the message.
+    let said = error.message.split_once(": ").map(|(_, said)| said);
     let exit = not_executed(said.unwrap_or_default());
     error.exit(exit)
 }

@@ -1,4 +1,4 @@
-//! `mete task port-forward`: ports of a task as ports of this machine.
+//! `mete task port-forward`: forwards loopback TCP ports to a task through its agent.
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -17,8 +17,8 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::{Listing, Row, note};
 
-/// Connections at a time; further ones wait.
-const MOST: usize = 256;
+/// Maximum concurrent connections; further ones wait.
+const MAX_CONNECTIONS: usize = 256;
 
 /// Listens until Ctrl-C, or until the task is over.
 ///
@@ -32,7 +32,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         let local = listener.local_addr().map_err(|error| {
             CliError::new(
                 Code::Internal,
-                format!("nobody says where it listens: {error}"),
+                format!("cannot read the listening address: {error}"),
             )
         })?;
         let (here, remote) = (local.to_string(), pair.remote);
@@ -52,7 +52,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
     };
     listing.print(&client.style)?;
     let (over, mut ended) = mpsc::channel(1);
-    let room = Arc::new(Semaphore::new(MOST));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     for (listener, remote) in listeners {
         let all = Forwarding {
             place: place.clone(),
@@ -63,7 +63,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         tokio::spawn(all.accept(listener));
     }
     let error = ended.recv().await;
-    Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "nothing listens any more")))
+    Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "all port listeners have stopped")))
 }
 
 async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
@@ -77,18 +77,18 @@ async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
         let sentence = format!("cannot listen at 127.0.0.1:{}: {error}", pair.local);
         CliError::new(code, sentence).next(
             format!("mete task port-forward {} 0:{}", place.label, pair.remote),
-            "any port that is free",
+            "use any free port",
         )
     })
 }
 
-/// One port.
+/// The forwarder of one port.
 #[derive(Clone)]
 struct Forwarding {
     place: Source,
     remote: u16,
     room: Arc<Semaphore>,
-    /// Told when there is no task any more.
+    /// Receives the error when the task is gone.
     over: mpsc::Sender<CliError>,
 }
 
@@ -97,7 +97,7 @@ impl Forwarding {
         while let Ok(room) = Arc::clone(&self.room).acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 // Too many open files, most likely: some will close.
-                tokio::time::sleep(super::PAUSE).await;
+                tokio::time::sleep(super::RETRY_INTERVAL).await;
                 continue;
             };
             let all = self.clone();
@@ -121,7 +121,7 @@ impl Forwarding {
                 if refused.is(Code::AlreadyTerminal) || refused.is(Code::NotFound) {
                     let _told_already = self.over.try_send(refused);
                 } else {
-                    note(&format!("-- {} --", refused.sentence));
+                    note(&format!("-- {} --", refused.message));
                 }
                 return;
             }

@@ -1,5 +1,5 @@
-//! People at running tasks, through the task's agent: a command beside it ([`exec`]), its own input
-//! and output ([`attach`]), its ports ([`forward`]), its files ([`mod@copy`]).
+//! Interactive access to running tasks through their agents: [`exec`], [`attach`], port forwarding
+//! ([`forward`]) and file copies ([`mod@copy`]).
 
 pub mod attach;
 pub mod copy;
@@ -7,7 +7,7 @@ pub mod exec;
 pub mod forward;
 
 mod archive;
-mod conversation;
+mod relay;
 mod terminal;
 
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use super::support::client::Client;
 use super::support::error::{CliError, Outcome};
 use super::support::logs::Source;
 
-/// Between two tries where the agent says "later".
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay before retrying a busy agent.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A session is not given up for a machine that is busy for a while: its command would end.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Long enough to survive a busy machine, because dropping a session kills its command.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
 fn agent(place: &Source) -> NodeClient {
     let dial = TcpDial {
-        answer_timeout: PATIENCE,
+        answer_timeout: AGENT_TIMEOUT,
         ..TcpDial::default()
     };
     NodeClient::new(Arc::new(dial), &place.node_address)
 }
 
-/// Opens something at a task. A task that does not run yet, and an agent that has too much to do,
-/// are asked again for as long as an answer may take.
+/// Opens a session. Retries until the request timeout while the agent answers `BUSY`, as it does
+/// for a task that is still starting.
 async fn open<T, F>(client: &Client, place: &Source, open: impl Fn(NodeClient) -> F) -> Outcome<T>
 where
     F: Future<Output = mete_sdk::Result<T>>,
@@ -49,15 +49,15 @@ where
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let is_passing = error.code() == Some(Code::Busy);
-        if !is_passing || tokio::time::Instant::now() >= until {
+        let is_transient = error.code() == Some(Code::Busy);
+        if !is_transient || tokio::time::Instant::now() >= until {
             return Err(refused(place, &error));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// An error of the SDK about a session with this task.
+/// Converts an SDK error.
 fn refused(place: &Source, error: &Error) -> CliError {
     let code = error.code();
     let label = &place.label;
@@ -66,13 +66,13 @@ fn refused(place: &Source, error: &Error) -> CliError {
             format!("{label}: {}", reason.detail)
         }
         (Error::Unavailable(_), None) => {
-            format!("{label}: the agent of its node does not answer")
+            format!("{label}: the node's agent does not answer")
         }
         (other, _) => format!("{label}: {other}"),
     };
     let error = CliError::new(code.unwrap_or(Code::Unreachable), sentence);
     if error.is(Code::Unreachable) {
-        return error.fact(format!("asked the agent at {}", place.node_address));
+        return error.fact(format!("agent address: {}", place.node_address));
     }
     error
 }

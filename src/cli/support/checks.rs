@@ -1,28 +1,28 @@
-//! Things that were checked one after another: each is well, a warning, or a failure with its cure.
+//! Preflight checks and their table. Each check passes, warns or fails, and may suggest a fix.
 
 use serde_json::json;
 
 use super::print::{Listing, Row};
 
-/// How one thing is.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// As it should be.
+    /// Passed.
     Ok,
-    /// It does not stand in the way.
+    /// A problem that does not block.
     Warn,
-    /// It does.
+    /// A blocking problem.
     Fail,
 }
 
-/// What one check has found.
+/// One completed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     /// What was checked, in a word or two.
     pub name: String,
-    /// How it is.
+    /// The result.
     pub found: Found,
-    /// Why that is said.
+    /// What was observed.
     pub fact: String,
     /// What to do; empty when nothing is to be done.
     pub fix: String,
@@ -58,21 +58,21 @@ impl Check {
             "fact": self.fact,
             "fix": self.fix,
         });
-        let amiss = match self.found {
+        let problem = match self.found {
             Found::Fail => self.fact.as_str(),
             Found::Ok | Found::Warn => "",
         };
-        Row::new(self.name.clone(), cells.to_vec(), facts).amiss(amiss)
+        Row::new(self.name.clone(), cells.to_vec(), facts).problem(problem)
     }
 }
 
-/// Says whether one of them fails.
+/// Returns whether any check failed.
 #[must_use]
 pub fn any_fails(checks: &[Check]) -> bool {
     checks.iter().any(|check| check.found == Found::Fail)
 }
 
-/// The checks in their order, under the name of their kind.
+/// The checks as a listing of the output kind `kind`.
 #[must_use]
 pub fn listing(kind: &'static str, checks: &[Check]) -> Listing {
     Listing {
@@ -102,8 +102,12 @@ mod tests {
 
         let listing = listing("UpgradeCheck", &checks);
 
-        let amiss: Vec<&str> = listing.rows.iter().map(|row| row.amiss.as_str()).collect();
-        assert_eq!(amiss, ["", "", "m2 is full"]);
+        let problem: Vec<&str> = listing
+            .rows
+            .iter()
+            .map(|row| row.problem.as_str())
+            .collect();
+        assert_eq!(problem, ["", "", "m2 is full"]);
         assert_eq!(listing.rows[1].facts["result"], "WARN");
         let text = listing.text(&Style::default()).expect("a table");
         let last = text.lines().last().expect("a row");

@@ -1,4 +1,5 @@
-//! Reaching the cluster: every master in turn, the leader's hint at once.
+//! The gRPC client that commands use to call the masters, the batch framework and agents. Calls to
+//! the masters find the leader and retry across a failover.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,39 +17,39 @@ use mete_proto::node::v1::node_service_client::NodeServiceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::context::{self, Chosen};
+use super::completions;
+use super::context::{self, SelectedCluster};
 use super::error::{CliError, Outcome};
-use super::names;
 use super::print::{Style, note};
-use super::reaching::{Nature, Reaching};
+use super::retry::{CallKind, Retry};
 use crate::args::Globals;
 
-/// Largest message.
-const MOST_BYTES: usize = 4 << 20;
+/// Maximum message size.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
-/// The same for one with the tasks of a session.
-const MOST_SENT_BYTES: usize = 20 << 20;
+/// Maximum size of a request to the batch framework, which may carry a session's tasks.
+const MAX_BATCH_REQUEST_BYTES: usize = 20 << 20;
 
-/// How long a framework that has just been started is waited for.
-const SETTLE: Duration = Duration::from_secs(5);
+/// How long to wait for the batch framework to connect.
+const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster that can be asked.
+/// A client for one cluster's masters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     masters: Vec<String>,
     timeout: Duration,
     /// The connection that answered last.
     kept: Arc<Mutex<Option<Channel>>>,
-    /// The master that is asked first, as a place in `masters`: not one that was of no use lately.
+    /// Index in `masters` of the master to try first. It advances when that master fails.
     first: Arc<AtomicUsize>,
-    /// Lists are taken from whichever master answers.
+    /// Read lists from any master, not only the leader.
     local: bool,
-    /// How far behind the last of them may be, if it may.
+    /// Describes how stale the last list may be; `None` if the leader served it.
     behind: Arc<Mutex<Option<String>>>,
 }
 
 impl Cluster {
-    /// The cluster whose masters these are.
+    /// Creates a client without connecting.
     #[must_use]
     pub fn new(masters: Vec<String>, timeout: Duration) -> Self {
         Self {
@@ -61,26 +62,26 @@ impl Cluster {
         }
     }
 
-    /// The same cluster, whose lists any master may answer with what it has.
+    /// Sets whether any master may answer list requests from its own state.
     #[must_use]
     pub fn local(self, local: bool) -> Self {
         Self { local, ..self }
     }
 
-    /// How far behind the present the last list may be; `None` of one that a leader gave.
+    /// Describes how stale the last list may be; `None` if the leader served it.
     #[must_use]
     pub fn behind(&self) -> Option<String> {
         let behind = self.behind.lock();
         behind.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How long an answer may take.
+    /// The request timeout.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// The same cluster, asked no longer than this.
+    /// A copy whose timeout is at most `longest`.
     #[must_use]
     pub fn within(&self, longest: Duration) -> Self {
         Self {
@@ -89,7 +90,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps the connection that answered, or forgets it.
+    /// Caches a working connection, or clears the cache.
     pub(super) fn keep(&self, channel: Option<Channel>) {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = channel;
     }
@@ -100,12 +101,12 @@ impl Cluster {
         kept.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The place of the master that is asked next.
+    /// Index of the master to try next.
     pub(super) fn first(&self) -> usize {
         self.first.load(Ordering::Relaxed)
     }
 
-    /// The master at this place was of no use.
+    /// Makes the next attempt skip the master at this index.
     pub(super) fn pass_over(&self, place: usize) {
         let next = place.wrapping_add(1);
         self.first.store(next, Ordering::Relaxed);
@@ -117,8 +118,8 @@ impl Cluster {
         &self.masters
     }
 
-    /// Makes a call that changes something, at the leader. It has to name what is to be, not a step
-    /// from what is: if its answer is lost, it is asked again.
+    /// Makes a mutating call on the leader. The call must be idempotent, because it is retried if
+    /// its response is lost.
     ///
     /// # Errors
     /// The refusal, or `UNREACHABLE`, or `TIMED_OUT`.
@@ -126,11 +127,11 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(Nature::Change, call).await
+        self.reach(CallKind::Change, call).await
     }
 
-    /// Makes a call that changes nothing: it is asked again, at any master, while masters come and
-    /// go. A stream is opened in this way, and then has no time limit.
+    /// Makes a read-only call, retrying across masters. For a stream, the timeout covers only
+    /// opening it.
     ///
     /// # Errors
     /// As [`Cluster::call`].
@@ -138,27 +139,27 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(Nature::Read, call).await
+        self.reach(CallKind::Read, call).await
     }
 
-    async fn reach<T, F>(&self, nature: Nature, call: impl Fn(Channel) -> F) -> Outcome<T>
+    async fn reach<T, F>(&self, call_kind: CallKind, call: impl Fn(Channel) -> F) -> Outcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut reaching = Reaching::new(self, nature);
-        let answered = tokio::time::timeout(self.timeout, reaching.run(call)).await;
+        let mut retry = Retry::new(self, call_kind);
+        let answered = tokio::time::timeout(self.timeout, retry.run(call)).await;
         answered.unwrap_or_else(|_late| {
             let sentence = format!("no answer within {:?}", self.timeout);
             let mut error = CliError::new(Code::TimedOut, sentence);
-            let is_open = reaching.is_open();
-            match reaching.last {
-                // It was refused for now until the end: nothing was done.
-                Some(last) if last.is(Code::NoLeader) && !is_open => return Err(last),
-                Some(last) => error = error.fact(last.sentence),
+            let may_have_applied = retry.may_have_applied();
+            match retry.last {
+                // Every attempt was refused for lack of a leader, so nothing was changed.
+                Some(last) if last.is(Code::NoLeader) && !may_have_applied => return Err(last),
+                Some(last) => error = error.fact(last.message),
                 None => {}
             }
-            if is_open {
-                error = error.fact("the call may still take effect; ask again to see");
+            if may_have_applied {
+                error = error.fact("the call may still take effect; check before retrying");
             }
             Err(error.next("mete status --timeout 60s", "wait longer"))
         })
@@ -244,11 +245,11 @@ impl Cluster {
                 async move { admin(channel).get(request).await }
             })
             .await?;
-        let missing = || CliError::new(Code::NotFound, format!("no '{name}'"));
+        let missing = || CliError::new(Code::NotFound, format!("'{name}' not found"));
         Ok((response.revision, response.object.ok_or_else(missing)?))
     }
 
-    /// One object out of a list: the only way to one that a master without a leader has.
+    /// Finds an object by listing, which unlike `Get` works without a leader.
     async fn pick(&self, kind: Kind, name: &str) -> Outcome<(u64, Object)> {
         let filter = Filter {
             name: name.to_owned(),
@@ -258,7 +259,7 @@ impl Cluster {
         if let Some(behind) = self.behind() {
             note(&format!("warning: {behind}"));
         }
-        let names = |object: &Object| names::name_of(object.clone());
+        let names = |object: &Object| completions::name_of(object.clone());
         if let Some(exact) = found
             .iter()
             .position(|it| names(it).as_deref() == Some(name))
@@ -268,32 +269,32 @@ impl Cluster {
         let named: Vec<String> = found.iter().filter_map(names).take(5).collect();
         match (found.pop(), found.is_empty()) {
             (Some(only), true) => Ok((revision, only)),
-            (None, _) => Err(CliError::new(Code::NotFound, format!("no '{name}'"))),
+            (None, _) => Err(CliError::new(Code::NotFound, format!("'{name}' not found"))),
             (Some(_), false) => {
-                let sentence = format!("'{name}' may be {}", named.join(", "));
+                let sentence = format!("'{name}' is ambiguous: it matches {}", named.join(", "));
                 Err(CliError::new(Code::Ambiguous, sentence))
             }
         }
     }
 
-    /// The batch framework, found by the service address it gave to the master. One that has just
-    /// been started, or has just lost its master, is waited for.
+    /// Connects to the batch framework at the address that it registered. Waits briefly for a
+    /// framework that is starting or reconnecting.
     ///
     /// # Errors
     /// `FRAMEWORK_AWAY` when no batch framework is connected.
     pub async fn batch(&self) -> Outcome<BatchServiceClient<Channel>> {
         let channel = self.batch_channel().await?;
         Ok(BatchServiceClient::new(channel)
-            .max_decoding_message_size(MOST_BYTES)
-            .max_encoding_message_size(MOST_SENT_BYTES))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_BATCH_REQUEST_BYTES))
     }
 
-    /// The way to the batch framework, for whoever calls another service of it.
+    /// A channel to the batch framework, for its other services.
     ///
     /// # Errors
     /// As [`Cluster::batch`].
     pub async fn batch_channel(&self) -> Outcome<Channel> {
-        let until = tokio::time::Instant::now() + SETTLE.min(self.timeout);
+        let until = tokio::time::Instant::now() + BATCH_CONNECT_TIMEOUT.min(self.timeout);
         let address = loop {
             let found = self.batch_address().await;
             match found {
@@ -338,11 +339,11 @@ impl Cluster {
             .ok_or_else(|| {
                 CliError::new(Code::FrameworkAway, "no batch framework is connected")
                     .next("mete batch start", "start one for this cluster")
-                    .next("mete framework list", "see which frameworks there are")
+                    .next("mete framework list", "list the frameworks")
             })
     }
 
-    /// A call to the batch framework, within the time an answer may take.
+    /// Calls the batch framework within the request timeout.
     ///
     /// # Errors
     /// The refusal, `FRAMEWORK_AWAY` when there is no batch framework, `TIMED_OUT`.
@@ -357,38 +358,40 @@ impl Cluster {
         tokio::time::timeout(self.timeout, asked)
             .await
             .unwrap_or_else(|_late| {
-                let sentence =
-                    format!("no answer of the batch framework within {:?}", self.timeout);
+                let sentence = format!(
+                    "no answer from the batch framework within {:?}",
+                    self.timeout
+                );
                 Err(CliError::new(Code::TimedOut, sentence)
-                    .fact("the call may still take effect; ask again to see"))
+                    .fact("the call may still take effect; check before retrying"))
             })
     }
 }
 
-/// What a client command works with.
+/// The cluster client and output settings of one command.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// The cluster that is meant.
+    /// The selected cluster.
     pub cluster: Cluster,
-    /// Who said that it is.
-    pub chosen: Chosen,
+    /// How the cluster was selected.
+    pub chosen: SelectedCluster,
     /// How to print.
     pub style: Style,
     /// The flags of every command.
     pub globals: Globals,
 }
 
-/// How long an answer may take when nothing is said.
-const USUAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The request timeout without `--timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// A client of the cluster that flags, environment and contexts mean.
+    /// Creates a client for the cluster that the flags, environment or current context select.
     ///
     /// # Errors
     /// `NO_CONTEXT` when none is known.
     pub fn new(globals: &Globals) -> Outcome<Self> {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
-        let timeout = globals.timeout.map_or(USUAL_TIMEOUT, Duration::from);
+        let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
         Ok(Self {
             cluster: Cluster::new(chosen.masters.clone(), timeout).local(globals.local),
             chosen,
@@ -397,10 +400,10 @@ impl Client {
         })
     }
 
-    /// For commands that wait: `--timeout` limits the waiting, not each answer.
+    /// Restores the default request timeout, for commands whose `--timeout` limits the whole wait.
     #[must_use]
-    pub fn patient(mut self) -> Self {
-        self.cluster.timeout = USUAL_TIMEOUT;
+    pub fn with_default_timeout(mut self) -> Self {
+        self.cluster.timeout = DEFAULT_TIMEOUT;
         self
     }
 }
@@ -413,7 +416,7 @@ pub async fn node(address: &str) -> Outcome<NodeServiceClient<Channel>> {
     if address.is_empty() {
         return Err(CliError::new(
             Code::Unsupported,
-            "its node serves no node API (simulated?)",
+            "the node has no node API; it may be simulated",
         ));
     }
     let channel = TcpDial::default().dial(address).await.map_err(|error| {
@@ -423,25 +426,25 @@ pub async fn node(address: &str) -> Outcome<NodeServiceClient<Channel>> {
         )
         .fact(root_cause(&error))
     })?;
-    Ok(NodeServiceClient::new(channel).max_decoding_message_size(MOST_BYTES))
+    Ok(NodeServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// The admin service on a channel.
 #[must_use]
 pub fn admin(channel: Channel) -> AdminServiceClient<Channel> {
-    AdminServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    AdminServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The explain service on a channel.
 #[must_use]
 pub fn explain(channel: Channel) -> ExplainServiceClient<Channel> {
-    ExplainServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    ExplainServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The event service on a channel.
 #[must_use]
 pub fn events(channel: Channel) -> EventServiceClient<Channel> {
-    EventServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    EventServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The innermost cause: "connection refused" says more than "transport error".

@@ -1,4 +1,4 @@
-//! Asking before what cannot be undone.
+//! Confirmation prompts for irreversible commands and protected contexts.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal};
@@ -7,15 +7,15 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use mete_model::Code;
 
 use super::client::Client;
-use super::context::{Chosen, ClientConfig, config_path};
+use super::context::{ClientConfig, SelectedCluster, config_path};
 use super::error::{CliError, Outcome};
 use super::print::note;
 
-/// Says what will be done to which cluster, and goes on only with a yes; for a protected context
-/// only with its name.
+/// Prints the cluster and the planned action, then requires "yes", or the context's name if it is
+/// protected.
 ///
 /// # Errors
-/// `USAGE` when nobody can be asked, or when the answer is another.
+/// `USAGE` if stdin is not a terminal or the answer does not match.
 pub fn confirm(client: &Client, what: &[String]) -> Outcome {
     let protected = protected(&client.chosen)?;
     say(client, what);
@@ -24,16 +24,17 @@ pub fn confirm(client: &Client, what: &[String]) -> Outcome {
         Some(name) => ask_name(client, &name),
         None if client.globals.yes => Ok(()),
         None => {
-            let sentence = "this cannot be undone, and there is no terminal to ask at";
+            let sentence =
+                "this cannot be undone and needs confirmation, but stdin is not a terminal";
             let refused = CliError::new(Code::Usage, sentence)
-                .next("--dry-run", "see what would be done")
-                .next("--yes", "do it without asking");
+                .next("--dry-run", "show what would be done")
+                .next("--yes", "skip the confirmation");
             ask("yes", refused)
         }
     }
 }
 
-/// For what is done often, and asks for nothing unless the context is protected.
+/// Like [`confirm`], but prompts only if the context is protected. For routine commands.
 ///
 /// # Errors
 /// As [`confirm`].
@@ -47,7 +48,7 @@ pub fn confirm_protected(client: &Client, what: &[String]) -> Outcome {
     }
 }
 
-/// Which cluster, who said so, and what will become of it.
+/// Prints the cluster, how it was selected, and the planned action.
 fn say(client: &Client, what: &[String]) {
     let chosen = &client.chosen;
     let masters = chosen.masters.join(", ");
@@ -61,13 +62,13 @@ fn say(client: &Client, what: &[String]) {
     }
 }
 
-/// The protected context that is meant, by its name or by one of its masters.
-fn protected(chosen: &Chosen) -> Outcome<Option<String>> {
+/// The protected context that is selected, by name or through one of its masters.
+fn protected(chosen: &SelectedCluster) -> Outcome<Option<String>> {
     let config = ClientConfig::load(&config_path())?;
     Ok(protected_in(&config, chosen))
 }
 
-fn protected_in(config: &ClientConfig, chosen: &Chosen) -> Option<String> {
+fn protected_in(config: &ClientConfig, chosen: &SelectedCluster) -> Option<String> {
     let is_meant = |name: &String, masters: &[String]| {
         let is_named = chosen.context.as_ref() == Some(name);
         is_named || share_a_master(masters, &chosen.masters)
@@ -78,13 +79,12 @@ fn protected_in(config: &ClientConfig, chosen: &Chosen) -> Option<String> {
     found.map(|(name, _)| name.clone())
 }
 
-/// By their texts, or by where these lead: one master's address has many spellings.
+/// Compares both the strings and the resolved addresses, since an address has many spellings.
 fn share_a_master(some: &[String], others: &[String]) -> bool {
     some.iter().any(|master| others.contains(master)) || !places(some).is_disjoint(&places(others))
 }
 
-/// Where these addresses lead. One that cannot be resolved leads nowhere, and is no place to do
-/// harm at.
+/// Resolves addresses. One that does not resolve is skipped, since no call can reach it.
 fn places(addresses: &[String]) -> BTreeSet<SocketAddr> {
     let found = addresses
         .iter()
@@ -94,27 +94,29 @@ fn places(addresses: &[String]) -> BTreeSet<SocketAddr> {
     found.flatten().map(folded).collect()
 }
 
-/// The name may be typed here, or have been typed before: `--context NAME --yes`.
+/// Requires the context's name, from the prompt or from `--context NAME --yes`.
 fn ask_name(client: &Client, name: &str) -> Outcome {
     let chosen = &client.chosen;
     let is_typed = chosen.context.as_deref() == Some(name) && chosen.by == "flag, --context";
     if client.globals.yes && is_typed {
         return Ok(());
     }
-    let sentence = format!("context '{name}' is protected, and there is no terminal to ask at");
+    let sentence = format!(
+        "context '{name}' is protected and needs confirmation, but stdin is not a terminal"
+    );
     let refused = CliError::new(Code::Usage, sentence)
-        .next("--dry-run", "see what would be done")
-        .next(format!("--context {name} --yes"), "do it without asking");
+        .next("--dry-run", "show what would be done")
+        .next(format!("--context {name} --yes"), "skip the confirmation");
     ask(name, refused)
 }
 
-/// Waits for this word; `refused` is said where there is nobody to type it.
+/// Prompts for `word`. Returns `refused` if stdin is not a terminal.
 fn ask(word: &str, refused: CliError) -> Outcome {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         return Err(refused);
     }
-    note(&format!("type '{word}' to go on:"));
+    note(&format!("type '{word}' to continue:"));
     let mut answer = String::new();
     stdin
         .lock()
@@ -145,7 +147,7 @@ mod tests {
             let context = context(address, protected);
             config.contexts.insert(name.to_owned(), context);
         }
-        let meant = |masters: &str, context: Option<&str>| Chosen {
+        let meant = |masters: &str, context: Option<&str>| SelectedCluster {
             masters: vec![masters.to_owned()],
             context: context.map(str::to_owned),
             by: String::new(),

@@ -1,4 +1,5 @@
-//! What a user sees when something is refused or fails: a code, one sentence, facts, what to do.
+//! The error type of all commands, and the exit codes. An error has a reason code, a one-line
+//! message, details and suggested commands.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +20,7 @@ pub mod exit {
     pub const UNREACHABLE: u8 = 4;
     /// Not authenticated or not allowed.
     pub const DENIED: u8 = 5;
-    /// Conflict: something moved meanwhile.
+    /// Conflict with a concurrent change.
     pub const CONFLICT: u8 = 6;
     /// Timed out waiting; the work goes on.
     pub const TIMED_OUT: u8 = 7;
@@ -29,8 +30,8 @@ pub mod exit {
     pub const CHECK: u8 = 9;
     /// `--check` of a plan: there are changes.
     pub const CHANGES: u8 = 10;
-    /// `run`: failure on our side before the remote command ran.
-    pub const OURS: u8 = 125;
+    /// `run`: mete failed before the remote command ran.
+    pub const METE_FAILED: u8 = 125;
     /// `run`: the remote command cannot be executed.
     pub const NOT_EXECUTABLE: u8 = 126;
     /// `run`: the remote command was not found.
@@ -39,17 +40,17 @@ pub mod exit {
     pub const SIGNAL_BASE: u8 = 128;
 }
 
-/// An error as it is shown.
+/// A user-facing error.
 #[derive(Clone, Debug)]
 pub struct CliError {
     /// Stable code; boxed so that the error stays small.
     pub code: Box<str>,
-    /// One sentence with the thing and the numbers.
-    pub sentence: String,
-    /// Further facts, in order.
+    /// A one-line message that names the object and the values.
+    pub message: String,
+    /// Further details, in order.
     pub facts: Vec<String>,
-    /// People were told the facts before, each on its line: only programs get them with the error.
-    pub is_told: bool,
+    /// The details were already printed, so only JSON output repeats them.
+    pub facts_printed: bool,
     /// Command lines that can be pasted, with what they do.
     pub next: Vec<(String, String)>,
     /// Exit code of the process.
@@ -58,18 +59,18 @@ pub struct CliError {
     pub cause: String,
 }
 
-/// What a command gives back.
+/// The result of a command.
 pub type Outcome<T = ()> = Result<T, CliError>;
 
 impl CliError {
     /// An error with a code and a sentence; the exit code follows from the code.
     #[must_use]
-    pub fn new(code: Code, sentence: impl Into<String>) -> Self {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code: code.as_str().into(),
-            sentence: sentence.into(),
+            message: message.into(),
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             exit: exit_of(code),
             cause: String::new(),
@@ -103,24 +104,27 @@ impl CliError {
         self
     }
 
-    /// Of a command that was to run somewhere else: told apart from the command's own codes, unless
-    /// the call was not well formed.
+    /// Sets exit code 125, which distinguishes mete's failure from the remote command's own exit
+    /// codes. Usage errors keep their code.
     #[must_use]
-    pub fn of_ours(self) -> Self {
+    pub fn with_mete_exit_code(self) -> Self {
         if self.exit == exit::USAGE {
             self
         } else {
-            self.exit(exit::OURS)
+            self.exit(exit::METE_FAILED)
         }
     }
 
     /// A file that cannot be read or written.
     #[must_use]
     pub fn file(what: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
-        Self::new(Code::File, format!("{what} {}: {error}", path.display()))
+        Self::new(
+            Code::File,
+            format!("cannot {what} {}: {error}", path.display()),
+        )
     }
 
-    /// A refusal that came over the wire.
+    /// Converts a gRPC error.
     #[must_use]
     pub fn from_status(status: &tonic::Status) -> Self {
         let info = status.get_details_error_info();
@@ -133,66 +137,66 @@ impl CliError {
         } else {
             reason.to_owned()
         };
-        let mut sentence = first_line(status.message());
+        let mut message = first_line(status.message());
         let mut code = code;
         if is_broken {
-            sentence = "the connection broke before the answer was complete".to_owned();
+            message = "the connection closed before the response was complete".to_owned();
         }
-        // Programs are told how to go on (come again), people why: a code before the sentence.
-        if let Some((exact, rest)) = sentence.split_once(": ")
+        // A reason code that prefixes the message is more specific than the one in the details.
+        if let Some((exact, rest)) = message.split_once(": ")
             && exact.parse::<Code>().is_ok()
         {
             code = exact.to_owned();
-            sentence = rest.to_owned();
+            message = rest.to_owned();
         }
         let known: Option<Code> = code.parse().ok();
         let mut error = Self {
             exit: known.map_or(exit::FAILED, exit_of),
             code: code.into(),
-            sentence,
+            message,
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             cause: format!("gRPC status {:?}: {}", status.code(), status.message()),
         };
         if let Some(bad) = status.get_details_bad_request() {
             for violation in bad.field_violations.iter().take(5) {
                 let fact = format!("{}: {}", violation.field, violation.description);
-                if !error.sentence.contains(&violation.description) {
+                if !error.message.contains(&violation.description) {
                     error.facts.push(fact);
                 }
             }
         }
         if known == Some(Code::NoLeader) {
-            error = error.next("mete status --timeout 60s", "ask again");
+            error = error.next("mete status --timeout 60s", "retry with a longer timeout");
         }
         error
     }
 
-    /// Says whether it has this code.
+    /// Returns whether the error has this code.
     #[must_use]
     pub fn is(&self, code: Code) -> bool {
         &*self.code == code.as_str()
     }
 
-    /// Says whether asking again later may help: nobody was there, or there was no time.
+    /// Returns whether the error is transient, so that a retry may succeed.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         let code: Option<Code> = self.code.parse().ok();
         code.is_some_and(|code| {
             code.is_retryable() || matches!(code, Code::Unreachable | Code::FrameworkAway)
         })
     }
 
-    /// A refusal that came as a verdict.
+    /// Converts a per-item verdict that is not `OK`.
     #[must_use]
     pub fn from_verdict(code: &str, detail: &str) -> Self {
         let known: Option<Code> = code.parse().ok();
         Self {
             code: code.into(),
-            sentence: first_line(detail),
+            message: first_line(detail),
             facts: Vec::new(),
-            is_told: false,
+            facts_printed: false,
             next: Vec::new(),
             exit: known.map_or(exit::FAILED, exit_of),
             cause: String::new(),
@@ -212,7 +216,7 @@ impl CliError {
             "kind": "Error",
             "error": {
                 "code": self.code,
-                "message": self.sentence,
+                "message": self.message,
                 "facts": self.facts,
                 "next": next,
                 "exit": self.exit,
@@ -225,8 +229,7 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// A status without our details: from a proxy, or from the library below us.
-/// Nobody has answered so: the connection ended in the middle, whatever the transport calls it.
+/// Returns whether the status reports a broken connection rather than a server's response.
 fn is_broken(status: &tonic::Status) -> bool {
     let is_vague = matches!(status.code(), tonic::Code::Internal | tonic::Code::Unknown);
     is_vague && std::error::Error::source(status).is_some()
@@ -279,8 +282,8 @@ pub fn exit_of(code: Code) -> u8 {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}", self.code, self.sentence)?;
-        let shown = if self.is_told { 0 } else { 3 };
+        write!(f, "error[{}]: {}", self.code, self.message)?;
+        let shown = if self.facts_printed { 0 } else { 3 };
         for fact in self.facts.iter().take(shown) {
             write!(f, "\n  {fact}")?;
         }
@@ -332,9 +335,9 @@ mod tests {
         let said = CliError::from_status(&tonic::Status::internal("a defect"));
 
         assert!(
-            broken.is(Code::Unreachable) && broken.is_passing(),
+            broken.is(Code::Unreachable) && broken.is_transient(),
             "{broken}"
         );
-        assert!(said.is(Code::Internal) && !said.is_passing(), "{said}");
+        assert!(said.is(Code::Internal) && !said.is_transient(), "{said}");
     }
 }

@@ -1,4 +1,4 @@
-//! Flags that every command takes and that not every command can keep: never ignored in silence.
+//! Rejects global flags, such as `--watch` and `--dry-run`, on commands that would ignore them.
 
 use mete_model::Code;
 
@@ -10,21 +10,21 @@ use crate::args::objects::{
 };
 use crate::args::{Cli, Command, batch};
 
-/// What a command is, as far as the flags of every command go.
+/// Classifies a command by the global flags that it supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Nature {
-    /// Shows something of the cluster that changes, and that can be as one wants it or not.
-    Judged,
-    /// Works something out once, which can be as one wants it or not.
-    Weighed,
-    /// Shows something of the cluster that changes.
-    Shown,
-    /// Changes something; can be tried without doing it.
+enum FlagSupport {
+    /// Shows cluster state; supports `--check` and `--watch`.
+    CheckAndWatch,
+    /// Computes a result once; supports `--check`.
+    CheckOnly,
+    /// Shows cluster state; supports `--watch`.
+    WatchOnly,
+    /// Changes something; supports `--dry-run`.
     Change,
-    /// Reads or writes what is here, or follows something until it ends.
+    /// Changes nothing, and supports neither `--check` nor `--watch`.
     Other,
-    /// Runs long or takes time, and cannot be tried without doing it.
-    Work,
+    /// Has effects that cannot be previewed; rejects `--dry-run` too.
+    NoDryRun,
 }
 
 /// Refuses a flag that would have been ignored.
@@ -32,40 +32,53 @@ enum Nature {
 /// # Errors
 /// `USAGE`.
 pub fn guard(cli: &Cli) -> Outcome {
-    let nature = nature(&cli.command);
+    let flag_support = flag_support(&cli.command);
     let refuse = |flag: &str, what: &str| {
         let sentence = format!("{flag} does nothing here: {what}");
         Err(CliError::new(Code::Usage, sentence))
     };
     let globals = &cli.globals;
-    if globals.check && !matches!(nature, Nature::Judged | Nature::Weighed) {
-        return refuse("--check", "this command has no state to judge");
+    if globals.check
+        && !matches!(
+            flag_support,
+            FlagSupport::CheckAndWatch | FlagSupport::CheckOnly
+        )
+    {
+        return refuse("--check", "this command has no state to check");
     }
-    if globals.watch.is_some() && !matches!(nature, Nature::Judged | Nature::Shown) {
-        return refuse("--watch", "this command has nothing to keep up to date");
+    if globals.watch.is_some()
+        && !matches!(
+            flag_support,
+            FlagSupport::CheckAndWatch | FlagSupport::WatchOnly
+        )
+    {
+        return refuse("--watch", "this command has no output to refresh");
     }
     if globals.local && !is_local(&cli.command) {
-        return refuse("--local", "a single master has nothing to say to this");
+        return refuse(
+            "--local",
+            "this command cannot use a single master's local state",
+        );
     }
     if globals.local && globals.watch.is_some() && !is_repeated(cli) {
         return refuse(
             "--local",
-            "a watch follows the leader; --watch=5 looks again and again",
+            "a streaming watch needs the leader; use --watch=5 to poll instead",
         );
     }
-    if globals.dry_run && nature == Nature::Work {
-        return refuse("--dry-run", "this command cannot be tried without doing it");
+    if globals.dry_run && flag_support == FlagSupport::NoDryRun {
+        return refuse("--dry-run", "this command has no dry-run mode");
     }
     Ok(())
 }
 
-/// Whether `--watch` does the whole command again and again, instead of following a stream.
+/// Returns whether `--watch` polls by rerunning the command, instead of following a stream.
 #[must_use]
 pub fn is_repeated(cli: &Cli) -> bool {
     let Some(pause) = cli.globals.watch else {
         return false;
     };
-    // These keep themselves up to date, the lists as long as nobody names a pause.
+    // These refresh themselves; the lists do so only if no interval is given.
     let always = matches!(cli.command, Command::Events(_) | Command::Top(_));
     let streamed = matches!(
         cli.command,
@@ -78,7 +91,7 @@ pub fn is_repeated(cli: &Cli) -> bool {
     !itself
 }
 
-/// Whether any master can answer it by itself.
+/// Returns whether the command supports `--local`.
 #[must_use]
 pub fn is_local(command: &Command) -> bool {
     matches!(
@@ -92,24 +105,26 @@ pub fn is_local(command: &Command) -> bool {
     )
 }
 
-fn nature(command: &Command) -> Nature {
+fn flag_support(command: &Command) -> FlagSupport {
     match command {
-        Command::Status | Command::Why(_) | Command::Ps(_) => Nature::Judged,
-        Command::Events(_) | Command::Top(_) => Nature::Shown,
+        Command::Status | Command::Why(_) | Command::Ps(_) => FlagSupport::CheckAndWatch,
+        Command::Events(_) | Command::Top(_) => FlagSupport::WatchOnly,
         Command::Node(Node::List(_) | Node::Show { .. })
         | Command::Framework(Framework::List | Framework::Show { .. })
         | Command::Task(Task::List(_) | Task::Show { .. })
         | Command::Quota(Quota::Tree { .. } | Quota::Show { .. })
         | Command::Admin(Admin::Upgrade(_))
-        | Command::Agent(Agent::Show(_)) => Nature::Judged,
-        // Of a node there is news, of files there is none.
-        Command::Node(Node::Topo(look)) if look.node.is_some() => Nature::Shown,
-        Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => Nature::Judged,
-        Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => Nature::Weighed,
+        | Command::Agent(Agent::Show(_)) => FlagSupport::CheckAndWatch,
+        // A cluster node can change; a captured machine cannot.
+        Command::Node(Node::Topo(look)) if look.node.is_some() => FlagSupport::WatchOnly,
+        Command::Node(Node::Fit(flags)) if flags.look.node.is_some() => FlagSupport::CheckAndWatch,
+        Command::Quota(Quota::Plan(_)) | Command::Node(Node::Fit(_)) => FlagSupport::CheckOnly,
         Command::Quota(Quota::History(_) | Quota::Export)
         | Command::Ticket(Ticket::List { .. } | Ticket::Show { .. })
         | Command::Offer(Offer::List(_) | Offer::History(_) | Offer::Show { .. })
-        | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => Nature::Shown,
+        | Command::Admin(Admin::Raft(Raft::Status) | Admin::Member(Member::List)) => {
+            FlagSupport::WatchOnly
+        }
         Command::Node(
             Node::Rm { .. } | Node::Drain(_) | Node::Deactivate { .. } | Node::Reactivate { .. },
         )
@@ -123,10 +138,10 @@ fn nature(command: &Command) -> Nature {
             | Admin::Member(Member::Add(_) | Member::Promote { .. } | Member::Rm { .. }),
         )
         | Command::Run(_)
-        | Command::Submit(_) => Nature::Change,
-        Command::Batch(verb) => nature_of_batch(verb),
+        | Command::Submit(_) => FlagSupport::Change,
+        Command::Batch(verb) => batch_flag_support(verb),
         Command::Context(Context::Set { .. } | Context::Use { .. } | Context::Rm { .. }) => {
-            Nature::Change
+            FlagSupport::Change
         }
         Command::Context(Context::List | Context::Show { .. })
         | Command::Config(Config::Default { .. } | Config::Show { .. } | Config::Validate { .. })
@@ -138,7 +153,7 @@ fn nature(command: &Command) -> Nature {
         | Command::Agent(Agent::Check(_))
         | Command::Completion(_)
         | Command::Help(_)
-        | Command::Version => Nature::Other,
+        | Command::Version => FlagSupport::Other,
         Command::Dev(_)
         | Command::Demo(_)
         | Command::Admin(
@@ -152,14 +167,16 @@ fn nature(command: &Command) -> Nature {
         | Command::Simulate(_)
         | Command::Node(Node::Capture { .. })
         | Command::Task(Task::Exec(_) | Task::Attach(_) | Task::PortForward(_) | Task::Cp(_))
-        | Command::Man(_) => Nature::Work,
+        | Command::Man(_) => FlagSupport::NoDryRun,
     }
 }
 
-/// See [`nature`].
-fn nature_of_batch(verb: &batch::Batch) -> Nature {
+/// See [`flag_support`].
+fn batch_flag_support(verb: &batch::Batch) -> FlagSupport {
     match verb {
-        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => Nature::Judged,
+        batch::Batch::List(_) | batch::Batch::History(_) | batch::Batch::Show(_) => {
+            FlagSupport::CheckAndWatch
+        }
         batch::Batch::Submit(_)
         | batch::Batch::Run(_)
         | batch::Batch::Cancel(_)
@@ -167,15 +184,17 @@ fn nature_of_batch(verb: &batch::Batch) -> Nature {
         | batch::Batch::Release(_)
         | batch::Batch::Requeue(_)
         | batch::Batch::Signal(_)
-        | batch::Batch::Set(_) => Nature::Change,
-        batch::Batch::Session(batch::Session::List(_)) => Nature::Judged,
-        batch::Batch::Session(_) => Nature::Change,
-        batch::Batch::Stats(_) => Nature::Shown,
-        batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => Nature::Other,
+        | batch::Batch::Set(_) => FlagSupport::Change,
+        batch::Batch::Session(batch::Session::List(_)) => FlagSupport::CheckAndWatch,
+        batch::Batch::Session(_) => FlagSupport::Change,
+        batch::Batch::Stats(_) => FlagSupport::WatchOnly,
+        batch::Batch::Logs(_) | batch::Batch::Wait(_) | batch::Batch::Convert(_) => {
+            FlagSupport::Other
+        }
         batch::Batch::Start(_)
         | batch::Batch::Exec(_)
         | batch::Batch::Remote(_)
-        | batch::Batch::Executor(_) => Nature::Work,
+        | batch::Batch::Executor(_) => FlagSupport::NoDryRun,
     }
 }
 
@@ -185,7 +204,7 @@ mod tests {
 
     fn guarded(line: &str) -> Result<(), String> {
         let cli = Cli::read(line.split_whitespace()).expect("a command line");
-        guard(&cli).map_err(|error| error.sentence)
+        guard(&cli).map_err(|error| error.message)
     }
 
     #[test]

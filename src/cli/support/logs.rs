@@ -1,5 +1,5 @@
-//! What tasks write, from their agents to this terminal: nothing lost, nothing twice, never a
-//! silent end.
+//! Streams a task's log from its agent to stdout and stderr. After a disconnect it resumes at the
+//! last position, so no line is lost or repeated. An incomplete log is an error.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use mete_sdk::node::{
 use serde_json::json;
 
 use super::client::Cluster;
+use super::display;
 use super::error::{CliError, Outcome};
 use super::print::{note, out_bytes, reader_is_gone};
 use super::progress::Progress;
-use super::words;
 use crate::args::batch::Reading;
 use crate::args::globals::Progress as Mode;
 
-/// One run, and the agent that is asked about it.
+/// A run and the address of its agent.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// What people call it: "train-41/0".
+    /// The display name, such as "train-41/0".
     pub label: String,
     /// Its framework.
     pub framework_id: String,
@@ -35,14 +35,14 @@ pub struct Source {
 }
 
 impl Source {
-    /// A source from a message of the wire.
+    /// Builds a source from a protobuf run reference.
     ///
     /// # Errors
-    /// `UNSUPPORTED` when its node has no agent that answers, `INTERNAL` for a run without a name.
+    /// `UNSUPPORTED` if the node has no address, `INTERNAL` if the reference is invalid.
     pub fn new(label: &str, run: Option<&types::RunRef>, node_address: &str) -> Outcome<Self> {
         if node_address.is_empty() {
             let sentence = format!(
-                "nobody can be asked about {label}: its node is simulated or not known yet"
+                "cannot contact the agent of {label}: its node is simulated or not known yet"
             );
             return Err(CliError::new(Code::Unsupported, sentence));
         }
@@ -71,34 +71,34 @@ pub enum Target {
     Json,
 }
 
-/// How a log is copied.
+/// Options for streaming a log.
 #[derive(Clone, Debug, Default)]
-pub struct Copying {
-    /// What the flags say.
+pub struct CopyOptions {
+    /// The log flags.
     pub reading: Reading,
-    /// Where to.
+    /// The destination.
     pub target: Target,
-    /// How it is said what a node does before its task begins.
+    /// How to report the task's preparation, such as an image pull.
     pub progress: Mode,
 }
 
 /// Copies a log to its end and gives back why it ended.
 ///
-/// A node out of reach is asked again for as long as its task is alive, when following; one that
-/// answers at another address by now is asked there.
+/// When following, it retries an unreachable node for as long as the task is alive. It also follows
+/// the agent to a new address.
 ///
 /// # Errors
 /// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
 /// `LOG_INCOMPLETE` after the last line if the agent has lost output.
-pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcome<LogEnd> {
+pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Outcome<LogEnd> {
     let mut position = Vec::new();
     let since_ms = how
         .reading
         .since
-        .map(|since| words::now().0.saturating_sub(since.0));
+        .map(|since| display::now().0.saturating_sub(since.0));
     let mut told = false;
     let mut middle = false;
-    let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C leaves it");
+    let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C to detach");
     loop {
         let mut logs = open(&source, &how, since_ms, position.clone());
         let error = loop {
@@ -109,7 +109,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
                     told = false;
                     write(&source, &how, &lines, &mut middle)?;
                     if reader_is_gone() {
-                        return Ok(end("nobody reads any more"));
+                        return Ok(end("stdout was closed"));
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
@@ -128,7 +128,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
             return Err(from_sdk(&source, &error));
         }
         let asked = source.node_address.clone();
-        let over = look_again(cluster, &mut source).await;
+        let over = refresh_source(cluster, &mut source).await;
         if source.node_address != asked {
             // Its agent listens somewhere else now, or this attempt ran on another node.
             continue;
@@ -141,7 +141,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
         }
         if !told {
             note(&format!(
-                "-- {}: its node is out of reach; still trying --",
+                "-- {}: its node is unreachable; retrying --",
                 source.label
             ));
             told = true;
@@ -149,9 +149,9 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: Copying) -> Outcom
     }
 }
 
-/// What the node does for a task that has not begun, if it takes long.
+/// The current preparation step of a task that has not started, if there is a slow one.
 pub async fn preparing(source: &Source) -> Option<String> {
-    match open(source, &Copying::default(), None, Vec::new())
+    match open(source, &CopyOptions::default(), None, Vec::new())
         .next()
         .await
     {
@@ -160,7 +160,8 @@ pub async fn preparing(source: &Source) -> Option<String> {
     }
 }
 
-/// "pull the image python:3.12, 35 % of 120 MiB": in steps, each of which may be a line.
+/// Formats "pull the image python:3.12, 35 % of 120 MiB". The percentage moves in steps, because
+/// each change may print a line.
 fn state_of(preparing: &LogPreparing) -> String {
     const STEP: u64 = 5;
     let (done, total) = (preparing.done_bytes, preparing.total_bytes);
@@ -175,7 +176,7 @@ fn state_of(preparing: &LogPreparing) -> String {
     }
 }
 
-fn open(source: &Source, how: &Copying, since_ms: Option<u64>, resume: Vec<u8>) -> Logs {
+fn open(source: &Source, how: &CopyOptions, since_ms: Option<u64>, resume: Vec<u8>) -> Logs {
     let reading = &how.reading;
     let options = LogOptions {
         stream: reading.stderr.then_some(LogStream::Stderr),
@@ -199,7 +200,7 @@ fn end(reason: &str) -> LogEnd {
 
 /// Asks the masters about a task whose log cannot be read, and updates its agent's address. Returns
 /// what became of the task if there is no reason to wait for it any longer.
-async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<String> {
+async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<String> {
     let name = format!("{}/{}", source.framework_id, source.run);
     let task = match cluster.get(Kind::Task, &name).await {
         Ok((_, object)) => match object.object {
@@ -218,7 +219,7 @@ async fn look_again(cluster: &Cluster, source: &mut Source) -> Option<String> {
 }
 
 fn outcome(task: &Task) -> Option<String> {
-    let (node, phase) = (&task.node, words::phase(task.phase()));
+    let (node, phase) = (&task.node, display::phase(task.phase()));
     if task.ended_ms == 0 {
         let is_given_up = task.replaceable_since_ms != 0;
         return is_given_up.then(|| format!("node {node} has been unreachable for too long"));
@@ -229,8 +230,8 @@ fn outcome(task: &Task) -> Option<String> {
     })
 }
 
-/// Writes lines in their order; `middle` says that the last one did not end.
-fn write(source: &Source, how: &Copying, lines: &[LogLine], middle: &mut bool) -> Outcome {
+/// Writes lines in order. `middle` tracks whether the last line was partial.
+fn write(source: &Source, how: &CopyOptions, lines: &[LogLine], middle: &mut bool) -> Outcome {
     let mut bytes = Vec::new();
     let mut to_stderr = false;
     for line in lines {
@@ -267,7 +268,7 @@ fn flush(bytes: &[u8], to_stderr: bool) -> Outcome {
         return out_bytes(bytes);
     }
     use std::io::Write;
-    // Nobody to tell is no reason to fail.
+    // A failed write to stderr cannot be reported.
     let _ = std::io::stderr().lock().write_all(bytes);
     Ok(())
 }
@@ -279,7 +280,7 @@ fn as_json(source: &Source, line: &LogLine) -> String {
     };
     let item = json!({
         "source": source.label,
-        "at": words::time(line.at_ns / 1_000_000),
+        "at": display::time(line.at_ns / 1_000_000),
         "stream": stream,
         "text": String::from_utf8_lossy(&line.text),
         "partial": line.partial,
@@ -287,27 +288,27 @@ fn as_json(source: &Source, line: &LogLine) -> String {
     item.to_string() + "\n"
 }
 
-/// An error of the SDK about this source.
+/// Converts an SDK error.
 fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
         (
             Code::Unreachable,
-            "the agent of its node does not answer".to_owned(),
+            "the node's agent does not answer".to_owned(),
         )
     } else {
         (error.code().unwrap_or(Code::Internal), error.to_string())
     };
-    let sentence = format!("output of {} is missing: {what}", source.label);
-    CliError::new(code, sentence).fact(format!("asked the agent at {}", source.node_address))
+    let sentence = format!("the output of {} is missing: {what}", source.label);
+    CliError::new(code, sentence).fact(format!("agent address: {}", source.node_address))
 }
 
-/// The last word of a log, on stderr.
-pub fn say_end(label: &str, end: &LogEnd) {
-    note(&format!("-- {label} {} --", last_word(end)));
+/// Prints why the log ended, on stderr.
+pub fn print_end(label: &str, end: &LogEnd) {
+    note(&format!("-- {label} {} --", end_summary(end)));
 }
 
 /// `finished, exit 0`: the phase first, unless the agent's reason says it already.
-fn last_word(end: &LogEnd) -> String {
+fn end_summary(end: &LogEnd) -> String {
     let phase = end
         .phase
         .map(|phase| phase.to_string().to_lowercase())
@@ -333,15 +334,15 @@ mod tests {
             exit: None,
         };
         assert_eq!(
-            last_word(&end("exit 7", Some(TaskPhase::Failed))),
+            end_summary(&end("exit 7", Some(TaskPhase::Failed))),
             "failed, exit 7"
         );
         assert_eq!(
-            last_word(&end("finished, exit 0", Some(TaskPhase::Finished))),
+            end_summary(&end("finished, exit 0", Some(TaskPhase::Finished))),
             "finished, exit 0"
         );
         assert_eq!(
-            last_word(&end("log removed by retention", None)),
+            end_summary(&end("log removed by retention", None)),
             "log removed by retention"
         );
     }

@@ -1,4 +1,4 @@
-//! Wrong usage, in the shape of every other error.
+//! Converts clap's errors to [`CliError`], with suggestions for mistyped commands and flags.
 
 use std::ffi::OsString;
 
@@ -10,19 +10,11 @@ use super::error::{CliError, Outcome};
 use super::print::{is_near, out};
 use crate::args::Cli;
 
-/// Commands that are planned and not there yet, and what there is instead.
-const LATER: [(&str, &str, &str); 3] = [
-    (
-        "ui",
-        "mete top",
-        "roles, nodes and what waits on one screen",
-    ),
-    ("history", "mete events", "what happened"),
-    ("topo", "mete node show NODE", "what a node has"),
-];
-
-/// Commands under the name that other systems give them.
-const MEANT: [(&str, &str); 5] = [
+/// Command names that users may guess, and the commands that they probably mean.
+const SUGGESTIONS: [(&str, &str); 8] = [
+    ("ui", "top"),
+    ("history", "batch history"),
+    ("topo", "node topo"),
     ("drain", "node drain"),
     ("undrain", "node reactivate"),
     ("quota list", "quota tree"),
@@ -30,13 +22,13 @@ const MEANT: [(&str, &str); 5] = [
     ("quota get", "quota tree"),
 ];
 
-/// Makes an error of what the parser says; help and version are printed and are none.
+/// Converts a clap error. A request for help or the version is printed and succeeds.
 ///
 /// # Errors
-/// `USAGE`, or `UNSUPPORTED` for commands that come later.
+/// `USAGE`.
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the parser's list of kinds may grow; what is not named is said in its own words"
+    reason = "clap may add error kinds; the others keep clap's own message"
 )]
 pub fn from_clap(error: &clap::Error, arguments: &[OsString]) -> Outcome {
     match error.kind() {
@@ -54,7 +46,7 @@ pub fn from_clap(error: &clap::Error, arguments: &[OsString]) -> Outcome {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the parser's list of kinds may grow; what is not named is said in its own words"
+    reason = "clap may add error kinds; the others keep clap's own message"
 )]
 fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     let shown = error.render().to_string();
@@ -68,20 +60,16 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     let family = family(arguments);
     let path = [family.as_str(), unknown.as_str()].join(" ");
     let path = path.trim_start();
-    if let Some((_, instead, shows)) = LATER.iter().find(|(planned, ..)| *planned == path) {
-        let sentence = format!("'{path}' comes in a later release");
-        return CliError::new(Code::Unsupported, sentence).next(*instead, *shows);
-    }
-    let meant = MEANT.iter().find(|(said, _)| *said == path);
+    let meant = SUGGESTIONS.iter().find(|(said, _)| *said == path);
     let near = meant.map(|(_, meant)| (*meant).to_owned()).or(near);
-    // What another family has of this name is not what was meant below this one.
+    // Suggest a command from another group only at the top level.
     let near = near.or_else(|| family.is_empty().then(|| below(&unknown))?);
     let argument = text(ContextKind::InvalidArg);
     let sentence = match error.kind() {
         ErrorKind::UnknownArgument if argument.starts_with('-') => {
             format!("unknown flag '{argument}'")
         }
-        ErrorKind::UnknownArgument => format!("'{argument}' is one word too many"),
+        ErrorKind::UnknownArgument => format!("unexpected argument '{argument}'"),
         ErrorKind::InvalidSubcommand => format!("unknown command '{unknown}'"),
         ErrorKind::MissingRequiredArgument => format!("missing: {argument}"),
         _ => first_sentence(&shown),
@@ -94,17 +82,16 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     if let Some(ContextValue::Strings(valid)) = error.get(ContextKind::ValidValue)
         && !valid.is_empty()
     {
-        refused = refused.fact(format!("possible: {}", valid.join(", ")));
+        refused = refused.fact(format!("possible values: {}", valid.join(", ")));
     }
     if error.kind() == ErrorKind::InvalidSubcommand && !family.is_empty() {
         let known = subcommands(&family).join(", ");
-        refused = refused.fact(format!("mete {family} has: {known}"));
+        refused = refused.fact(format!("commands of mete {family}: {known}"));
     }
     let of_jobs =
         shown.contains("mete run") || shown.contains("mete submit") || shown.contains("mete batch");
     if error.kind() == ErrorKind::UnknownArgument && of_jobs {
-        refused =
-            refused.fact("a command with its own flags goes after `--`: mete run -- echo -n hello");
+        refused = refused.fact("put the job's command after `--`: mete run -- echo -n hello");
     }
     if let Some(usage) = shown.lines().find(|line| line.starts_with("Usage:")) {
         refused = refused.fact(usage);
@@ -112,7 +99,7 @@ fn refused(error: &clap::Error, arguments: &[OsString]) -> CliError {
     with_help(refused, arguments)
 }
 
-/// What was probably meant. The parser takes for near what shares some letters.
+/// clap's suggestion, if it is a plausible typo. clap alone accepts any similar spelling.
 fn suggested(text: impl Fn(ContextKind) -> String) -> Option<String> {
     let kinds = [
         (ContextKind::InvalidArg, ContextKind::SuggestedArg),
@@ -130,7 +117,7 @@ fn suggested(text: impl Fn(ContextKind) -> String) -> Option<String> {
     })
 }
 
-/// Points at the help of the command that was typed, as far as there is one.
+/// Adds a pointer to the help of the command that was typed.
 fn with_help(error: CliError, arguments: &[OsString]) -> CliError {
     let mut root = Cli::command();
     root.build();
@@ -145,7 +132,7 @@ fn with_help(error: CliError, arguments: &[OsString]) -> CliError {
             None => {}
         }
     }
-    error.next(format!("{typed} --help"), "all flags")
+    error.next(format!("{typed} --help"), "show the usage")
 }
 
 /// The command that was typed as far as it is known, without `mete`: `quota` of `mete quota lsit`.
@@ -164,7 +151,7 @@ fn family(arguments: &[OsString]) -> String {
     typed.join(" ")
 }
 
-/// What a family of commands has, in the order of its help.
+/// The visible subcommands of a group, in help order.
 fn subcommands(family: &str) -> Vec<String> {
     let root = Cli::command();
     let mut at = Some(&root);
@@ -185,7 +172,7 @@ fn below(word: &str) -> Option<String> {
     Some(format!("{} {word}", found.get_name()))
 }
 
-/// The parser's sentence, without what it prints around it.
+/// clap's message without its usage line and tips.
 fn first_sentence(shown: &str) -> String {
     let lines = shown.lines().take_while(|line| {
         !line.starts_with("Usage:") && !line.starts_with("For more") && !line.contains("tip:")
@@ -213,14 +200,14 @@ mod tests {
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(error.exit, 2);
         assert!(
-            error.sentence.contains("unknown flag '--stats'"),
+            error.message.contains("unknown flag '--stats'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert!(
-            error.sentence.contains("did you mean '--state'"),
+            error.message.contains("did you mean '--state'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.next[0].0, "mete node list --help");
     }
@@ -228,21 +215,21 @@ mod tests {
     #[test]
     fn a_flag_that_only_looks_alike_is_not_suggested() {
         let error = said("mete dev --port 0");
-        assert_eq!(error.sentence, "unknown flag '--port'");
+        assert_eq!(error.message, "unknown flag '--port'");
     }
 
     #[test]
     fn an_unknown_command_is_named_with_the_nearest_one() {
         let error = said("mete node lsit");
         assert!(
-            error.sentence.contains("unknown command 'lsit'"),
+            error.message.contains("unknown command 'lsit'"),
             "{}",
-            error.sentence
+            error.message
         );
         assert!(
-            error.sentence.contains("did you mean 'list'"),
+            error.message.contains("did you mean 'list'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -250,29 +237,32 @@ mod tests {
     fn a_verb_without_its_noun_is_told_the_noun() {
         let error = said("mete wait sleep-1");
         assert!(
-            error.sentence.contains("did you mean 'batch wait'"),
+            error.message.contains("did you mean 'batch wait'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
     #[test]
-    fn a_planned_command_says_that_it_comes_later() {
+    fn a_guessed_command_leads_to_the_real_one() {
         let error = said("mete topo n1");
-        assert_eq!(&*error.code, "UNSUPPORTED");
-        assert_eq!(error.next[0].0, "mete node show NODE");
+        assert_eq!(&*error.code, "USAGE");
+        assert_eq!(
+            error.message,
+            "unknown command 'topo'; did you mean 'node topo'?"
+        );
     }
 
     #[test]
     fn a_name_of_other_systems_leads_to_the_command_and_never_into_another_family() {
         let error = said("mete quota list");
         assert!(
-            error.sentence.contains("did you mean 'quota tree'"),
+            error.message.contains("did you mean 'quota tree'"),
             "{error}"
         );
         // There is a `wait` elsewhere; nobody who asks for quotas means it.
         let error = said("mete quota wait");
-        assert!(!error.sentence.contains("did you mean"), "{error}");
+        assert!(!error.message.contains("did you mean"), "{error}");
         assert!(error.facts[0].contains("tree, show, set, plan"), "{error}");
     }
 
@@ -297,7 +287,7 @@ mod tests {
         ] {
             let error = said(line);
             assert_eq!((&*error.code, error.exit), ("USAGE", 2), "{error}");
-            assert!(error.sentence.contains(flag), "{error}");
+            assert!(error.message.contains(flag), "{error}");
         }
     }
 
@@ -305,16 +295,16 @@ mod tests {
     fn a_bad_value_says_what_is_permitted() {
         let error = said("mete run --cpus many -- true");
         assert!(
-            error.sentence.contains("such as 2, 0.5 or 500m"),
+            error.message.contains("such as 2, 0.5 or 500m"),
             "{}",
-            error.sentence
+            error.message
         );
         assert_eq!(error.next[0].0, "mete run --help");
         let error = said("mete why jub x");
         assert!(
-            error.sentence.contains("did you mean 'job'"),
+            error.message.contains("did you mean 'job'"),
             "{}",
-            error.sentence
+            error.message
         );
     }
 
@@ -327,7 +317,7 @@ mod tests {
     #[test]
     fn nothing_at_all_is_told_how_to_begin() {
         let error = said("mete node");
-        assert_eq!(error.sentence, "a command is missing");
+        assert_eq!(error.message, "a command is missing");
         assert_eq!(error.exit, 2);
     }
 }

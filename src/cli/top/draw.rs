@@ -1,4 +1,4 @@
-//! A look as text: for a pipe in full, for a terminal cut to its size. ASCII only.
+//! Renders the panes of `mete top` as ASCII text.
 
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{GetStatusResponse, Node, Role, RoleNumbers};
@@ -6,9 +6,9 @@ use mete_proto::types::v1 as types;
 
 use super::{Frame, Waiting};
 use crate::cli::quota::bar;
-use crate::cli::support::words;
+use crate::cli::support::display;
 
-/// Cells of a strip in a line when nobody says how wide it may be.
+/// Cells per line of the node map in plain output.
 const STRIP: usize = 60;
 
 /// Cells of a role's bar, without its end.
@@ -20,7 +20,7 @@ const SHADES: [char; 6] = ['.', ':', '-', '=', '+', '#'];
 /// The parts of the view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pane {
-    /// Who shares the cluster.
+    /// The roles.
     #[default]
     Roles,
     /// One cell for each node, and the nodes below.
@@ -29,7 +29,7 @@ pub(super) enum Pane {
     Waiting,
 }
 
-/// What a line of a pane can be asked about: kind and name, as `mete why` takes them.
+/// The object on a line, as the kind and name that `mete why` takes.
 pub(super) type Subject = (&'static str, String);
 
 /// A line of a pane.
@@ -39,7 +39,7 @@ pub(super) struct Line {
     pub(super) subject: Option<Subject>,
 }
 
-/// Everything, for a pipe or a test.
+/// Renders all panes, for non-interactive output.
 pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     let mut text = head(&frame.status).join("\n") + "\n";
     let mut part = |lines: Vec<Line>| {
@@ -61,7 +61,7 @@ pub(super) fn plain(frame: &Frame, wide: bool) -> String {
     text
 }
 
-/// The first lines: what there is and what is granted of it.
+/// The header: totals and granted amounts.
 pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
     let total = status.total.clone().unwrap_or_default();
     let granted = status.granted.clone().unwrap_or_default();
@@ -86,7 +86,7 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
     let mut tasks: Vec<(&String, u64)> = status.tasks.iter().map(|(p, c)| (p, *c)).collect();
     tasks.sort();
     let bar = |name: &str, used: u64, all: u64, shown: String| {
-        format!("{name:<8} {}  {shown} granted", words::bar(used, all))
+        format!("{name:<8} {}  {shown} granted", display::bar(used, all))
     };
     let mut lines = vec![
         format!(
@@ -98,26 +98,26 @@ pub(super) fn head(status: &GetStatusResponse) -> Vec<String> {
             "cpu",
             granted.cpu_milli,
             total.cpu_milli,
-            words::cpu_of(granted.cpu_milli, total.cpu_milli),
+            display::cpu_of(granted.cpu_milli, total.cpu_milli),
         ),
         bar(
             "memory",
             granted.memory_bytes,
             total.memory_bytes,
-            words::memory_of(granted.memory_bytes, total.memory_bytes),
+            display::memory_of(granted.memory_bytes, total.memory_bytes),
         ),
     ];
-    let used = words::by_class(&granted);
-    for (class, all) in words::by_class(&total) {
+    let used = display::by_class(&granted);
+    for (class, all) in display::by_class(&total) {
         let used = used.get(&class).copied().unwrap_or(0);
-        lines.push(bar(&class, used, all, words::cpu_of(used, all)));
+        lines.push(bar(&class, used, all, display::cpu_of(used, all)));
     }
     lines
 }
 
-/// A role and its numbers of the kind of which it has, or owns, the largest part.
+/// The role's figures for its dominant resource, and the cluster's capacity of it.
 fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNumbers, u64)> {
-    let devices = words::by_class(total);
+    let devices = display::by_class(total);
     let all = |kind: &str| match kind {
         "cpu" => total.cpu_milli,
         "mem" => total.memory_bytes,
@@ -134,12 +134,12 @@ fn scarcest<'a>(role: &'a Role, total: &types::Resources) -> Option<(&'a RoleNum
         let has = u128::from(numbers.used.max(numbers.guarantee));
         has.saturating_mul(1_000_000) / u128::from(all(&numbers.kind).max(1))
     };
-    // Of equal parts the first kind.
+    // Ties go to the first kind.
     let numbers = role.numbers.iter().rev().max_by_key(|it| part(it))?;
     Some((numbers, all(&numbers.kind)))
 }
 
-/// The roles, each with what it owns, uses, has borrowed and lent of its scarcest kind.
+/// One line per role, showing its dominant resource.
 pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
     let mut lines = vec![Line {
         text: format!(
@@ -186,7 +186,7 @@ pub(super) fn roles(roles: &[Role], total: &types::Resources) -> Vec<Line> {
     lines
 }
 
-/// How much of a node is granted: of what is scarcest on it, in percent.
+/// The larger of a node's granted CPU and memory percentages.
 pub(super) fn granted_percent(node: &Node) -> u64 {
     let total = node.total.clone().unwrap_or_default();
     let granted = node.granted.clone().unwrap_or_default();
@@ -222,12 +222,13 @@ pub(super) fn strip(frame: &Frame, width: usize) -> Vec<Line> {
     if frame.nodes.is_empty() {
         let text = match frame.nodes_not_listed {
             0 => "NODES  none".to_owned(),
-            count => format!("NODES  {count}: too many to draw each; their sums are above"),
+            count => format!("NODES  {count}: too many to draw; see the totals above"),
         };
         return vec![line(text)];
     }
     let mut lines = vec![line(
-        "NODES  one cell each: . free to # full, r recovering, d out of use, ! unreachable"
+        "NODES  one cell each: . free to # full, r recovering, d deactivated or drained, ! \
+         unreachable"
             .to_owned(),
     )];
     let cells: Vec<char> = frame.nodes.iter().map(cell).collect();
@@ -252,9 +253,9 @@ pub(super) fn nodes(nodes: &[Node]) -> Vec<Line> {
             "{:<24} {:<14} {} {:>14} {:>16} {:>6}",
             node.name,
             node.state,
-            words::bar(granted_percent(node), 100),
-            words::cpu_of(granted.cpu_milli, total.cpu_milli),
-            words::memory_of(granted.memory_bytes, total.memory_bytes),
+            display::bar(granted_percent(node), 100),
+            display::cpu_of(granted.cpu_milli, total.cpu_milli),
+            display::memory_of(granted.memory_bytes, total.memory_bytes),
             node.tasks
         );
         Line {
@@ -289,7 +290,8 @@ pub(super) fn waiting(frame: &Frame) -> Vec<Line> {
     }));
     if frame.claims_not_read {
         lines.push(Line {
-            text: "of the first claims only; all of them: mete framework show NAME".to_owned(),
+            text: "only the first claims are counted; for all, see mete framework show NAME"
+                .to_owned(),
             subject: None,
         });
     }

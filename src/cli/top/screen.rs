@@ -1,4 +1,4 @@
-//! The live view: a terminal of its own, keys, and one pane at a time.
+//! The interactive view of `mete top`: the alternate screen, key handling and pane selection.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::support::print::{CLEAR, out};
 use crate::cli::why;
 
-/// Keys that wait for the screen at the most.
-const MOST_KEYS: usize = 64;
+/// Capacity of the key queue.
+const MAX_QUEUED_KEYS: usize = 64;
 
-/// Where the terminal was, put back when this is dropped.
+/// The saved terminal settings, restored on drop.
 struct Terminal(Termios);
 
 impl Terminal {
@@ -29,12 +29,12 @@ impl Terminal {
         let before = tcgetattr(std::io::stdin()).map_err(failed)?;
         let mut raw = before.clone();
         raw.make_raw();
-        // Ctrl-C goes on to end the program; output keeps its line ends.
+        // Keep Ctrl-C and newline translation working.
         raw.local_modes |= rustix::termios::LocalModes::ISIG;
         raw.output_modes |= rustix::termios::OutputModes::OPOST;
         tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).map_err(failed)?;
         let taken = Self(before);
-        // A screen of its own, without a cursor; what stood there comes back at the end.
+        // Switch to the alternate screen and hide the cursor.
         out("\u{1b}[?1049h\u{1b}[?25l")?;
         Ok(taken)
     }
@@ -50,7 +50,7 @@ impl Drop for Terminal {
     }
 }
 
-/// What a key means.
+/// A decoded key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Key {
     Up,
@@ -61,9 +61,9 @@ enum Key {
     Escape,
 }
 
-/// Reads keys on a thread of its own: a terminal cannot be asked without waiting.
+/// Reads keys on a separate thread, because terminal reads block.
 fn keys() -> mpsc::Receiver<Key> {
-    let (sender, receiver) = mpsc::channel(MOST_KEYS);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_KEYS);
     std::thread::spawn(move || {
         let mut bytes = [0_u8; 16];
         while let Ok(count) = std::io::stdin().lock().read(&mut bytes) {
@@ -97,7 +97,7 @@ fn read_keys(bytes: &[u8]) -> Vec<Key> {
     }
 }
 
-/// What is seen besides the figures.
+/// The state of the user interface.
 #[derive(Clone, Debug, Default)]
 struct View {
     pane: Pane,
@@ -105,21 +105,21 @@ struct View {
     filter: String,
     /// The filter is being typed.
     typing: bool,
-    /// A text over everything: help, or an answer to why.
+    /// An overlay: the help or a `why` answer.
     over: Option<String>,
-    /// What went wrong last.
+    /// The last transient error.
     trouble: String,
 }
 
 const HELP: &str = "\
-n nodes   q roles   j what waits   up/down choose   w why (of the chosen line)
-/ filter (Enter keeps it, Escape drops it)   ? this help   x leaves
+n nodes   q roles   j waiting claims   up/down select   w explain the selected line
+/ filter (Enter keeps it, Escape clears it)   ? help   x exit
 
-Only looks: nothing is changed from here.";
+This view is read-only.";
 
-/// What a key asks for.
+/// The action that a key triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wish {
+enum Action {
     Draw,
     Leave,
     Why(Subject),
@@ -148,9 +148,9 @@ impl View {
         lines.into_iter().filter_map(|line| line.subject).collect()
     }
 
-    fn press(&mut self, key: Key, frame: &Frame) -> Wish {
+    fn press(&mut self, key: Key, frame: &Frame) -> Action {
         if self.over.take().is_some() {
-            return Wish::Draw;
+            return Action::Draw;
         }
         if self.typing {
             match key {
@@ -161,7 +161,7 @@ impl View {
                 Key::Char(_) | Key::Up | Key::Down => {}
             }
             self.selected = 0;
-            return Wish::Draw;
+            return Action::Draw;
         }
         let panes = [
             (Key::Char('n'), Pane::Nodes),
@@ -171,24 +171,24 @@ impl View {
         let pane = panes.into_iter().find(|(wanted, _)| *wanted == key);
         if let Some((_, pane)) = pane {
             (self.pane, self.selected) = (pane, 0);
-            return Wish::Draw;
+            return Action::Draw;
         }
         let last = self.subjects(frame).len().saturating_sub(1);
         match key {
-            Key::Char('x') => return Wish::Leave,
+            Key::Char('x') => return Action::Leave,
             Key::Char('/') => self.typing = true,
             Key::Char('?') => self.over = Some(HELP.to_owned()),
             Key::Up => self.selected = self.selected.saturating_sub(1),
             Key::Down => self.selected = self.selected.saturating_add(1).min(last),
             Key::Char('w') => {
                 if let Some(subject) = self.subjects(frame).into_iter().nth(self.selected) {
-                    return Wish::Why(subject);
+                    return Action::Why(subject);
                 }
             }
             Key::Escape => self.filter.clear(),
             Key::Char(_) | Key::Enter | Key::Back => {}
         }
-        Wish::Draw
+        Action::Draw
     }
 
     /// The screen, cut to `width` columns and `height` lines.
@@ -197,7 +197,7 @@ impl View {
         if let Some(over) = &self.over {
             lines.extend(over.lines().map(str::to_owned));
             lines.push(String::new());
-            lines.push("any key goes back".to_owned());
+            lines.push("press any key to return".to_owned());
             return cut(&lines, width, height);
         }
         lines.extend(draw::head(&frame.status));
@@ -216,7 +216,7 @@ impl View {
             }
             rows.push(text);
         }
-        // The chosen line is always seen, the head of the pane while there is room.
+        // Scroll just enough to keep the selected line visible.
         let room = height.saturating_sub(lines.len() + 1).max(1);
         let skipped = chosen.saturating_add(1).saturating_sub(room);
         lines.extend(rows.into_iter().skip(skipped).take(room));
@@ -231,13 +231,13 @@ impl View {
         }
         let filter = match self.filter.as_str() {
             "" => String::new(),
-            filter => format!("   only '{filter}'"),
+            filter => format!("   filter '{filter}'"),
         };
         let trouble = match self.trouble.as_str() {
             "" => String::new(),
             trouble => format!("   {trouble}"),
         };
-        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x leaves{filter}{trouble}")
+        format!("n nodes  q roles  j waiting  w why  / filter  ? help  x exit{filter}{trouble}")
     }
 }
 
@@ -260,7 +260,7 @@ fn cut(lines: &[String], width: usize, height: usize) -> String {
 /// Shows the live view until `x`.
 ///
 /// # Errors
-/// What does not pass: a refusal, or a terminal that is none.
+/// A permanent error from the leader, or a terminal failure.
 pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
     let mut frame = look(client).await?;
     let _terminal = Terminal::take()?;
@@ -292,7 +292,7 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
                     frame = new;
                     view.trouble.clear();
                 }
-                Err(error) if error.is_passing() => view.trouble = error.sentence,
+                Err(error) if error.is_transient() => view.trouble = error.message,
                 Err(error) => return Err(error),
             },
             _ = resized.recv() => {}
@@ -300,9 +300,9 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
             key = keys.recv() => {
                 let Some(key) = key else { return Ok(()) };
                 match view.press(key, &frame) {
-                    Wish::Draw => {}
-                    Wish::Leave => return Ok(()),
-                    Wish::Why(subject) => view.over = Some(ask(client, subject).await),
+                    Action::Draw => {}
+                    Action::Leave => return Ok(()),
+                    Action::Why(subject) => view.over = Some(ask(client, subject).await),
                 }
             }
         }
@@ -345,10 +345,10 @@ mod tests {
     #[test]
     fn keys_choose_a_pane_and_a_line_and_ask_why() {
         let (mut view, frame) = (View::default(), frame());
-        assert_eq!(view.press(Key::Down, &frame), Wish::Draw);
+        assert_eq!(view.press(Key::Down, &frame), Action::Draw);
         assert_eq!(
             view.press(Key::Char('w'), &frame),
-            Wish::Why(("role", "ml".to_owned()))
+            Action::Why(("role", "ml".to_owned()))
         );
         for _ in 0..9 {
             view.press(Key::Down, &frame);
@@ -356,8 +356,8 @@ mod tests {
         assert_eq!(view.selected, 2, "not below the last line");
         view.press(Key::Char('n'), &frame);
         assert_eq!((view.pane, view.selected), (Pane::Nodes, 0));
-        assert_eq!(view.press(Key::Char('w'), &frame), Wish::Draw, "no node");
-        assert_eq!(view.press(Key::Char('x'), &frame), Wish::Leave);
+        assert_eq!(view.press(Key::Char('w'), &frame), Action::Draw, "no node");
+        assert_eq!(view.press(Key::Char('x'), &frame), Action::Leave);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `mete why pod`: where a pod runs and with what, by its task; what a pod waits for, by its claim
-//! and by what the Kubernetes framework knows of it.
+//! `mete why pod`: combines the leader's explanation of a pod's task or claim with what the
+//! Kubernetes framework knows about the pod.
 
 use mete_kubernetes::why::{self, Known, Unknown};
 use mete_model::Code;
@@ -9,24 +9,24 @@ use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
 use super::ask;
 use crate::cli::support::client::Client;
+use crate::cli::support::display;
 use crate::cli::support::error::{CliError, Outcome};
-use crate::cli::support::words;
 use crate::cli::task::run_name;
 
-/// The namespace of a pod that is named alone.
-const USUAL: &str = "default";
+/// The namespace of a pod that is named without one.
+const DEFAULT_NAMESPACE: &str = "default";
 
 /// Explains the pod `NAMESPACE/NAME`, or `NAME`.
 ///
 /// # Errors
 /// `NOT_FOUND`, `FRAMEWORK_AWAY`, or the refusal of a master.
 pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
-    let (namespace, name) = pod.split_once('/').unwrap_or((USUAL, pod));
+    let (namespace, name) = pod.split_once('/').unwrap_or((DEFAULT_NAMESPACE, pod));
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
         let mut answer = placed(client, task, &title).await?;
-        // The masters know nothing of its containers, and answer without the framework too.
+        // Only the framework knows the containers' state. Its absence is not an error here.
         let known = known(client, namespace, name).await.unwrap_or_default();
         let troubles = known
             .obstacles
@@ -39,7 +39,7 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
     }
     let known = match known(client, namespace, name).await {
         Ok(known) => known,
-        // Its end is known still.
+        // The ended task can still be explained.
         Err(error) => match &task {
             Some(task) => return placed(client, task, &title).await,
             None => return Err(error),
@@ -73,7 +73,7 @@ async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainRes
     let mut answer = ask(client, Subject::Task, &run_name(task), false).await?;
     answer.title = format!("{title}   {}", answer.title);
     if task.ended_ms == 0 {
-        let detail = format!("it has {}", words::amounts(&task.resources));
+        let detail = format!("granted {}", display::amounts(&task.resources));
         answer.reasons.push(reason("OK", "role", detail));
     }
     Ok(answer)
@@ -88,7 +88,7 @@ fn reason(code: &str, layer: &str, detail: String) -> Reason {
     }
 }
 
-/// What the framework says that has the cluster's pods.
+/// Asks the connected Kubernetes frameworks about the pod.
 async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
     let (label, value) = why::SERVES;
     let filter = Filter {
@@ -114,9 +114,9 @@ async fn known(client: &Client, namespace: &str, name: &str) -> Outcome<Known> {
                 return Ok(Known { claim, ..known });
             }
             Err(Unknown::NoPod) => {
-                let sentence = format!("there is no pod {name} in the namespace {namespace}");
+                let sentence = format!("pod {name} not found in namespace {namespace}");
                 last = CliError::new(Code::NotFound, sentence)
-                    .next("kubectl get pods -A", "see which there are");
+                    .next("kubectl get pods -A", "list the pods");
             }
             Err(Unknown::Away(why)) => {
                 let sentence = "the Kubernetes framework does not answer";
@@ -141,17 +141,18 @@ async fn waiting(
         Some(node) if known.is_elsewhere => reasons.push(reason(
             "OK",
             "node",
-            format!("it is on {node}, which is no node of mete's"),
+            format!("the pod is on node {node}, which mete does not manage"),
         )),
         Some(node) if reasons.is_empty() => {
-            let detail = format!("it is bound to {node} and has no grant: mete node show {node}");
+            let detail =
+                format!("the pod is bound to {node} but has no grant; see mete node show {node}");
             reasons.push(reason(Code::NotDecided.as_str(), "node", detail));
         }
         Some(_) | None => {}
     }
     let mut answer = match &known.claim {
         Some(claim) if known.node.is_none() => {
-            // There is none when nothing is asked of the cluster for it.
+            // The claim does not exist if the framework has requested nothing for the pod.
             let asked = ask(client, Subject::Claim, claim, nodes).await;
             asked.unwrap_or_default()
         }
@@ -159,21 +160,21 @@ async fn waiting(
     };
     let is_telling = |reason: &Reason| reason.code != Code::NothingWaits.as_str();
     answer.reasons.retain(is_telling);
-    // What the pod itself asks for stands in the way whatever is free.
+    // Problems of the pod itself come first, since free resources would not help.
     let own = [Code::Held, Code::Unsupported, Code::Invalid, Code::Ending].map(Code::as_str);
     let is_own = |reason: &Reason| own.contains(&reason.code.as_str());
     let (mut first, rest): (Vec<_>, Vec<_>) = reasons.into_iter().partition(is_own);
     first.append(&mut answer.reasons);
     first.extend(rest);
     if first.is_empty() {
-        let detail = "the scheduler has not looked at it yet".to_owned();
+        let detail = "the scheduler has not considered the pod yet".to_owned();
         first.push(reason(Code::NotDecided.as_str(), "framework", detail));
     }
     answer.reasons = first;
     let is_waiting = known.node.is_none() && known.phase == "Pending";
     answer.state = if is_waiting { "waiting" } else { "known" }.to_owned();
     answer.title = format!("{title}  {}", known.phase.to_uppercase());
-    let (namespace, name) = title.split_once('/').unwrap_or((USUAL, title));
+    let (namespace, name) = title.split_once('/').unwrap_or((DEFAULT_NAMESPACE, title));
     answer.helps.push(Help {
         who: "wait".to_owned(),
         text: "see its events".to_owned(),

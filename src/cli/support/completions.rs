@@ -1,6 +1,6 @@
-//! Names that the shell completes: asked of the cluster, quickly or not at all.
+//! Dynamic shell completion of object names, which are fetched from the cluster.
 //!
-//! A completion must never stand in the way of typing: whatever fails, there are no candidates.
+//! Completion must not block typing, so any error or timeout yields no candidates.
 
 use std::future::Future;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use mete_proto::batch::v1 as batch;
 use super::client::Cluster;
 use super::context::{self, ClientConfig, config_path};
 
-/// Longest time that a completion may take.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// Timeout for fetching candidates.
+const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Candidates at the most: nobody reads more.
-const MOST: usize = 200;
+/// Maximum number of candidates.
+const MAX_CANDIDATES: usize = 200;
 
 /// Names of nodes.
 #[must_use]
@@ -82,7 +82,7 @@ pub fn codes() -> ArgValueCandidates {
 fn candidates(names: Vec<String>) -> Vec<CompletionCandidate> {
     names
         .into_iter()
-        .take(MOST)
+        .take(MAX_CANDIDATES)
         .map(CompletionCandidate::new)
         .collect()
 }
@@ -128,9 +128,9 @@ where
     let Ok(runtime) = runtime else {
         return Vec::new();
     };
-    let cluster = Cluster::new(masters, PATIENCE);
+    let cluster = Cluster::new(masters, TIMEOUT);
     runtime.block_on(async {
-        tokio::time::timeout(PATIENCE, ask(cluster))
+        tokio::time::timeout(TIMEOUT, ask(cluster))
             .await
             .unwrap_or_default()
     })

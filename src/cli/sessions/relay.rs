@@ -1,4 +1,4 @@
-//! One session, from this terminal: what is typed goes there, what comes is shown here.
+//! Relays an exec or attach session between the local terminal and the agent.
 
 use std::future::pending;
 use std::io::Write;
@@ -8,87 +8,94 @@ use mete_sdk::node::{Session, SessionEvent, SessionInput};
 use tokio::sync::mpsc;
 
 use super::refused;
-use super::terminal::{self, Happened, Raw, Signals};
+use super::terminal::{self, Raw, SignalEvent, Signals};
 use crate::cli::support::error::{CliError, Outcome, exit};
 use crate::cli::support::logs::Source;
 use crate::cli::support::print::{out_bytes, reader_is_gone};
 
 /// Ctrl-].
-const LEAVE: u8 = 0x1d;
+const DETACH_KEY: u8 = 0x1d;
 
-/// How a session is carried.
+/// How to relay a session.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Manner {
-    /// What is read here goes there.
+pub(super) struct RelayOptions {
+    /// Forward stdin.
     pub(super) input: bool,
-    /// Every key does, where one types; there is a terminal on the other side.
+    /// Put the local terminal in raw mode, because the remote side has a terminal.
     pub(super) raw: bool,
-    /// Ctrl-] leaves.
+    /// Ctrl-] detaches.
     pub(super) may_leave: bool,
     /// Output goes to stderr: stdout is for something else.
     pub(super) to_stderr: bool,
 }
 
-/// How it was over.
+/// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
-    /// There; `None`: the task ended with it, or nobody knows.
+pub(super) enum SessionEnd {
+    /// The remote side ended; `None` if its exit status is unknown.
     Ended(Option<Exit>),
-    /// Here, by a key.
+    /// The user pressed the detach key.
     Left,
-    /// Here, by the signal of this number.
+    /// This process received this signal.
     Signal(u8),
 }
 
-/// Carries a session to its end.
+/// Relays a session until it ends.
 ///
 /// # Errors
 /// The connection broke, or the output cannot be written.
-pub(super) async fn carry(place: &Source, session: Session, manner: Manner) -> Outcome<Over> {
+pub(super) async fn relay(
+    place: &Source,
+    session: Session,
+    options: RelayOptions,
+) -> Outcome<SessionEnd> {
     let Session {
         input, mut output, ..
     } = session;
-    // Before the terminal is changed: from here on no signal ends this process by itself.
+    // Install the handlers first, so that no signal can leave the terminal in raw mode.
     let mut signals = Signals::listen().map_err(|error| {
-        CliError::new(Code::Internal, format!("signals cannot be heard: {error}"))
+        CliError::new(
+            Code::Internal,
+            format!("cannot install signal handlers: {error}"),
+        )
     })?;
-    let _as_it_was = manner.raw.then(Raw::begin).flatten();
-    let typed = manner.input.then(terminal::input);
-    let fed = feed(typed, input.clone(), manner.may_leave);
+    let _as_it_was = options.raw.then(Raw::begin).flatten();
+    let typed = options.input.then(terminal::input);
+    let fed = feed(typed, input.clone(), options.may_leave);
     tokio::pin!(fed);
     loop {
         tokio::select! {
             event = output.next() => match event.map_err(|error| broken(place, &error))? {
-                Some(SessionEvent::Stdout(bytes)) if !manner.to_stderr => {
+                Some(SessionEvent::Stdout(bytes)) if !options.to_stderr => {
                     out_bytes(&bytes)?;
                     if reader_is_gone() {
-                        return Ok(Over::Signal(SIGPIPE));
+                        return Ok(SessionEnd::Signal(SIGPIPE));
                     }
                 }
                 Some(SessionEvent::Stdout(bytes) | SessionEvent::Stderr(bytes)) => {
-                    // Nobody to tell is no reason to fail.
+                    // A failed write to stderr cannot be reported.
                     let _ = std::io::stderr().lock().write_all(&bytes);
                 }
-                Some(SessionEvent::Ended { exit, .. }) => return Ok(Over::Ended(exit)),
-                None => return Ok(Over::Ended(None)),
+                Some(SessionEvent::Ended { exit, .. }) => return Ok(SessionEnd::Ended(exit)),
+                None => return Ok(SessionEnd::Ended(None)),
             },
             happened = signals.next() => match happened {
-                Happened::Resized if manner.raw => {
-                    // One that is over has no size.
+                SignalEvent::Resized if options.raw => {
+                    // Resizing fails only if the session has ended.
                     let _over = input.resize(terminal::size()).await;
                 }
-                Happened::Resized => {}
-                Happened::Ended(number) => return Ok(Over::Signal(number)),
+                SignalEvent::Resized => {}
+                SignalEvent::Ended(number) => return Ok(SessionEnd::Signal(number)),
             },
-            () = &mut fed => return Ok(Over::Left),
+            () = &mut fed => return Ok(SessionEnd::Left),
         }
     }
 }
 
-/// As of a process that writes where nobody reads.
+/// Reported when stdout is closed.
 const SIGPIPE: u8 = 13;
 
-/// Sends what is typed. Ends when the key was typed that leaves, and only then.
+/// Forwards input. Returns only when the detach key is pressed.
 pub(super) async fn feed(
     typed: Option<mpsc::Receiver<Vec<u8>>>,
     input: SessionInput,
@@ -98,7 +105,9 @@ pub(super) async fn feed(
         return pending().await;
     };
     while let Some(bytes) = typed.recv().await {
-        let left = bytes.iter().position(|byte| may_leave && *byte == LEAVE);
+        let left = bytes
+            .iter()
+            .position(|byte| may_leave && *byte == DETACH_KEY);
         let ours = bytes.get(..left.unwrap_or(bytes.len()));
         if input.stdin(ours.unwrap_or_default()).await.is_err() {
             return pending().await;
@@ -112,10 +121,10 @@ pub(super) async fn feed(
 }
 
 fn broken(place: &Source, error: &mete_sdk::Error) -> CliError {
-    refused(place, error).fact("the session is over: its connection broke")
+    refused(place, error).fact("the session ended because its connection was lost")
 }
 
-/// An exit as a shell says it.
+/// The exit code that a shell would report.
 pub(super) fn code(exit: Exit) -> u8 {
     match exit {
         Exit::Code(code) => code,

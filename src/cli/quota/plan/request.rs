@@ -1,4 +1,4 @@
-//! What the flags of `mete quota plan` ask for, as one change.
+//! Builds the request of `mete quota plan` from its flags and roles file.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use crate::cli::quota::list_roles;
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 
-/// What roles are guaranteed at the moment; a kind that is absent is not set.
+/// The current guarantees by role and kind; unset kinds are absent.
 pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;
 
-/// Puts together what is to be planned.
+/// Builds the request.
 ///
 /// # Errors
 /// What is wrong with the flags or the file; the refusal of the list of roles.
-pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
+pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
     if wanted.role.is_none() && wanted.flags != RoleFlags::default() {
-        let sentence = "what is set is set for a role, and none is named";
+        let sentence = "missing ROLE: quota options need a role";
         return Err(CliError::new(Code::Usage, sentence)
-            .next("mete quota plan ROLE …", "name it, or / for the root"));
+            .next("mete quota plan ROLE …", "name a role, or / for the root"));
     }
     if let Some(again) = wanted.again {
         return Ok(PlanRolesRequest {
@@ -53,7 +53,7 @@ pub(super) async fn request(client: &Client, wanted: QuotaPlan) -> Outcome<PlanR
             let role = RolePath::new(&path).map_err(|bad| CliError::flag("ROLE", bad))?;
             let role = change.roles.entry(role);
             let Some(role) = role.or_insert_with(|| Some(RoleChange::default())) else {
-                let sentence = format!("role '{path}' is removed, and a part of it moved");
+                let sentence = format!("role '{path}' cannot be in both --remove and --move");
                 return Err(CliError::new(Code::Usage, sentence));
             };
             for (kind, amount) in amounts {
@@ -89,8 +89,8 @@ async fn guarantees(client: &Client) -> Outcome<(u64, Guarantees)> {
     Ok((revision, roles.collect()))
 }
 
-/// What changes of the guarantees when parts of them move. A role above that has a guarantee of its
-/// own takes part, unless it is above both.
+/// The new guarantees after the `--move` flags. An ancestor with an explicit guarantee changes too,
+/// unless it is an ancestor of both roles.
 pub(super) fn moved(
     mut guarantees: Guarantees,
     moves: &[String],
@@ -102,13 +102,13 @@ pub(super) fn moved(
         let (kind, Some(amount)) = read else {
             return Err(CliError::flag(
                 "--move",
-                "it needs an amount, such as gpu=8",
+                "expected an amount, such as gpu=8",
             ));
         };
         for path in [from, to] {
             if !guarantees.contains_key(path) {
                 return Err(CliError::new(Code::NotFound, format!("no role '{path}'"))
-                    .next("mete quota tree", "see which roles there are"));
+                    .next("mete quota tree", "list the roles"));
             }
         }
         let gives: Vec<&str> = above(from)
@@ -126,7 +126,7 @@ pub(super) fn moved(
             let Some(known) = guarantees.get_mut(path) else {
                 continue;
             };
-            // Unset above is the sum of what is below: it follows by itself.
+            // An ancestor without its own guarantee uses the sum of its children's.
             if !is_end && !known.contains_key(&kind) {
                 continue;
             }
@@ -138,8 +138,7 @@ pub(super) fn moved(
             };
             let Some(left) = left else {
                 let (has, amount) = (kind.amount(*has), kind.amount(amount));
-                let sentence =
-                    format!("role '{path}' is guaranteed {has}, and {amount} shall move from it");
+                let sentence = format!("cannot move {amount}: role '{path}' is guaranteed {has}");
                 return Err(CliError::new(Code::Usage, sentence));
             };
             *has = left;
@@ -150,7 +149,7 @@ pub(super) fn moved(
     Ok(changes)
 }
 
-/// The role and all above it.
+/// The role and its ancestors.
 fn above(path: &str) -> impl Iterator<Item = &str> {
     let ends = path.match_indices('/').map(|(at, _)| at);
     let ends = ends.chain([path.len()]);

@@ -1,4 +1,4 @@
-//! One machine as it is looked at: a node of the cluster, or files.
+//! Loads a machine's topology and free resources, from a cluster node or from sysfs files.
 
 use mete_model::device::WHOLE;
 use mete_model::topology::Core;
@@ -8,45 +8,45 @@ use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
 
 use crate::args::Globals;
-use crate::args::node::{Granted, Look};
+use crate::args::node::{Granted, MachineSource};
 use crate::cli::support::client::Client;
 use crate::cli::support::error::{CliError, Outcome};
 use crate::cli::task::LIVE;
 
-/// What is known of it.
+/// A machine's topology and resources.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct Machine {
     pub(super) name: String,
-    /// When it was read, if it is a node of the cluster.
+    /// The revision at which it was read, for a cluster node.
     pub(super) revision: Option<u64>,
     pub(super) total: Resources,
     pub(super) free: Resources,
     pub(super) topology: Topology,
-    /// Tasks with CPUs by name.
+    /// Tasks and their exclusive CPUs.
     pub(super) owners: Vec<(String, CpuSet)>,
 }
 
-impl Seen {
-    /// Looks.
+impl Machine {
+    /// Loads the machine and subtracts the `--granted` resources.
     ///
     /// # Errors
-    /// There is no such node or machine; `USAGE` for something granted that is not there.
-    pub(super) async fn at(globals: &Globals, look: &Look) -> Outcome<Self> {
-        let mut seen = match &look.node {
+    /// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
+    pub(super) async fn at(globals: &Globals, look: &MachineSource) -> Outcome<Self> {
+        let mut machine = match &look.node {
             Some(name) => Self::node(&Client::new(globals)?, name).await?,
             None => Self::files(look)?,
         };
         for granted in &look.granted {
-            let taken = seen.named(granted)?;
-            seen.free.subtract(&taken).map_err(|short| {
-                let fault = format!("{} has not so much free: {short}", seen.name);
+            let taken = machine.named(granted)?;
+            machine.free.subtract(&taken).map_err(|short| {
+                let fault = format!("not enough is free on {}: {short}", machine.name);
                 CliError::flag("--granted", fault)
             })?;
         }
-        Ok(seen)
+        Ok(machine)
     }
 
-    fn files(look: &Look) -> Outcome<Self> {
+    fn files(look: &MachineSource) -> Outcome<Self> {
         let inventory = crate::offline::machine::read(&look.sysroot, look.reserved.as_ref())?;
         let topology = inventory.topology.as_deref().cloned();
         Ok(Self {
@@ -78,7 +78,7 @@ impl Seen {
         let mut free = total.clone();
         free.saturating_subtract(&resources(node.granted, "granted"));
         let topology = read_topology(node.topology, At::root("topology"), &mut faults).flatten();
-        let topology = topology.map_or_else(|| one_place(&total.cores), |told| (*told).clone());
+        let topology = topology.map_or_else(|| flat_topology(&total.cores), |told| (*told).clone());
         Ok(Self {
             name: node.name,
             revision: Some(revision),
@@ -118,7 +118,7 @@ impl Seen {
                 if of.page.is_none() {
                     taken.memory = Bytes(*amount);
                 }
-                // A machine of one node has its memory there, and does not say so.
+                // A machine with one NUMA node does not track memory per node.
                 if of.page.is_some() || self.topology.nodes.len() > 1 {
                     taken.local = [(*of, *amount)].into_iter().collect();
                 }
@@ -128,8 +128,8 @@ impl Seen {
     }
 }
 
-/// A node that does not tell how it lies, such as a simulated one.
-fn one_place(cores: &CpuSet) -> Topology {
+/// A flat topology for a node that reports none, such as a simulated one.
+fn flat_topology(cores: &CpuSet) -> Topology {
     let core = |cpu| Core {
         threads: [cpu].into_iter().collect(),
         core: cpu,

@@ -1,8 +1,7 @@
-//! One call to a cluster of several masters, of which some may be gone: which one is asked next,
-//! what is asked again, and when that ends.
+//! Leader discovery and retries for one call to the masters.
 //!
-//! A failover is a pause, not an error: whoever is gone is passed over, whoever does not lead is
-//! asked where to go, and an election is waited for.
+//! The call skips unreachable masters, follows redirects to the leader and waits for an election,
+//! so a failover causes a delay rather than an error.
 
 use std::future::Future;
 use std::time::Duration;
@@ -22,81 +21,80 @@ use super::error::{CliError, Outcome};
 /// Redirects followed in a row before pausing: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
-/// Between two attempts where nobody leads.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Backoff between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long an election is waited for: many times the longest.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// How long to keep retrying; many times the longest election.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long one of several masters may take to answer a read before another one is asked; doubled
-/// each time. Above the 2 s that a master holds a call while nobody leads.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Initial timeout for a read when there are other masters to try; it doubles on each attempt. It
+/// exceeds the 2 s for which a master holds a call while there is no leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long one of several masters may take to show that it lives; doubled each time that one does
-/// not, as all may be slow.
-const SIGN_WITHIN: Duration = Duration::from_millis(500);
+/// Initial timeout of the liveness probe. It doubles after each failure, as all masters may be
+/// slow.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longest time to connect.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a call whose answer is lost may have changed something. It is asked again in any case:
-/// what operators ask for names what is to be, so doing it twice is doing it once. But the second
-/// answer may be about the first: that something is gone already, or there already.
+/// Whether a call changes state. Both kinds are retried, since admin calls are idempotent. But a
+/// retried change may fail because of its own first attempt, for example with "already exists".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Nature {
+pub(super) enum CallKind {
     Read,
     Change,
 }
 
-/// What became of one attempt.
+/// The result of one attempt.
 enum Attempt<T> {
     Done(T),
-    /// The leader is there.
-    Elsewhere(String),
-    /// Nobody there.
-    Absent(String),
-    /// Somebody is there, and the call had no effect, or needs none.
-    Passing(CliError),
-    /// The answer.
-    Over(CliError),
+    /// A redirect to the leader at this address.
+    Redirect(String),
+    /// The master is unreachable.
+    Unreachable(String),
+    /// A transient failure.
+    Transient(CliError),
+    /// A final error.
+    Failed(CliError),
 }
 
-/// One call, from master to master.
-pub(super) struct Reaching<'a> {
+/// The retry state of one call.
+pub(super) struct Retry<'a> {
     cluster: &'a Cluster,
-    nature: Nature,
+    call_kind: CallKind,
     begun: Instant,
-    /// The place of the master that is asked; `None` if it was found otherwise.
+    /// Index of the current master; `None` if a cached connection is used.
     turn: Option<usize>,
     hint: Option<String>,
     redirects: u32,
-    answer_within: Duration,
-    sign_within: Duration,
-    /// Where the last attempt went; nothing where an earlier call had been.
+    read_timeout: Duration,
+    probe_timeout: Duration,
+    /// Address of the last attempt; empty if it used the cached connection.
     asked: String,
-    /// Where nobody has shown that he lives. Others may still send us there: they are asked first.
+    /// Addresses that failed the liveness probe. Each is skipped once, even on a redirect.
     silent: Vec<String>,
-    /// Masters in a row that were not there, with why.
+    /// The errors of consecutive unreachable masters.
     absent: Vec<String>,
-    /// Why it is not done yet, if somebody has said so.
+    /// The last transient error.
     pub(super) last: Option<CliError>,
-    /// The call is on its way, and nobody can tell what becomes of it.
+    /// A request is in flight.
     is_sent: bool,
-    /// The answer to an attempt that may have had its effect was lost.
+    /// The response to an earlier attempt was lost.
     is_lost: bool,
 }
 
-impl<'a> Reaching<'a> {
-    pub(super) fn new(cluster: &'a Cluster, nature: Nature) -> Self {
+impl<'a> Retry<'a> {
+    pub(super) fn new(cluster: &'a Cluster, call_kind: CallKind) -> Self {
         Self {
             cluster,
-            nature,
+            call_kind,
             begun: Instant::now(),
             turn: None,
             hint: None,
             redirects: 0,
-            answer_within: ANSWER_WITHIN,
-            sign_within: SIGN_WITHIN,
+            read_timeout: READ_TIMEOUT,
+            probe_timeout: PROBE_TIMEOUT,
             asked: String::new(),
             silent: Vec::new(),
             absent: Vec::new(),
@@ -106,22 +104,22 @@ impl<'a> Reaching<'a> {
         }
     }
 
-    /// An attempt to change something may have had its effect, or may still have it.
-    pub(super) fn is_open(&self) -> bool {
-        self.nature == Nature::Change && (self.is_sent || self.is_lost)
+    /// Returns whether a change may have taken effect, or still may.
+    pub(super) fn may_have_applied(&self) -> bool {
+        self.call_kind == CallKind::Change && (self.is_sent || self.is_lost)
     }
 
-    /// What is said in the end of a call that was not answered well.
+    /// Adds a warning to a final error if the change may have taken effect.
     fn conclude(&self, error: CliError) -> CliError {
-        if self.is_open() {
-            let fact =
-                "an attempt whose answer was lost may have done it; look before asking again";
+        if self.may_have_applied() {
+            let fact = "an earlier attempt may have succeeded, but its response was lost; \
+                        check before retrying";
             return error.fact(fact);
         }
         error
     }
 
-    /// Asks until there is an answer, or nobody left to ask.
+    /// Retries until the call succeeds, fails for good or runs out of masters.
     pub(super) async fn run<T, F>(&mut self, call: impl Fn(Channel) -> F) -> Outcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -129,11 +127,11 @@ impl<'a> Reaching<'a> {
         loop {
             match self.attempt(&call).await {
                 Attempt::Done(answer) => return Ok(answer),
-                Attempt::Over(error) => {
+                Attempt::Failed(error) => {
                     self.cluster.keep(None);
                     return Err(self.conclude(error));
                 }
-                Attempt::Elsewhere(leader) => {
+                Attempt::Redirect(leader) => {
                     self.absent.clear();
                     self.cluster.keep(None);
                     self.hint = Some(leader);
@@ -141,10 +139,10 @@ impl<'a> Reaching<'a> {
                     if self.redirects <= REDIRECTS_AT_ONCE {
                         continue;
                     }
-                    let sentence = "masters send each other's way; ask again later";
+                    let sentence = "the masters disagree about who the leader is; try again later";
                     self.last = Some(CliError::new(Code::NoLeader, sentence));
                 }
-                Attempt::Absent(why) => {
+                Attempt::Unreachable(why) => {
                     self.absent.push(why);
                     self.pass_over();
                     if self.absent.len() >= self.cluster.masters().len() {
@@ -152,18 +150,18 @@ impl<'a> Reaching<'a> {
                     }
                     continue;
                 }
-                Attempt::Passing(error) => {
+                Attempt::Transient(error) => {
                     self.absent.clear();
                     self.pass_over();
                     self.last = Some(error);
                 }
             }
-            if self.begun.elapsed() > PATIENCE
+            if self.begun.elapsed() > RETRY_TIMEOUT
                 && let Some(error) = self.last.take()
             {
                 return Err(self.conclude(error));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -175,18 +173,18 @@ impl<'a> Reaching<'a> {
             Ok(channel) => channel,
             Err(attempt) => return attempt,
         };
-        let (several, nature) = (self.has_several(), self.nature);
-        if several && let Err(why) = sign_of_life(channel.clone(), self.sign_within).await {
-            self.sign_within = self.sign_within.saturating_mul(2);
+        let (several, call_kind) = (self.has_several(), self.call_kind);
+        if several && let Err(why) = probe(channel.clone(), self.probe_timeout).await {
+            self.probe_timeout = self.probe_timeout.saturating_mul(2);
             self.silent.push(std::mem::take(&mut self.asked));
-            return Attempt::Passing(why);
+            return Attempt::Transient(why);
         }
-        let answer = if several && nature == Nature::Read {
-            let within = self.answer_within;
-            self.answer_within = within.saturating_mul(2);
+        let answer = if several && call_kind == CallKind::Read {
+            let within = self.read_timeout;
+            self.read_timeout = within.saturating_mul(2);
             match tokio::time::timeout(within, call(channel.clone())).await {
                 Ok(answer) => answer,
-                Err(_late) => return Attempt::Passing(silent(within)),
+                Err(_late) => return Attempt::Transient(silent(within)),
             }
         } else {
             self.is_sent = true;
@@ -201,24 +199,24 @@ impl<'a> Reaching<'a> {
             Err(status) => status,
         };
         if let Some(leader) = leader_of(&status) {
-            return Attempt::Elsewhere(leader);
+            return Attempt::Redirect(leader);
         }
         let error = CliError::from_status(&status);
         if error.is(Code::NoLeader) || error.is(Code::NotLeader) {
-            return Attempt::Passing(error);
+            return Attempt::Transient(error);
         }
         let is_broken = is_broken(&status);
         if !is_broken && !error.is(Code::Unknown) {
-            return Attempt::Over(error);
+            return Attempt::Failed(error);
         }
         self.is_lost = true;
         if is_broken && !several {
-            return Attempt::Over(error);
+            return Attempt::Failed(error);
         }
-        Attempt::Passing(error)
+        Attempt::Transient(error)
     }
 
-    /// Whoever was just asked is of no use at the moment.
+    /// Moves on from the master that was just tried.
     fn pass_over(&mut self) {
         self.cluster.keep(None);
         if let Some(turn) = self.turn.take() {
@@ -230,18 +228,19 @@ impl<'a> Reaching<'a> {
         self.cluster.masters().len() > 1
     }
 
-    /// To where the leader was said to be, where an answer came from before, or the next in turn.
+    /// Connects to the redirect target, else reuses the cached connection, else tries the next
+    /// master.
     async fn channel<T>(&mut self) -> Result<Channel, Attempt<T>> {
         self.asked.clear();
         if let Some(leader) = self.hint.take() {
             if self.was_silent(&leader) {
-                return Err(Attempt::Passing(silent(self.sign_within)));
+                return Err(Attempt::Transient(silent(self.probe_timeout)));
             }
             self.asked.clone_from(&leader);
             return dial(&leader).await.map_err(|why| {
                 let sentence = format!("the leader at {leader} cannot be reached");
-                // Whoever has sent us there does not know yet that it is gone.
-                Attempt::Passing(CliError::new(Code::Unreachable, sentence).fact(why))
+                // The redirecting master has not yet noticed that the leader is gone.
+                Attempt::Transient(CliError::new(Code::Unreachable, sentence).fact(why))
             });
         }
         self.turn = None;
@@ -251,20 +250,19 @@ impl<'a> Reaching<'a> {
         let (masters, turn) = (self.cluster.masters(), self.cluster.first());
         let at = turn.checked_rem(masters.len()).unwrap_or(0);
         let Some(master) = masters.get(at) else {
-            return Err(Attempt::Over(self.nobody()));
+            return Err(Attempt::Failed(self.nobody()));
         };
         self.turn = Some(turn);
         if self.was_silent(master) {
-            return Err(Attempt::Passing(silent(self.sign_within)));
+            return Err(Attempt::Transient(silent(self.probe_timeout)));
         }
         self.asked.clone_from(master);
         dial(master)
             .await
-            .map_err(|why| Attempt::Absent(format!("{master} {why}")))
+            .map_err(|why| Attempt::Unreachable(format!("{master} {why}")))
     }
 
-    /// Says whether nobody has shown that he lives there when it was asked last; the next time it
-    /// is asked again.
+    /// Returns whether the address failed its last liveness probe, and forgets the failure.
     fn was_silent(&mut self, address: &str) -> bool {
         let before = self.silent.len();
         self.silent.retain(|silent| silent != address);
@@ -280,26 +278,26 @@ impl<'a> Reaching<'a> {
         }
         error
             .next("mete dev", "start a local cluster")
-            .next("mete context list", "see which clusters are known")
+            .next("mete context list", "list the configured clusters")
     }
 }
 
 async fn dial(address: &str) -> Result<Channel, String> {
     let dial = TcpDial {
-        connect_timeout: CONNECT_WITHIN,
+        connect_timeout: CONNECT_TIMEOUT,
         ..TcpDial::default()
     };
     let dialled = dial.dial(address).await;
     dialled.map_err(|error| root_cause(&error))
 }
 
-/// A process that is stopped still accepts connections, and swallows what is sent: one of several
-/// shows first that it lives.
-async fn sign_of_life(channel: Channel, within: Duration) -> Result<(), CliError> {
+/// Checks that a master responds. A stopped process still accepts connections and would swallow the
+/// real call.
+async fn probe(channel: Channel, within: Duration) -> Result<(), CliError> {
     let mut admin = admin(channel);
     match tokio::time::timeout(within, admin.get_raft(GetRaftRequest {})).await {
         Ok(Ok(_)) => Ok(()),
-        // Something else than a broken connection: the call itself brings what there is to say.
+        // The master answered. The real call will report any error.
         Ok(Err(status)) if !is_broken(&status) => Ok(()),
         Ok(Err(status)) => Err(CliError::from_status(&status)),
         Err(_late) => Err(silent(within)),
@@ -309,11 +307,11 @@ async fn sign_of_life(channel: Channel, within: Duration) -> Result<(), CliError
 fn silent(within: Duration) -> CliError {
     CliError::new(
         Code::TimedOut,
-        format!("a master has not answered within {within:?}"),
+        format!("a master did not answer within {within:?}"),
     )
 }
 
-/// The connection broke, or what answered is no master: not an answer of ours.
+/// Returns whether the status came from the transport or from something that is not a master.
 fn is_broken(status: &Status) -> bool {
     let info = status.get_details_error_info();
     info.is_none_or(|info| info.reason.is_empty())
