@@ -1,4 +1,4 @@
-//! The smallest complete framework: three tasks that say hi, then it ends itself.
+//! The smallest complete framework: it runs three tasks and then tears itself down.
 //!
 //! Run it against `mete dev`: `cargo run -p mete-sdk --example hello`.
 

@@ -172,7 +172,7 @@ impl Launching for fw::GrantRequest {
     }
 }
 
-/// Sends a call that launches these; `place` is where those are that do not say it themselves.
+/// Sends a launching call. `place` applies to the launches that do not name their own.
 pub(crate) async fn begin<C: Launching>(
     core: &Arc<Core>,
     call: C,

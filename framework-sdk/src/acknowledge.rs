@@ -38,7 +38,7 @@ impl AcknowledgeQueue {
     }
 }
 
-/// Notes that `run` was handled up to `sequence` and sends it soon.
+/// Records that `run` was handled up to `sequence`, and schedules the acknowledgement.
 pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (RunId, u64)>) {
     let mut queue = locked(&core.acknowledge);
     for (run, sequence) in items {
@@ -82,7 +82,7 @@ async fn send_all(core: Arc<Core>) {
     core.acknowledged_all.notify_waiters();
 }
 
-/// Sends these. What the broker has not taken for now comes back with the reason.
+/// Sends the items. Returns those to retry, with the reason.
 async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item>)> {
     let mut parts = vec![items];
     while let Some(mut part) = parts.pop() {
@@ -126,7 +126,7 @@ fn request(items: &[Item]) -> fw::AcknowledgeRequest {
     }
 }
 
-/// Notes what was acknowledged; gives what is to come again.
+/// Records what was acknowledged and returns the items to retry.
 fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
     let mut later = Vec::new();
     let mut verdicts = verdicts.into_iter();

@@ -17,11 +17,11 @@ use tonic::{Status, Streaming};
 use crate::client::FrameworkServiceClient;
 use crate::core::{Core, Link, locked};
 
-/// Calls that may wait for their way to the wire.
+/// The capacity of the outgoing queue.
 const OUTGOING: usize = 512;
 
-/// A larger call goes on its own: others would wait behind it, and one that a master finds too
-/// large ends the stream that it came on.
+/// Larger calls use unary RPCs, because they would delay others and an oversized one would end the
+/// stream.
 const LARGEST: usize = 64 << 10;
 
 /// Who waits for which answer.

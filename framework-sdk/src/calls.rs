@@ -20,10 +20,10 @@ use crate::client::{Advice, advise};
 use crate::core::{Backoff, Core, Link};
 use crate::error::{Error, Reason, Result};
 
-/// An answer that takes longer is asked for again. The broker holds a call 2 s at the most.
+/// The timeout before a call is resent. The master holds a call for at most 2 s.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long a call whose time is over has to say so.
+/// How long a call that passed its deadline has to report it.
 const GIVE_UP_WITHIN: Duration = Duration::from_millis(50);
 
 /// A request of the framework service that carries a header.
@@ -94,7 +94,7 @@ calls! {
     StoreListRequest => StoreListResponse, store_list, false;
 }
 
-/// An answer that is on its way. Dropping it does not take the call back.
+/// A pending answer. Dropping it does not cancel the call.
 #[derive(Debug)]
 pub(crate) struct Pending<T>(oneshot::Receiver<Result<T>>);
 
@@ -108,7 +108,7 @@ impl<T> Future for Pending<T> {
     }
 }
 
-/// Room in the window of unanswered calls.
+/// A slot in the window of unanswered calls.
 #[derive(Debug)]
 pub(crate) struct Room {
     _held: OwnedSemaphorePermit,
@@ -164,8 +164,8 @@ pub(crate) async fn ask<C: Call>(core: &Arc<Core>, call: C) -> Result<C::Answer>
     }
 }
 
-/// As [`ask`] for a numbered call, but no longer than said. A call that has surely not been done by
-/// then is given up and never will be. One of which nobody can tell goes on being asked.
+/// Like [`ask`] for a numbered call, with a timeout. A call that certainly had no effect by then is
+/// abandoned. One whose outcome is unknown keeps being retried.
 pub(crate) async fn ask_within<C: Call>(
     core: &Arc<Core>,
     call: C,
@@ -188,7 +188,7 @@ pub(crate) async fn ask_within<C: Call>(
     }
 }
 
-/// What an unanswered call waits for, and what it was told last.
+/// The retry state of an unanswered call.
 struct Attempts {
     until: Option<Instant>,
     /// An attempt may have had its effect although its answer is lost.
@@ -275,7 +275,7 @@ async fn until_answered<C: Call>(
     }
 }
 
-/// Says whether a refusal for now means that nothing was done.
+/// Whether a temporary refusal implies that the call had no effect.
 fn is_surely_undone(reason: &Reason) -> bool {
     matches!(
         reason.known_code(),

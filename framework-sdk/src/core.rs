@@ -49,13 +49,12 @@ pub(crate) struct Identity {
     pub(crate) incarnation: u64,
 }
 
-/// Call numbers: which come next, which are still open, which were refused for now.
+/// Tracks call numbers: the next one, the unanswered ones and the temporarily refused ones.
 #[derive(Debug)]
 pub(crate) struct Numbers {
     next: u64,
     open: BTreeSet<u64>,
-    /// Open ones that were refused for now, and why: none above the lowest is sent before it is
-    /// answered.
+    /// Temporarily refused calls, with reasons. Higher numbers wait until the lowest is answered.
     refused: BTreeMap<u64, Reason>,
 }
 
@@ -96,7 +95,7 @@ impl Numbers {
 pub(crate) struct Core {
     pub(crate) config: SessionConfig,
     pub(crate) roles: Mutex<Vec<RolePath>>,
-    /// Who the broker says we are; kept while the stream is down.
+    /// The identity that the master assigned. It survives reconnections.
     pub(crate) identity: Mutex<Option<Identity>>,
     view: Mutex<View>,
     numbers: Mutex<Numbers>,
@@ -108,12 +107,12 @@ pub(crate) struct Core {
     pub(crate) stalled: AtomicBool,
     pub(crate) demand: Mutex<DemandQueue>,
     pub(crate) acknowledge: Mutex<AcknowledgeQueue>,
-    /// Rings when an acknowledgement was sent and none is left.
+    /// Notified when the last pending acknowledgement has been sent.
     pub(crate) acknowledged_all: Notify,
     pub(crate) window: Arc<Semaphore>,
     pub(crate) link: watch::Sender<LinkState>,
     pub(crate) connection: watch::Sender<Connection>,
-    /// A call was told to go elsewhere: the link's generation, and where to.
+    /// A redirect that a call received: the link's generation and the leader's address.
     redirect: Mutex<Option<(u64, Option<String>)>>,
     pub(crate) redirect_bell: Notify,
     /// Somebody wants the runner's `tick` soon.
@@ -128,7 +127,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Core {
-    /// `bell` is pulled when there is something for the framework.
+    /// `bell` is signalled when an event or offer is ready for the framework.
     pub(crate) fn new(
         config: SessionConfig,
         roles: Vec<RolePath>,
@@ -173,8 +172,8 @@ impl Core {
         self.set_gate(&numbers);
     }
 
-    /// The call was refused for now: those after it wait until it is answered. A master may have
-    /// passed its number already, and would do them first.
+    /// Marks a call as temporarily refused, which holds back later calls. The master might
+    /// otherwise apply those first.
     pub(crate) fn refuse_number(&self, number: u64, reason: &Reason) {
         if number == 0 {
             return;
@@ -285,8 +284,8 @@ impl Core {
         self.redirect_bell.notify_one();
     }
 
-    /// A call over this link failed. While the driver reads, it notices by itself when the link is
-    /// dead; while it does not, a connection that fails is reason enough for another one.
+    /// Reports a failed call. A reading driver detects a dead link itself; a stalled one reconnects
+    /// on a connection failure.
     pub(crate) fn doubt(&self, generation: u64, reason: &Reason) {
         if reason.known_code().is_none() && self.stalled.load(Ordering::SeqCst) {
             self.redirect(generation, None);

@@ -31,7 +31,7 @@ const REDIRECTS_AT_ONCE: u32 = 3;
 /// Longest time to connect to one master.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
-/// After this part of the silence that ends a stream the other masters are asked who leads. A
+/// The fraction of the heartbeat timeout after which the other masters are asked who leads. One
 /// heartbeat has been missed by then.
 const DOUBTFUL: f32 = 0.4;
 
@@ -207,7 +207,7 @@ impl Driver {
         }
     }
 
-    /// Reads up to the end of the snapshot: who we are, and what to tell.
+    /// Reads the initial snapshot. Returns the framework's identity and the events to deliver.
     async fn snapshot(
         &mut self,
         stream: &mut Streaming<fw::Event>,
@@ -334,8 +334,8 @@ impl Driver {
         }
     }
 
-    /// The next message. Waits first while too many events wait for the framework: the broker then
-    /// merges statuses and takes offers back.
+    /// Reads the next message, once the event queue has room. Meanwhile the master merges statuses
+    /// and rescinds offers.
     async fn read_on(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
         if !self.core.events.has_room() {
             self.core.stalled.store(true, Ordering::SeqCst);
@@ -345,7 +345,8 @@ impl Driver {
         self.message(stream).await
     }
 
-    /// The next message that this release understands, and its revision; silence is a dead stream.
+    /// The next message that this release understands, and its revision. Fails on a heartbeat
+    /// timeout.
     async fn message(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
         let silence = self.core.config.silence;
         let doubtful = silence.mul_f32(DOUBTFUL);

@@ -18,9 +18,9 @@ const MOST_WAITING: usize = 65_536;
 #[derive(Debug, Default)]
 struct Waiting {
     events: VecDeque<Event>,
-    /// How many of them say that a stream was opened.
+    /// How many of them are `Connected` events.
     openings: usize,
-    /// Nobody will ever take anything out.
+    /// The consumer is gone.
     deaf: bool,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct EventQueue {
 }
 
 impl EventQueue {
-    /// An empty queue that pulls this bell when something is put in.
+    /// An empty queue that signals `bell` on each push.
     pub(crate) fn new(bell: mpsc::Sender<()>) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -52,7 +52,7 @@ impl EventQueue {
             return;
         }
         if matches!(event, Event::Disconnected(_)) {
-            // Of streams that came and went unheard only the last word counts.
+            // Keep only the latest of several undelivered connection events.
             let events = &mut waiting.events;
             events.retain(|event| !matches!(event, Event::Connected(_) | Event::Disconnected(_)));
             waiting.openings = 0;
@@ -60,7 +60,7 @@ impl EventQueue {
         waiting.openings += usize::from(matches!(event, Event::Connected(_)));
         waiting.events.push_back(event);
         drop(waiting);
-        // A bell that is already ringing needs no second pull.
+        // If the channel is full, a signal is already pending.
         let _ = self.bell.try_send(());
     }
 
@@ -86,8 +86,8 @@ impl EventQueue {
         updates
     }
 
-    /// Says whether it is still to be told where things stand. Offers wait for that: whoever filled
-    /// them before would start what may be running.
+    /// Whether a `Connected` event is still queued. Offers wait for it, since a framework without
+    /// the snapshot might launch a task that already runs.
     pub(crate) fn has_opening(&self) -> bool {
         self.waiting().openings > 0
     }

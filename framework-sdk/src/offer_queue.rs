@@ -20,7 +20,7 @@ pub(crate) struct OfferQueue {
 }
 
 impl OfferQueue {
-    /// An empty queue that pulls this bell when something is put in.
+    /// An empty queue that signals `bell` on each push.
     pub(crate) fn new(bell: mpsc::Sender<()>) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -38,7 +38,7 @@ impl OfferQueue {
         let excess = waiting.len().saturating_sub(MOST_WAITING);
         waiting.drain(..excess);
         drop(waiting);
-        // A bell that is already ringing needs no second pull.
+        // If the channel is full, a signal is already pending.
         let _ = self.bell.try_send(());
     }
 
@@ -51,7 +51,8 @@ impl OfferQueue {
         self.waiting().clear();
     }
 
-    /// All that still stand. A large bundle comes in several events: it waits until it is whole.
+    /// Takes all valid offers. A bundle that spans several events stays queued until it is
+    /// complete.
     pub(crate) fn take(&self) -> Vec<Offer> {
         let now = Instant::now();
         let mut waiting = self.waiting();

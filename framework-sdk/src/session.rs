@@ -36,7 +36,7 @@ const MOST_OF_A_CLAIM: u32 = 100_000;
 /// Kills in one call.
 const KILLS_AT_ONCE: usize = 4_096;
 
-/// How long a polite end may take.
+/// The timeout of a graceful shutdown.
 const POLITE_END: Duration = Duration::from_secs(2);
 
 /// A framework's registration settings and master addresses.

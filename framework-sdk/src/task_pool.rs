@@ -27,7 +27,7 @@ mod group;
 
 use group::{Away, Found, Group};
 
-/// How long an offer that finds nothing due is to stay away while a launch may still be refused.
+/// How long unused offers are refused while a launch may still be refused.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// The label that says which kind a task of a pool is.

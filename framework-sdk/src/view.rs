@@ -45,7 +45,7 @@ struct Run {
     since: u64,
 }
 
-/// See the module.
+/// The session's cache of runs and claims.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     runs: HashMap<RunId, Run>,
@@ -99,10 +99,10 @@ impl View {
         self.complete = self.complete.max(revision.saturating_sub(1));
     }
 
-    /// From which revision on the broker has to tell what changed; 0 = everything.
+    /// The revision from which a new stream must send changes; 0 = a full snapshot.
     ///
-    /// Below the launches that are on their way: whether they are in the log, and in their claims'
-    /// counts, is only known when the answer is.
+    /// It stays below any launch in flight, because only the answer tells whether that launch was
+    /// committed.
     pub(crate) fn resume_revision(&self) -> u64 {
         let launching = self.runs.values().filter(|run| run.launching);
         launching.map(|run| run.since).fold(self.complete, u64::min)
@@ -389,8 +389,8 @@ impl View {
         }
     }
 
-    /// Joins a snapshot with what is known. Gives the statuses that nobody has handled yet, runs
-    /// that the broker no longer knows among them.
+    /// Merges a snapshot into the cache. Returns the unhandled statuses, including `Lost` ones for
+    /// runs that the master does not know.
     pub(crate) fn restore(&mut self, arrived: Arrived) -> Vec<TaskUpdate> {
         let mut open = Vec::new();
         let mut named = HashSet::new();
@@ -448,7 +448,7 @@ impl View {
         open
     }
 
-    /// Runs that this process knows and a complete snapshot does not: they are lost, and said so.
+    /// Builds `Lost` updates for cached runs that a full snapshot omits.
     fn vanished(&mut self, named: &HashSet<RunId>, revision: u64) -> Vec<TaskUpdate> {
         let gone = self.runs.values_mut().filter(|run| {
             !run.launching && !run.ending && run.since <= revision && !named.contains(&run.info.run)

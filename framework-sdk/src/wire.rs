@@ -33,12 +33,12 @@ fn malformed(what: &str, why: impl std::fmt::Display) -> Error {
     Error::Protocol(format!("{what}: {why}"))
 }
 
-/// Reads what must be readable; all that is wrong with it is in the error.
+/// Reads a required value. The error lists every invalid field.
 fn read<T>(what: &str, read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Result<T> {
     whole(|faults| read(At::root(what), faults)).map_err(|faults| malformed(what, faults))
 }
 
-/// Reads what only tells something: what cannot be read is not told.
+/// Reads an informational value, or `None` if it is invalid.
 fn told<T>(read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Option<T> {
     whole(|faults| read(At::root(""), faults)).ok()
 }
@@ -52,7 +52,7 @@ pub(crate) fn offer_id_from(id: Option<pb::OfferId>) -> Result<OfferId> {
     read("offer id", |at, faults| read_offer_id(id, at, faults))
 }
 
-/// How an agent's parts lie; what cannot be read is as if nothing were known.
+/// Reads an agent's topology. An invalid one counts as unknown.
 pub(crate) fn topology_from(topology: Option<pb::Topology>) -> Option<Arc<Topology>> {
     told(|at, faults| read_topology(topology, at, faults)).flatten()
 }
@@ -130,8 +130,7 @@ pub(crate) struct SnapshotRun {
     pub unacknowledged: Vec<TaskUpdate>,
 }
 
-/// A run that has a name is there, whatever else of it cannot be read: left out, it would be taken
-/// for lost.
+/// Reads a run leniently, needing only its name. An omitted run would be considered lost.
 pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
     let run = run_from(wire.run)?;
     let mut unacknowledged = Vec::with_capacity(wire.unacknowledged.len());

@@ -1,8 +1,9 @@
-//! The server's end of a stream of calls: hands each call to the service's own method for it.
+//! The server side of a multiplexed call stream: dispatches each call to the service's unary
+//! method.
 //!
-//! A call and its answer on a stream of their own cost both sides heads, trailers, a task and
-//! several layers. Here they are two messages among many that leave and arrive together. What a
-//! call means is the service's alone, so both ways are the same.
+//! A unary gRPC call costs both sides headers, trailers and a task. On a shared stream, a call and
+//! its answer are two messages that batch with others. Both paths run the same method, so they
+//! behave alike.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,14 +17,13 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::framework::v1::framework_service_server::FrameworkService;
 use crate::framework::v1::{Answer, Call, CallStatus, answer, call};
 
-/// Calls of one stream that are under way at once. More wait on the wire, where flow control holds
-/// their sender back.
+/// Maximum concurrent calls per stream. Beyond it, flow control holds the sender back.
 const MOST_CALLS: usize = 1_024;
 
-/// Bytes of them; the last one may go beyond.
+/// Maximum total bytes of those calls. The last call may exceed it.
 const MOST_BYTES: usize = 32 << 20;
 
-/// An answer, and the bytes that its call had.
+/// A call in progress. Yields its answer and the size of its request.
 type Running = Pin<Box<dyn Future<Output = (Answer, usize)> + Send>>;
 
 /// The answers to the calls of one stream, in the order in which they are done.
@@ -60,7 +60,8 @@ impl<S: FrameworkService> Answers<S> {
         }
     }
 
-    /// Takes in what has come; `Pending` when that is nothing, or when there is no room.
+    /// Starts the calls that have arrived. Returns `Pending` if there are none or a limit is
+    /// reached.
     fn take_calls(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let mut taken = Poll::Pending;
         while self.running.len() < MOST_CALLS
@@ -96,7 +97,7 @@ impl<S: FrameworkService> Stream for Answers<S> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            // What is done leaves first: looking for more costs a look at the connection.
+            // Send finished answers first, since polling the connection costs more.
             if let Poll::Ready(Some((answer, bytes))) =
                 Pin::new(&mut self.running).poll_next(context)
             {
@@ -104,7 +105,7 @@ impl<S: FrameworkService> Stream for Answers<S> {
                 return Poll::Ready(Some(Ok(answer)));
             }
             match self.take_calls(context) {
-                // They begin when they are looked at.
+                // The new calls start when they are polled.
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(status)) => return Poll::Ready(Some(Err(status))),
                 Poll::Pending if !self.running.is_empty() => return Poll::Pending,

@@ -1,7 +1,4 @@
-//! How a client reaches an address: over TCP in the product, through memory in tests.
-//!
-//! Agents and frameworks both dial masters. What differs between a real cluster and a broker inside
-//! a test process is only this trait.
+//! Opens gRPC channels. The [`Dial`] trait lets tests replace TCP with in-memory connections.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::gathered::Gathered;
 
-/// For whoever would rather ask somebody else than wait.
+/// A keepalive timeout for clients that can try another master.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A future that gives a channel.
@@ -38,7 +35,7 @@ pub type SharedDial = Arc<dyn Dial>;
 pub struct TcpDial {
     /// Longest time to establish a connection.
     pub connect_timeout: Duration,
-    /// A connection is given up when the other side leaves a sign of life unanswered for so long.
+    /// The keepalive timeout: an unanswered ping closes the connection after this long.
     pub answer_timeout: Duration,
 }
 
@@ -63,7 +60,7 @@ impl Dial for TcpDial {
     }
 }
 
-/// Opens connections that gather what is written.
+/// Opens connections that coalesce writes.
 #[derive(Clone, Debug)]
 struct Connector(HttpConnector);
 
@@ -71,7 +68,7 @@ impl Connector {
     fn new(timeout: Duration) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
-        // Of all addresses of a name together: one that is dead leaves time for the next.
+        // The timeout is divided among a name's addresses, so a dead one leaves time for the next.
         tcp.set_connect_timeout(Some(timeout));
         Self(tcp)
     }
@@ -95,10 +92,10 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// How every mete connection to `address` is kept, however it is opened.
+/// The endpoint settings of every mete connection, whatever its transport.
 ///
 /// # Errors
-/// It is no address.
+/// `address` is invalid.
 pub fn endpoint(
     address: &str,
     connect_timeout: Duration,

@@ -1,11 +1,11 @@
-//! How old what one master says may be, in the words of masters and command line alike.
+//! Describes how stale a follower's answer may be. Masters and the command line share the wording.
 
 use mete_model::Span;
 
 use crate::admin::v1::Freshness;
 
 impl Freshness {
-    /// A sentence about an answer at `revision`; `None` of a leader, whose answers are present.
+    /// Describes an answer at `revision`. Returns `None` for a leader, whose answers are current.
     #[must_use]
     pub fn sentence(&self, revision: u64) -> Option<String> {
         if self.leads {
@@ -19,7 +19,7 @@ impl Freshness {
     }
 }
 
-/// Since when a master that does not lead has heard nothing of the leader.
+/// Describes when a follower last heard from the leader.
 #[must_use]
 pub fn leader_heard(milliseconds: Option<u64>) -> String {
     milliseconds.map_or_else(

@@ -1,9 +1,8 @@
-//! A connection that says at once what is to be said at once.
+//! Coalesces small writes by yielding once before each write.
 //!
-//! HTTP/2 writes whenever a call or an answer wakes it: a system call, a packet and a wake-up at
-//! the other end for each, though the next answer is ready a moment later. A [`Gathered`]
-//! connection lets everybody run first who is ready to, once before each write; what they add
-//! leaves with it. With nothing else to run that costs no time.
+//! HTTP/2 writes whenever a call or answer wakes it, at the cost of a system call, a packet and a
+//! wake-up of the peer. A [`Gathered`] connection first lets all other ready tasks run, so their
+//! messages leave in the same write. This adds no delay when nothing else is ready.
 
 use std::io;
 use std::pin::Pin;
@@ -12,19 +11,19 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// Bytes both ways, written together; see the module.
+/// A connection that coalesces writes.
 ///
-/// It says that it writes one slice at a time: the layer above then joins small messages in a
-/// buffer of its own, and does not write each alone beside its head.
+/// It reports no support for vectored writes. The HTTP/2 layer then copies small messages into one
+/// buffer instead of writing each with its frame header.
 #[derive(Debug)]
 pub struct Gathered<T> {
     inner: T,
-    /// The others have had their turn since the last write was complete.
+    /// The task has yielded since the last complete write.
     waited: bool,
 }
 
 impl<T> Gathered<T> {
-    /// Gathers what is written into `inner`.
+    /// Wraps `inner`.
     pub fn new(inner: T) -> Self {
         Self {
             inner,
@@ -51,7 +50,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
     ) -> Poll<io::Result<usize>> {
         if !self.waited {
             self.waited = true;
-            // A task that wakes itself goes to the end of the row.
+            // A task that wakes itself goes to the back of the run queue.
             context.waker().wake_by_ref();
             return Poll::Pending;
         }

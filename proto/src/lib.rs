@@ -1,9 +1,8 @@
-//! The wire: generated messages and services, and conversions between them and the model.
+//! mete's gRPC protocol: generated messages and services, and conversions to and from the model.
 //!
-//! Called by everything that speaks gRPC. A conversion either succeeds or names every wrong field
-//! with the permitted range. Defaults that change meaning live with those who decide, not here.
-//! What all who look for the leader have in common stands here too: how to dial ([`dial`]), and
-//! whom to try next ([`masters`]).
+//! Conversions validate their input and report every invalid field. They apply no defaults that
+//! affect scheduling. The crate also holds what all clients share: [`dial`] opens connections, and
+//! [`masters`] picks the master to try next.
 
 /// Generated from `mete/**/*.proto`.
 #[allow(
@@ -35,9 +34,9 @@ pub mod masters;
 #[cfg(feature = "serve")]
 pub mod standard;
 
-/// What others may speak with a cluster, by package; the number at the end changes only when old
-/// clients would be misunderstood. Who is built apart from the program it talks to compares these
-/// with the `protocols` of `mete version -o json`, or of the line of `mete dev --ready-json`.
+/// The public protobuf packages. A package's version changes only if old clients would break. A
+/// separately built client can compare these with `protocols` in `mete version -o json` or `mete
+/// dev --ready-json`.
 pub const PROTOCOLS: [&str; 6] = [
     "mete.admin.v1",
     "mete.batch.v1",

@@ -1,7 +1,4 @@
-//! Which master is tried next.
-//!
-//! Agents, frameworks and people's commands all look for the leader among several masters, some of
-//! which are gone.
+//! Leader discovery: the order in which agents, frameworks and the command line try the masters.
 
 use std::time::Duration;
 
@@ -9,7 +6,7 @@ use crate::admin::v1::GetRaftRequest;
 use crate::admin::v1::admin_service_client::AdminServiceClient;
 use crate::dial::SharedDial;
 
-/// The header of a refusal in which a master names the leader.
+/// The metadata key under which an error names the leader.
 pub const LEADER_ADDRESS: &str = "leader-addr";
 
 /// The leader that a refusal names, as `host:port`.
@@ -19,14 +16,13 @@ pub fn leader_of(status: &tonic::Status) -> Option<String> {
     (!address.is_empty()).then(|| address.to_owned())
 }
 
-/// How long one master may take to say who leads.
+/// The timeout for asking one master who leads.
 const SAID_WITHIN: Duration = Duration::from_millis(500);
 
-/// Masters that are kept of those that a leader names.
+/// Maximum master addresses kept from a leader's list.
 const MOST_NAMED: usize = 64;
 
-/// The masters in the order in which they are tried: those that a leader has named, and behind them
-/// the given ones that it did not name.
+/// A round-robin list of masters: those that a leader listed, then the remaining configured ones.
 #[derive(Clone, Debug)]
 pub struct Masters {
     given: Vec<String>,
@@ -56,15 +52,13 @@ impl Masters {
         Some(next)
     }
 
-    /// This one is tried next, once: another has said that it leads, or it has said itself when to
-    /// come again.
+    /// Tries this address next, once. Use it after a redirect or a retry hint.
     pub fn prefer(&mut self, address: String) {
         self.preferred = Some(address);
     }
 
-    /// Nothing came of this one: all others are tried before it. One that has stopped still takes
-    /// connections, and costs as much time again as it took to notice. If it leads after all, the
-    /// others say so.
+    /// Moves an unresponsive master to the back. A stopped process still accepts connections, so
+    /// each attempt costs a full timeout. If it does lead, the others redirect to it.
     pub fn doubt(&mut self, address: &str) {
         if let Some(at) = self.known.iter().position(|known| known == address) {
             let doubted = self.known.remove(at);
@@ -72,8 +66,8 @@ impl Masters {
         }
     }
 
-    /// The leader as the other masters see it, if it is not this one, which says nothing. A process
-    /// that stands still keeps its connections open, so only others can tell.
+    /// Asks the other masters who leads, and returns the leader if it is not `silent`. A stalled
+    /// process keeps its connections open, so only the others can tell.
     pub async fn leads_instead(&self, dial: &SharedDial, silent: &str) -> Option<String> {
         for master in self.known.iter().filter(|known| *known != silent) {
             let said = tokio::time::timeout(SAID_WITHIN, leader_by(dial, master));
@@ -86,9 +80,8 @@ impl Masters {
         None
     }
 
-    /// Takes what the leader has named; a master of an older release names none. Gives what is
-    /// known now if that is news. One that was doubted stays behind the others: that it is a master
-    /// says nothing of how it is.
+    /// Adopts the leader's list of masters, which older releases leave empty. Returns the new list
+    /// if it changed. Known masters keep their order, so an unresponsive one stays at the back.
     pub fn learn(&mut self, named: &[String]) -> Option<&[String]> {
         let mut known: Vec<String> = Vec::new();
         for address in named.iter().filter(|address| !address.is_empty()) {

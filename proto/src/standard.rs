@@ -1,16 +1,15 @@
-//! What every gRPC server of mete serves beside its own services: health, and reflection in the two
-//! forms that clients ask for.
+//! The standard gRPC services of every mete server: health, and reflection v1 and v1alpha.
 
 use tonic::service::RoutesBuilder;
 
 /// Name of the health service.
 const HEALTH: &str = "grpc.health.v1.Health";
 
-/// Adds both. `services` are the full names of the server's own ones
-/// (`mete.node.v1.NodeService`): reflection lists what is served here and nothing else.
+/// Adds health and reflection. `services` are the full names of the server's own services, such as
+/// `mete.node.v1.NodeService`; reflection lists only what is served.
 ///
 /// # Errors
-/// The descriptors, built with the program, cannot be read; health is served all the same.
+/// The built-in descriptors cannot be decoded. Health is served even then.
 pub fn add(routes: &mut RoutesBuilder, services: &[&str]) -> Result<(), String> {
     let (_, health) = tonic_health::server::health_reporter();
     routes.add_service(health);

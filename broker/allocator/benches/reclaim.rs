@@ -1,5 +1,5 @@
-//! Times a reclaim plan: `cargo bench -p mete-allocator --bench reclaim -- AGENTS GANG`. Prints one
-//! line of JSON; `mete bench reclaim` shows more.
+//! Benchmarks preemption planning: `cargo bench -p mete-allocator --bench reclaim -- AGENTS GANG`.
+//! Prints one line of JSON; `mete bench reclaim` shows more.
 
 #![expect(
     clippy::print_stdout,

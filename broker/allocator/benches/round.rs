@@ -1,6 +1,6 @@
-//! Times rounds: `cargo bench -p mete-allocator -- AGENTS ROLES FRAMEWORKS SEED TIMES QUOTA`, where
-//! QUOTA is 1 for roles that are guaranteed and limited. Prints one line of JSON; the naive
-//! allocator places a sample of tasks, and its time for all is worked out.
+//! Benchmarks offer rounds: `cargo bench -p mete-allocator -- AGENTS ROLES FRAMEWORKS SEED TIMES
+//! QUOTA`, where a QUOTA of 1 gives roles guarantees and limits. Prints one line of JSON. The
+//! reference allocator's time is extrapolated from a sample of tasks.
 
 #![expect(
     clippy::print_stdout,

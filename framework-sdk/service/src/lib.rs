@@ -1,8 +1,8 @@
 //! The service framework: keeps N long-running tasks of each kind alive.
 //!
-//! It is the SDK's [`mete_sdk::TaskPool`] with a configuration in front. It keeps nothing: killed
-//! and started again with the same configuration, it takes its tasks over by their labels and
-//! starts none twice. It uses the public SDK only.
+//! It is a thin configuration layer over [`mete_sdk::TaskPool`] and uses only the public SDK. It
+//! stores nothing: after a restart with the same configuration it adopts its tasks by their labels
+//! and starts none twice.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use mete_sdk::model::Span;
 use mete_sdk::{Claim, PoolHandle, Result, Runner, SessionConfig, TaskPool, TaskSpec, Wanted};
 
-/// How often the pool looks at pauses that are over.
+/// How often the pool checks for expired restart backoffs.
 const TICK: Duration = Duration::from_millis(500);
 
 /// One kind of long-running task.
@@ -26,7 +26,7 @@ pub struct Service {
     pub task: TaskSpec,
 }
 
-/// What the framework needs to know.
+/// The framework's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Where masters may be, `host:port` each.
@@ -35,17 +35,17 @@ pub struct Config {
     pub name: String,
     /// The role that is charged.
     pub role: String,
-    /// How long its tasks live without it.
+    /// How long its tasks keep running while it is disconnected.
     pub failover_timeout: Span,
     /// What to keep running.
     pub services: Vec<Service>,
 }
 
 impl Config {
-    /// Holds everything but the masters against what they take: [`run`] does the same.
+    /// Validates everything except the master addresses. [`run`] does this too.
     ///
     /// # Errors
-    /// [`mete_sdk::Error::Invalid`] with the fields that are wrong.
+    /// [`mete_sdk::Error::Invalid`] with the invalid fields.
     pub fn check(&self) -> Result<()> {
         SessionConfig::new(Vec::new(), &self.name, &self.role).check()?;
         pool(self.services.clone()).map(drop)
@@ -85,11 +85,11 @@ pub fn prepare(config: Config) -> Result<(PoolHandle, impl Future<Output = Resul
     Ok((handle, runner.run(pool)))
 }
 
-/// Runs the framework until `shutdown`: then it says what it has handled, and leaves its tasks
-/// alone.
+/// Runs the framework until `shutdown`, then flushes its acknowledgements and leaves its tasks
+/// running.
 ///
 /// # Errors
-/// As [`prepare`], or why the session is over.
+/// As [`prepare`], or the error that ended the session.
 pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
     let runner = runner(&config);
     let (_handle, pool) = pool(config.services)?;

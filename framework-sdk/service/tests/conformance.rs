@@ -1,4 +1,4 @@
-//! The service framework through every fault script.
+//! Runs the service framework through the conformance suite.
 
 use mete_sdk::{Claim, TaskSpec};
 use mete_service::{Service, pool};

@@ -27,7 +27,7 @@ const UPDATES_AT_ONCE: usize = 4_096;
 /// Refusals that wait for the handler.
 const REFUSALS_WAITING: usize = 1_024;
 
-/// After a failed handler its offers are hidden so long: at once would be a storm.
+/// How long offers are refused after a handler fails, to avoid a tight loop.
 const AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
 
 /// How long a handler may go on after the process was told to stop.
@@ -48,10 +48,10 @@ pub(super) struct Handlers<F> {
     refusals: mpsc::Receiver<Vec<LaunchVerdict>>,
     refused: mpsc::Sender<Vec<LaunchVerdict>>,
     tick: Option<Interval>,
-    /// Where things stand, and when the framework hears it. Until then it hears nothing else.
+    /// The snapshot to deliver and when to try. No other event is delivered before it.
     connecting: Option<(Connected, Instant)>,
-    /// The framework has heard where things stand. It is not asked for anything before: what it
-    /// would ask for might run already.
+    /// `connected` has succeeded. No other handler runs before that, since it might launch a task
+    /// that already runs.
     told: bool,
     /// Between tries of `connected`, and before it is called anew after a panic.
     backoff: Backoff,
@@ -385,7 +385,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
         .unwrap_or_else(|| "a value that is not text".to_owned())
 }
 
-/// Says so when a handler used most of the time that its offers had.
+/// Warns when a handler has used most of its offers' lifetime.
 fn warn_when_close(offers: &Offers, began: Instant) {
     let Some(deadline) = offers.first_deadline() else {
         return;

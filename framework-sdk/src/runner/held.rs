@@ -22,7 +22,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// Keeps back what belongs behind a held status; gives what may be handed over now.
+    /// Holds back updates of runs that have a failed update. Returns the others.
     pub(super) fn pass(&mut self, updates: Vec<TaskUpdate>) -> Vec<TaskUpdate> {
         if self.runs.is_empty() {
             return updates;

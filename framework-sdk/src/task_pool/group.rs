@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{GroupStatus, end_text, works};
 use crate::task::TaskUpdate;
 
-/// A task that ran so long has not failed quickly: its next pause is the first one again.
+/// A run that lasts this long resets the restart backoff.
 const LONG_ENOUGH: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) enum Found {
     Another,
 }
 
-/// How a run is that had lost its place.
+/// The state of a run that has lost its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Away {
     /// Nothing of it is left.
@@ -48,7 +48,7 @@ pub(super) enum Away {
     Back,
 }
 
-/// See the module.
+/// The tasks of one kind.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     count: u32,

@@ -38,13 +38,13 @@ use crate::wait;
 /// The address at which frameworks reach the broker through [`TestBroker::dial`].
 pub const ADDRESS: &str = "broker:7443";
 
-/// Where the master really listens.
+/// The master's own address, behind the proxy.
 const MASTER: &str = "master:7443";
 
-/// What the wall clock of a test shows when it begins: 2026-01-01.
+/// The simulated wall clock at the start of a test: 2026-01-01.
 const START: Timestamp = Timestamp(1_767_225_600_000);
 
-/// How long a cluster may take to stand, on its own clock.
+/// The timeout for the cluster to become ready, in virtual time.
 const STANDS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Configures a test broker.

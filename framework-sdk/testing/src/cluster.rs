@@ -23,10 +23,10 @@ use tokio::task::JoinHandle;
 use crate::node::NodeBuilder;
 use crate::wait;
 
-/// How long anything may take here: real disks and a loaded machine.
+/// A timeout that allows for real disks and a loaded machine.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// How to end a master, and its end.
+/// A master's stop signal and task.
 type Master = (oneshot::Sender<()>, JoinHandle<Result<(), RunError>>);
 
 /// A master on a real port, with simulated nodes.

@@ -23,7 +23,7 @@ mod witness;
 pub use scripts::{SCRIPTS, Script};
 pub use witness::{Failures, Log, Witness};
 
-/// How long a framework may take to come to rest after the last fault.
+/// How long a framework may take to converge after the last fault.
 const REST_WITHIN: Duration = Duration::from_secs(300);
 
 /// How long a framework that keeps tasks running must leave them alone.
@@ -38,7 +38,7 @@ const CPUS: u32 = 8;
 /// The name of the framework under test. A restarted process takes over under the same name.
 pub const NAME: &str = "framework";
 
-/// What a framework makes of its tasks.
+/// How a framework treats its tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     /// Each is launched once; one that is lost is over.
@@ -94,7 +94,7 @@ impl Expect {
     }
 }
 
-/// Starts one process of what is tried.
+/// Starts one process of the framework under test.
 trait Subject: Send + Sync {
     fn start(&self, broker: &TestBroker, log: &Log) -> Running;
 
@@ -102,7 +102,7 @@ trait Subject: Send + Sync {
     fn is_watched(&self) -> bool;
 }
 
-/// What implements [`Framework`], made anew for each process.
+/// A factory for a [`Framework`], called once per process.
 struct Made<M>(M);
 
 impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
@@ -115,7 +115,7 @@ impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
     }
 }
 
-/// What has a loop of its own.
+/// A framework with its own event loop.
 struct Own<S>(S);
 
 impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for Own<S> {

@@ -74,9 +74,9 @@ struct Rules {
     duplicate_updates: bool,
     delay_updates: Duration,
     resumes: Resumes,
-    /// What each framework was told when a stream of it was opened.
+    /// The snapshot that each framework last received.
     openings: BTreeMap<String, Told>,
-    /// Statuses that went through, with their frameworks; the first so many.
+    /// The first `STATUSES_KEPT` forwarded statuses, with their frameworks.
     statuses: Vec<(String, fw::Event)>,
     tasks: Tasks,
     offers: BTreeSet<OfferId>,
@@ -84,17 +84,17 @@ struct Rules {
     doubled: Vec<RunId>,
 }
 
-/// Statuses that are kept to be told again.
+/// Maximum statuses kept for replay.
 const STATUSES_KEPT: usize = 10_000;
 
-/// What a framework was told of everything, at a revision.
+/// The snapshot sent to a framework at one revision.
 #[derive(Clone, Debug, Default)]
 struct Told {
     revision: u64,
     runs: BTreeMap<RunId, fw::RunStatus>,
 }
 
-/// The opening of one stream on its way through the proxy.
+/// Filters the initial snapshot of one event stream.
 #[derive(Debug, Default)]
 pub(crate) struct Opening {
     /// Only what differs from this is passed on.
@@ -267,7 +267,7 @@ impl Faults {
         }
     }
 
-    /// Takes in the first word of a stream, and says in it what will be passed on.
+    /// Handles a stream's `Subscribed` message, and sets in it whether only changes follow.
     pub(crate) fn begin_opening(&self, hello: &mut fw::Subscribed, resume: u64) -> Opening {
         let rules = self.rules();
         let before = rules.openings.get(&hello.framework_id);
@@ -409,8 +409,8 @@ fn take_one(counts: &mut BTreeMap<Method, u32>, method: Method) -> bool {
 }
 
 impl Opening {
-    /// Takes in a page, and leaves of it what is passed on: all claims, since one that is missing
-    /// was withdrawn, and the runs that may have changed.
+    /// Filters a snapshot page. It keeps all claims, since a missing one counts as withdrawn, and
+    /// the runs that may have changed.
     pub(crate) fn filter_page(&mut self, page: &mut fw::Snapshot) {
         let Self { before, now, .. } = self;
         page.runs.retain(|run| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Between two looks. On a paused clock it costs nothing.
+/// The polling interval. On a paused clock it costs no real time.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Waits until `condition` holds.

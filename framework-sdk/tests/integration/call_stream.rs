@@ -1,4 +1,4 @@
-//! Calls of a session share a stream, and go alone where there is none.
+//! Tests multiplexed calls and their fallback to unary RPCs.
 
 use crate::scripted::*;
 use mete_sdk::Session;

@@ -1,4 +1,4 @@
-//! Layer 1: what is kept and repeated until the broker has it, and what a reconnect asks for.
+//! Tests layer 1's retries, and how it resumes after a reconnection.
 
 use std::time::Duration;
 

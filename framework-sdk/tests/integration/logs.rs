@@ -1,5 +1,5 @@
-//! Logs from an agent that does what the test says: a stream that breaks goes on where it stopped.
-//! It is of a release that has no sessions.
+//! Tests that a broken log stream resumes at its position, against a scripted agent without session
+//! support.
 
 use std::sync::Arc;
 use std::sync::Mutex;

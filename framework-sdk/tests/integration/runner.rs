@@ -1,4 +1,4 @@
-//! Layer 2 against a broker that does what each test says: handlers, offers, failures, the end.
+//! Tests layer 2 against a scripted master: handlers, offers, failures and shutdown.
 
 #![expect(
     clippy::wildcard_enum_match_arm,

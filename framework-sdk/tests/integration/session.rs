@@ -1,5 +1,5 @@
-//! Layer 1 against a broker that does what each test says: finding the leader, resuming, numbering
-//! calls, acknowledging, and knowing when it is over.
+//! Tests layer 1 against a scripted master: leader discovery, resuming, call numbers,
+//! acknowledgements and closing.
 
 #![expect(
     clippy::wildcard_enum_match_arm,

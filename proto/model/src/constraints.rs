@@ -1,8 +1,8 @@
-//! Where a claim's tasks may run: predicates on nodes and devices, taints that are tolerated, tasks
-//! together in one place or spread over many.
+//! Placement constraints of a claim: node and device selectors, taint tolerations, affinity
+//! (`Together`) and topology spread.
 //!
-//! Each has one text form, which the command line, job files and JSON share. What is true of a node
-//! follows from its labels alone; `node` stands for its name.
+//! Each has one text form, shared by the command line, job files and JSON. Node constraints look
+//! only at labels; the label `node` holds the node's name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,31 +16,31 @@ use crate::text::BadText;
 /// The label that every node has: its name.
 pub const NODE: &str = "node";
 
-/// A node label that begins so keeps tasks away that do not tolerate what follows.
+/// Prefix of node labels that are taints. Only tasks that tolerate a taint may use the node.
 pub const TAINT: &str = "taint/";
 
-/// Constraints of one claim, all kinds together, at the most.
+/// Maximum number of constraints in one claim, of all kinds together.
 pub const MOST_CONSTRAINTS: usize = 64;
 
-/// What must be so of one label or attribute.
+/// A condition on one label or attribute.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Test {
-    /// It is there, with whatever value.
+    /// The label exists, with any value.
     Exists,
-    /// It is not there.
+    /// The label does not exist.
     Absent,
-    /// It has one of these values.
+    /// The value is one of these.
     In(Vec<String>),
-    /// It has none of these values; one that is not there passes.
+    /// The value is none of these, or the label does not exist.
     NotIn(Vec<String>),
-    /// It is an integer, and not below this one.
+    /// The value is an integer, at least this one.
     AtLeast(i64),
-    /// It is an integer, and not above this one.
+    /// The value is an integer, at most this one.
     AtMost(i64),
 }
 
 impl Test {
-    /// Says whether a value passes; `None` = there is none.
+    /// Whether a value passes. `None` stands for a missing label.
     #[must_use]
     pub fn holds(&self, value: Option<&str>) -> bool {
         let number = || value.and_then(|value| value.trim().parse::<i64>().ok());
@@ -61,7 +61,7 @@ impl Test {
 pub struct Predicate {
     /// The label's name, or the attribute's.
     pub label: String,
-    /// What must be so.
+    /// The condition on its value.
     pub test: Test,
 }
 
@@ -76,7 +76,7 @@ impl Predicate {
 const PREDICATE: &str = "NAME, !NAME, NAME=VALUE, NAME!=VALUE, NAME>=NUMBER, NAME<=NUMBER (also > \
                          and <); several values are joined by '|'";
 
-/// A name in a constraint: what can be written without any sign that has a meaning here.
+/// Whether `text` is a valid name, which excludes the operator characters.
 fn is_name(text: &str) -> bool {
     let free = |c: char| !c.is_whitespace() && !c.is_control() && !"=!<>|,?".contains(c);
     !text.is_empty() && text.len() <= 253 && text.chars().all(free)
@@ -158,9 +158,9 @@ impl fmt::Display for Predicate {
 /// A test of each device that a task gets. Written `dev/gpu:memory_gib>=40`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DevicePredicate {
-    /// Devices of this class, or below it; others are not looked at.
+    /// The test applies only to devices of this class or a subclass.
     pub class: ClassPath,
-    /// Of their attributes.
+    /// The test of the device's attributes.
     pub attribute: Predicate,
 }
 
@@ -185,7 +185,7 @@ impl fmt::Display for DevicePredicate {
     }
 }
 
-/// A taint that does not keep the tasks away. Written `NAME`, `NAME=VALUE`, or `*` for all.
+/// A taint that the tasks tolerate. Written `NAME`, `NAME=VALUE`, or `*` for all.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Toleration {
     /// What follows `taint/` in the node's label; `*` = every taint.
@@ -231,13 +231,13 @@ impl fmt::Display for Toleration {
     }
 }
 
-/// All tasks of the claim where one label has one value: `rack`, `zone`, `node`. Written `LABEL`
-/// where they rather wait than run apart, `LABEL?` where they rather run apart than wait.
+/// Affinity: all tasks of the claim run on nodes that share one value of a label, such as `rack`.
+/// Written `LABEL` if required and `LABEL?` if preferred.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Together {
     /// The label.
     pub label: String,
-    /// Rather wait than run apart.
+    /// If set, the tasks wait until they fit in one domain.
     pub required: bool,
 }
 
@@ -264,12 +264,13 @@ impl fmt::Display for Together {
     }
 }
 
-/// The tasks of the claim over the values of one label. Written `LABEL` or `LABEL:MOST`.
+/// Topology spread: distributes a claim's tasks over the values of a label. Written `LABEL` or
+/// `LABEL:MAX`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Spread {
     /// The label.
     pub label: String,
-    /// Tasks where it has one value, at the most; 0 = as evenly as there is room.
+    /// Maximum tasks per value; 0 = spread as evenly as free capacity allows.
     pub most: u32,
 }
 
@@ -322,24 +323,24 @@ macro_rules! as_text {
 
 as_text!(Predicate DevicePredicate Toleration Together Spread);
 
-/// Everything that a claim asks of the places of its tasks. All of it must hold.
+/// All placement constraints of a claim. Every one must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Constraints {
-    /// Of each node's labels.
+    /// Conditions on node labels.
     pub nodes: Vec<Predicate>,
-    /// Of each device.
+    /// Conditions on device attributes.
     pub devices: Vec<DevicePredicate>,
-    /// Taints that do not matter.
+    /// Tolerated taints.
     pub tolerates: Vec<Toleration>,
-    /// Places that all tasks share, the tightest first; the search stops at a required one.
+    /// Affinity domains, narrowest first. The search stops at a required one.
     pub together: Vec<Together>,
-    /// Over which places the tasks are spread.
+    /// How the tasks are spread.
     pub spread: Option<Spread>,
 }
 
 impl Constraints {
-    /// Says whether nothing is asked.
+    /// Whether there are no constraints.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -359,7 +360,7 @@ impl Constraints {
         .fold(0, usize::saturating_add)
     }
 
-    /// All of them as texts, each with its kind in front: what hashes that two sides compare count.
+    /// Each constraint as text, prefixed with its kind. The demand hash covers these texts.
     pub fn texts(&self) -> impl Iterator<Item = String> + '_ {
         let nodes = self.nodes.iter().map(|one| format!("node {one}"));
         let devices = self.devices.iter().map(|one| format!("device {one}"));
@@ -373,16 +374,16 @@ impl Constraints {
             .chain(spread)
     }
 
-    /// Says whether it matters where the claim's other tasks are.
+    /// Whether placement depends on where the claim's other tasks run.
     #[must_use]
     pub fn mind_others(&self) -> bool {
         !self.together.is_empty() || self.spread.is_some()
     }
 
-    /// Adds what one text asks of nodes and devices: tests joined by commas, `gpu=a100,zone!=b`.
+    /// Parses and adds comma-separated node and device conditions, such as `gpu=a100,zone!=b`.
     ///
     /// # Errors
-    /// The first test that cannot be read.
+    /// A condition cannot be parsed.
     pub fn add(&mut self, text: &str) -> Result<(), BadText> {
         for one in text.split(',') {
             if one.trim().starts_with("dev/") {
@@ -394,8 +395,7 @@ impl Constraints {
         Ok(())
     }
 
-    /// Says whether a node will do, as far as its labels tell. Its name is to be found in `labels`
-    /// by [`NODE`].
+    /// Whether a node's labels satisfy the constraints. `labels` must hold its name under [`NODE`].
     #[must_use]
     pub fn admit(&self, labels: &BTreeMap<String, String>) -> bool {
         self.nodes.iter().all(|test| test.holds(labels)) && self.endures(labels)
@@ -413,7 +413,7 @@ impl Constraints {
         taints.all(|tolerated| tolerated)
     }
 
-    /// Says whether each of a node's devices will do, of those that they are about.
+    /// Whether every device satisfies the conditions on its class.
     #[must_use]
     pub fn admit_all_devices(&self, devices: &[Device]) -> bool {
         let mut devices = devices.iter();
@@ -421,7 +421,7 @@ impl Constraints {
             || devices.all(|device| self.admit_device(&device.class, &device.attributes))
     }
 
-    /// Says whether a device of this class with these attributes will do.
+    /// Whether a device with this class and these attributes satisfies the constraints.
     #[must_use]
     pub fn admit_device(&self, class: &ClassPath, attributes: &BTreeMap<String, String>) -> bool {
         let mut about = self

@@ -1,5 +1,4 @@
-//! Tasks that are containers: what the node's container runtime is to run, and how they hang
-//! together.
+//! Container groups: tasks that a CRI runtime runs. The types follow the Kubernetes pod spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,58 +16,57 @@ pub use self::volume::{HostKind, Mount, Propagation, Source, Volume, is_inside};
 /// The label of a node with a container runtime; its value is the runtime's name.
 pub const RUNTIME: &str = "container-runtime";
 
-/// Containers of one group, steps before the start included.
+/// Maximum containers in a group, including init containers.
 pub const MOST_CONTAINERS: usize = 64;
 
-/// Mounts of one container, and volumes of a group.
+/// Maximum mounts per container and volumes per group.
 pub const MOST_MOUNTS: usize = 1024;
 
-/// Containers that share a network, the limits of their grant, and an end.
+/// Containers that share a network, a grant and a lifetime, like a Kubernetes pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ContainerGroup {
-    /// One after another, each to exit code 0, before the others begin.
+    /// Init containers. They run in order, each to exit code 0, before the others start.
     pub init: Vec<Container>,
-    /// Together, at least one. The first is the task: its input and output are the task's.
+    /// The main containers, at least one. The first one's input and output are the task's.
     pub containers: Vec<Container>,
-    /// Where its ports are.
+    /// The network namespace.
     pub network: GroupNetwork,
-    /// When it ends.
+    /// When the group ends.
     pub end: GroupEnd,
-    /// Files that its containers see, by name.
+    /// Volumes that the containers can mount by name.
     pub volumes: Vec<Volume>,
-    /// Which processes and which shared memory its containers see.
+    /// Which PID and IPC namespaces the containers share.
     pub shared: Shared,
-    /// Its own name, with a network of its own; empty = chosen by the container runtime.
+    /// The host name, if the group has its own network; empty = the runtime chooses.
     pub hostname: String,
-    /// `None` = the node's.
+    /// DNS settings; `None` = the node's.
     pub resolver: Option<Resolver>,
-    /// All of `/etc/hosts`, where `{address}` stands for the group's address; with the node's
-    /// network it comes behind the node's own file. Empty = the container runtime's.
+    /// The content of `/etc/hosts`, with `{address}` standing for the group's address. On the
+    /// node's network it is appended to the node's file. Empty = the runtime's default.
     pub hosts: String,
-    /// Settings of the kernel for this group alone.
+    /// Sysctls for this group only.
     pub sysctls: BTreeMap<String, String>,
-    /// Its volumes belong to this group of users, except those of the node.
+    /// The group id that owns the volumes, except host paths (Kubernetes' `fsGroup`).
     pub files_group: Option<u32>,
-    /// Nothing runs before the framework has sent what belongs to it to the node itself.
+    /// If set, nothing starts until the framework has sent the run's secrets and files to the
+    /// agent.
     pub awaits_supplies: bool,
-    /// The most memory it uses, also beyond its grant while the node has it; zero = whatever the
-    /// node has; `None` = what it was granted.
+    /// The memory limit, which may exceed the grant; zero = unlimited, `None` = the granted amount.
     pub memory_limit: Option<Bytes>,
-    /// Which of the container runtime's handlers runs it, by the name that its settings on the node
-    /// give that one; empty = the usual one.
+    /// The CRI runtime handler; empty = the default handler.
     pub handler: String,
-    /// With a network of its own: ports of the node that lead to it.
+    /// Node ports forwarded to the group, if it has its own network.
     pub ports: Vec<HostPort>,
 }
 
-/// A port of a node that leads to a port of a group. The broker does not count them.
+/// A node port forwarded to a group's port. The masters do not track these ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HostPort {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
-    /// The group's.
+    /// The port in the group.
     pub port: u16,
-    /// The node's.
+    /// The port on the node.
     pub host_port: u16,
     /// Empty = all addresses of the node.
     pub host_address: String,
@@ -84,34 +82,34 @@ impl HostPort {
     }
 }
 
-/// When a group ends, and what becomes of one that cannot begin.
+/// When a group ends, and what happens if a container cannot start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum GroupEnd {
-    /// With its first container, whose exit is the task's. What cannot begin ends it.
+    /// The group ends with its first container and takes its exit status. A failed start ends it.
     #[default]
     First,
-    /// When all its containers have ended and none is to begin anew: with the first exit that is
-    /// not 0, if any. What cannot begin is tried again, with growing pauses.
+    /// The group ends when all containers have ended and none will restart. It takes the first
+    /// non-zero exit status, if any. A failed start is retried with backoff.
     All,
 }
 
-/// Which processes and which shared memory the containers of a group see.
+/// The PID and IPC namespaces of a group's containers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Shared {
-    /// Processes of the node.
+    /// Use the node's PID namespace.
     pub node_processes: bool,
-    /// Processes of all containers of the group.
+    /// Share one PID namespace within the group.
     pub group_processes: bool,
-    /// Shared memory and semaphores of the node.
+    /// Use the node's IPC namespace.
     pub node_ipc: bool,
 }
 
-/// Who answers questions for names.
+/// DNS settings, as in `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Resolver {
-    /// Addresses.
+    /// Name server addresses.
     pub servers: Vec<String>,
-    /// What is tried behind a short name.
+    /// Search domains.
     pub searches: Vec<String>,
     /// As in resolv.conf: `ndots:5`.
     pub options: Vec<String>,
@@ -120,66 +118,66 @@ pub struct Resolver {
 /// The network of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum GroupNetwork {
-    /// The node's, as for every other task.
+    /// The node's network, as for process tasks.
     #[default]
     Host,
-    /// One of its own with an address of its own, made by the node's network plugin.
+    /// A separate namespace and address, set up by the node's CNI plugin.
     Own,
 }
 
 /// One container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Container {
-    /// Its own in the group: 1 to 63 of `a-z`, `0-9` and `-`, neither first nor last `-`.
+    /// Unique in the group: 1 to 63 of `a-z`, `0-9` and `-`, with no `-` at either end.
     pub name: String,
-    /// As the runtime knows it or can pull it, `registry/name:tag` or with a digest.
+    /// The image reference, such as `registry/name:tag` or one with a digest.
     pub image: String,
     /// When the image is pulled.
     pub pull: PullImage,
-    /// In place of the image's entry point; empty = the image's.
+    /// Replaces the image's entry point; empty = the image's.
     pub command: Vec<String>,
     /// After the command; empty = the image's, unless there is a command.
     pub arguments: Vec<String>,
-    /// Over the spec's variables.
+    /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Empty = the image's.
     pub working_directory: String,
     /// Name, number or `user:group`; empty = the spec's, else the image's.
     pub user: String,
-    /// Its weight against the others of the group; zero = all alike.
+    /// The CPU weight relative to the group's other containers; zero = equal weights.
     pub cpu: MilliCpu,
-    /// The most it may use, even when CPUs are idle; `None` = what is idle.
+    /// A hard CPU limit; `None` = it may use idle CPU.
     pub cpu_limit: Option<MilliCpu>,
-    /// A limit of its own within the group's; zero = the group's.
+    /// A memory limit within the group's; zero = the group's.
     pub memory: Bytes,
-    /// How many of the group's cores are this one's alone; zero = it shares those that no other
-    /// one has, or the node's shared CPUs where the grant has CPU beside its cores.
+    /// How many of the group's cores it has exclusively. With zero it shares the remaining ones, or
+    /// the node's shared CPUs if the grant includes shared CPU.
     pub cores: u32,
-    /// Directories and files of the node.
+    /// Mounted volumes and host paths.
     pub mounts: Vec<Mount>,
-    /// What happens when it ends. A step before the start is tried again after a failure, or runs
-    /// beside the others from then on and ends after them if it always begins anew.
+    /// The restart policy. An init container may be retried after a failure; one that always
+    /// restarts is a sidecar, which runs alongside the main containers and stops after them.
     pub restart: Restart,
-    /// As whom, and with which rights.
+    /// User, groups and privileges.
     pub security: Security,
-    /// What is tried at it while it runs.
+    /// Startup, liveness and readiness probes.
     pub probes: Probes,
-    /// What is done at turns of its life.
+    /// Lifecycle hooks.
     pub hooks: Hooks,
-    /// Where it says why it has ended.
+    /// Where it writes its termination message.
     pub last_word: LastWord,
-    /// Its input stays open for who attaches; that of the first container is the task's.
+    /// Keeps stdin open for attaching. The first container's stdin is the task's.
     pub stdin: bool,
     /// Its input and output are a terminal.
     pub terminal: bool,
-    /// The input ends with the first who attaches.
+    /// Closes stdin when the first attached client leaves.
     pub stdin_once: bool,
-    /// How soon the kernel ends it when the node has no memory left: 0 as everybody, 1000 first.
+    /// The OOM score adjustment, from 0 (normal) to 1000 (killed first).
     pub oom_score: u32,
-    /// Its own of the group's huge pages, by size. Where any container names some, each has only
-    /// those that it names.
+    /// Its part of the group's huge pages, by size. If any container lists some, each gets only
+    /// what it lists.
     pub pages: crate::Pages,
-    /// Its own of the group's devices. Those that no container names are everybody's.
+    /// Its part of the group's devices. All containers share the devices that none lists.
     pub devices: Vec<crate::DeviceWant>,
 }
 
@@ -195,15 +193,15 @@ pub enum PullImage {
     Never,
 }
 
-/// When a container begins anew in the same run.
+/// When a container restarts within the same run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Restart {
     /// Not at all.
     #[default]
     Never,
-    /// After an end other than exit code 0, with growing pauses.
+    /// After anything but exit code 0, with backoff.
     OnFailure,
-    /// After every end, with growing pauses.
+    /// After every exit, with backoff.
     Always,
 }
 
@@ -217,12 +215,12 @@ impl ContainerGroup {
         }
     }
 
-    /// All of them, steps before the start first.
+    /// All containers, init containers first.
     pub fn all(&self) -> impl Iterator<Item = &Container> {
         self.init.iter().chain(&self.containers)
     }
 
-    /// Those that run side by side: its containers, then the steps that stay beside them.
+    /// The containers that run concurrently: the main containers, then the sidecars.
     pub fn lasting(&self) -> impl Iterator<Item = &Container> + Clone {
         let stay = self
             .init
@@ -231,7 +229,7 @@ impl ContainerGroup {
         self.containers.iter().chain(stay)
     }
 
-    /// What no node could run: the place and the rule that it breaks.
+    /// Validates the group. Returns the field path and the violated rule for each error.
     #[must_use]
     pub fn faults(&self) -> Vec<(String, String)> {
         let mut faults = Vec::new();
@@ -321,7 +319,7 @@ impl ContainerGroup {
 }
 
 impl Container {
-    /// The length of all texts of its rights, probes and hooks.
+    /// The total length of the strings in its security settings, probes and hooks.
     #[must_use]
     pub fn bytes_of_life(&self) -> usize {
         let probes = [

@@ -1,12 +1,12 @@
-//! What devices of one agent have in common: a GPU and the parts that it can be split into are all
-//! devices, and draw on the same counters.
+//! Shared counters for partitionable devices, as in Kubernetes DRA. A GPU and its partitions are
+//! all listed as devices and draw on the same counters, so not all of them can be granted at once.
 //!
-//! A total and what is free of it know how much is left of each counter. There a device is listed
-//! only if enough is left for it; others are kept aside until something is given back. What was
-//! taken, an offer or a grant, knows only what its devices draw: all of them can be had together.
+//! An agent's total and its free resources track what is left of each counter. They list a device
+//! only if enough is left for it, and set the others aside until something is released. An offer or
+//! grant records only what its devices draw, since those can all be held together.
 //!
-//! A device draws once, whole, while any share of it is held. So tasks may share one, and its parts
-//! are nobody's meanwhile.
+//! A device draws its full amount once while any share of it is held. Tasks can therefore share it,
+//! and its partitions are unavailable meanwhile.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -20,21 +20,21 @@ use crate::counts::Counts;
 use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
 use crate::quota::CountedName;
 
-/// Counters and what devices draw on them. Nearly no agent has any: without them it is one word,
-/// and takes no part in a hash.
+/// Counters and what each device draws on them. The common empty value takes one word and does not
+/// affect hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Counters(Option<Arc<Pool>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Pool {
-    /// Not all devices can be had together: this is a total, or what is free of it.
+    /// Set for a total or a free set, whose devices cannot all be held together.
     is_choice: bool,
-    /// What is left, of a choice.
+    /// What is left of each counter, if `is_choice`.
     left: Counts,
-    /// By device, also such as are not there.
+    /// What each device draws, including devices that are not listed.
     draws: Arc<BTreeMap<DeviceId, Counts>>,
-    /// Untouched devices of a choice that draw more than is left, by id.
+    /// Unused devices that draw more than is left, sorted by id.
     aside: Vec<DeviceShare>,
 }
 
@@ -51,9 +51,9 @@ impl Hash for Counters {
 pub struct Overdrawn {
     /// The counter.
     pub counter: CountedName,
-    /// To be drawn.
+    /// The amount to draw.
     pub want: u64,
-    /// Left.
+    /// The amount left.
     pub have: u64,
 }
 
@@ -67,8 +67,8 @@ impl Counters {
         Self::choice(counters, draws, Vec::new())
     }
 
-    /// Counters of a total or of what is free, as it was told: see [`Self::left`], [`Self::draws`]
-    /// and [`Self::aside`].
+    /// Rebuilds the counters of a total or free set from [`Self::left`], [`Self::draws`] and
+    /// [`Self::aside`].
     #[must_use]
     pub fn choice(
         left: Counts,
@@ -83,7 +83,7 @@ impl Counters {
         })
     }
 
-    /// What devices draw that can all be had together.
+    /// The counters of an offer or grant, whose devices can all be held together.
     #[must_use]
     pub fn taken(draws: BTreeMap<DeviceId, Counts>) -> Self {
         Self::from_pool(Pool {
@@ -115,13 +115,13 @@ impl Counters {
         draws.filter(|(_, draw)| !draw.is_empty())
     }
 
-    /// Devices that nobody holds and nobody can have now: they draw more than is left.
+    /// Unused devices that are unavailable because they draw more than is left.
     #[must_use]
     pub fn aside(&self) -> &[DeviceShare] {
         self.0.as_ref().map_or(&[], |pool| &pool.aside)
     }
 
-    /// What goes along with these devices when they are taken.
+    /// The counters to attach to an offer or grant of these devices.
     #[must_use]
     pub fn of(&self, devices: &[DeviceShare]) -> Self {
         let Some(pool) = &self.0 else {
@@ -138,7 +138,7 @@ impl Counters {
         self.0.as_deref().filter(|pool| pool.is_choice)
     }
 
-    /// The first counter on which `wanted` draws more than is left beside `devices`.
+    /// The first counter that `wanted` would overdraw, given the free `devices`.
     pub(crate) fn overdrawn(
         &self,
         devices: &[DeviceShare],
@@ -157,7 +157,7 @@ impl Counters {
         })
     }
 
-    /// Takes shares out of `devices`, nothing below zero, and what they draw out of what is left.
+    /// Removes shares from `devices` and their draws from the counters, saturating at zero.
     pub(crate) fn take(
         &mut self,
         devices: &mut Vec<DeviceShare>,
@@ -180,7 +180,7 @@ impl Counters {
         self.0 = Some(Arc::new(pool));
     }
 
-    /// Puts shares into `devices`, and gives back what those draw that nobody holds any more.
+    /// Returns shares to `devices`, and releases the draws of devices that become unused.
     pub(crate) fn put(
         &mut self,
         devices: &mut Vec<DeviceShare>,
@@ -221,7 +221,7 @@ impl Counters {
         Some(milli.fold(0, u64::saturating_add))
     }
 
-    /// All devices that can be had together, those that draw most before others.
+    /// A set of devices that can be held together, preferring those that draw most.
     pub(crate) fn largest<'d>(&self, devices: &'d [DeviceShare]) -> Cow<'d, [DeviceShare]> {
         let Some(pool) = self.as_choice() else {
             return Cow::Borrowed(devices);
@@ -235,7 +235,7 @@ impl Counters {
         Cow::Owned(together)
     }
 
-    /// For choosing several of these devices, one after another.
+    /// Starts choosing several devices, one after another.
     pub(crate) fn drawing(&self) -> Drawing<'_> {
         let pool = self.as_choice();
         let left = pool.map(|pool| pool.left.clone()).unwrap_or_default();
@@ -248,8 +248,8 @@ impl Pool {
         self.draws.get(device).unwrap_or(&Counts::NONE)
     }
 
-    /// What it takes to have these too: nothing for a device that somebody shares already. What the
-    /// agent says of a device counts; for one that it has no more, what goes along with the share.
+    /// What taking these devices would draw; nothing for a device that is already shared. The
+    /// agent's figures win, and the share's own apply to a device that the agent has lost.
     fn drawn_by(
         &self,
         devices: &[DeviceShare],
@@ -267,7 +267,7 @@ impl Pool {
         sum
     }
 
-    /// Takes over what is not known here of devices.
+    /// Copies the draws of devices that this pool does not know.
     fn learn(&mut self, from: &Counters) {
         for (id, draw) in from.draws() {
             if !self.draws.contains_key(id) {
@@ -293,7 +293,7 @@ impl Pool {
     }
 }
 
-/// Counters while several devices are chosen.
+/// The counters' state while several devices are chosen.
 #[derive(Debug)]
 pub(crate) struct Drawing<'a> {
     pool: Option<&'a Pool>,
@@ -301,8 +301,8 @@ pub(crate) struct Drawing<'a> {
 }
 
 impl Drawing<'_> {
-    /// Takes up to `most` of the candidates: those with the least left of themselves first, then
-    /// those that draw least, on what is most used. So whole devices stay whole.
+    /// Takes up to `most` candidates: the most used devices first, then those that draw least on
+    /// the most used counters. This keeps whole devices available.
     pub(crate) fn choose<'d>(
         &mut self,
         mut candidates: Vec<&'d DeviceShare>,
@@ -337,7 +337,7 @@ impl Drawing<'_> {
         has
     }
 
-    /// The least that a device of the class draws: what draws much is to be chosen first.
+    /// The smallest draw of any device in the class. Classes that draw more are chosen first.
     pub(crate) fn least(&self, devices: &[DeviceShare], class: &ClassPath) -> u64 {
         let Some(pool) = self.pool else {
             return 0;

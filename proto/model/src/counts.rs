@@ -1,5 +1,5 @@
-//! Amounts by name of what nearly nobody has or asks for: floating licences, huge pages, the memory
-//! of one NUMA node.
+//! Sparse amounts by name, for rarely used resources such as floating licences, huge pages and
+//! per-NUMA-node memory.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::quota::CountedName;
 
-/// Amounts by name, shared by a claim and all that runs for it. Without any it takes no room beside
-/// one word and, so that what is without any keeps its digest, no part in a hash.
+/// An immutable, shared map of amounts. The empty value takes one word and does not affect hashes,
+/// so records without amounts keep their digests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound(serialize = "K: Serialize", deserialize = "K: Ord + Deserialize<'de>"))]
 pub struct Amounts<K>(Option<Arc<BTreeMap<K, u64>>>);
 
-/// Pieces of what no agent has, for example floating licences.
+/// Amounts of cluster-wide counted resources, such as floating licences.
 pub type Counts = Amounts<CountedName>;
 
 impl<K> Default for Amounts<K> {
@@ -81,7 +81,7 @@ impl<K: Clone + Ord> Amounts<K> {
         })
     }
 
-    /// How often `each` is in here; the largest number if it is nothing.
+    /// How many times `each` fits in this; `u32::MAX` if `each` is empty.
     #[must_use]
     pub fn how_often(&self, each: &Self) -> u32 {
         let times = each.iter().map(|(name, want)| {
@@ -91,7 +91,7 @@ impl<K: Clone + Ord> Amounts<K> {
         u32::try_from(times.min().unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
     }
 
-    /// The part of it that `others` have too.
+    /// The part of this that `others` also contains.
     #[must_use]
     pub fn within(&self, others: &Self) -> Self {
         let both = self.iter();
@@ -99,7 +99,7 @@ impl<K: Clone + Ord> Amounts<K> {
             .collect()
     }
 
-    /// So many times as much.
+    /// Multiplies every amount.
     #[must_use]
     pub fn times(&self, times: u32) -> Self {
         if self.is_empty() {
@@ -112,7 +112,7 @@ impl<K: Clone + Ord> Amounts<K> {
             .collect()
     }
 
-    /// Puts `added` in; amounts stop at the largest number.
+    /// Adds `added`, saturating.
     pub fn add(&mut self, added: &Self) {
         if added.is_empty() {
             return;
@@ -125,7 +125,7 @@ impl<K: Clone + Ord> Amounts<K> {
         *self = Self::of(sums);
     }
 
-    /// Takes `taken` out, nothing below zero.
+    /// Subtracts `taken`, saturating at zero.
     pub fn subtract(&mut self, taken: &Self) {
         if self.is_empty() || taken.is_empty() {
             return;

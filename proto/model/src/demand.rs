@@ -1,4 +1,4 @@
-//! What frameworks want: shapes, claims, and the versioned set of them.
+//! A framework's demand: task shapes, claims and versioned updates to its set of claims.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::topology::{Layout, Pages};
 /// What a claim asks of one class of devices.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DeviceWant {
-    /// A class, or an ancestor of the classes that will do.
+    /// A device class. Devices of its subclasses match too.
     pub class: ClassPath,
     /// How many devices, at least 1.
     pub count: u32,
@@ -26,7 +26,7 @@ pub struct DeviceWant {
 /// What one task of a claim needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Shape {
-    /// Shared CPU; beside `cores`, for those containers of a group that have none of their own.
+    /// Shared CPU. Together with `cores`, it serves the containers that have no exclusive cores.
     pub cpu: MilliCpu,
     /// Memory.
     pub memory: Bytes,
@@ -36,13 +36,13 @@ pub struct Shape {
     pub cores: u32,
     /// Devices, sorted by class, each class once.
     pub devices: Vec<DeviceWant>,
-    /// What no agent has, for example floating licences; beside something that one has.
+    /// Cluster-wide counted resources, such as licences. The shape must also need a node resource.
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub counted: Counts,
-    /// Huge pages by size, beside `memory`.
+    /// Huge pages by size, in addition to `memory`.
     #[serde(default, skip_serializing_if = "Pages::is_empty")]
     pub pages: Pages,
-    /// How cores, memory, pages and devices shall lie to each other.
+    /// NUMA and cache alignment of the cores, memory, pages and devices.
     #[serde(default, skip_serializing_if = "Layout::is_any")]
     pub layout: Layout,
 }
@@ -54,19 +54,19 @@ impl Shape {
         MilliCpu(u64::from(self.cores).saturating_mul(1000)).saturating_add(self.cpu)
     }
 
-    /// What is asked for may lie anywhere on a machine.
+    /// Whether the shape has no requirement on the machine's topology.
     #[must_use]
     pub fn is_anywhere(&self) -> bool {
         self.pages.is_empty() && self.layout.is_any()
     }
 
-    /// Numbers alone say whether it fits: there are neither devices nor places to choose.
+    /// Whether amounts alone decide the fit, with no devices or topology to consider.
     #[must_use]
     pub fn is_numbers(&self) -> bool {
         self.devices.is_empty() && self.is_anywhere()
     }
 
-    /// Asks for nothing that an agent has.
+    /// Whether the shape needs no node resource.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         let Self {
@@ -92,7 +92,7 @@ pub struct Claim {
     pub role: RolePath,
     /// What one task needs.
     pub shape: Shape,
-    /// Tasks in all; launches count against it for ever.
+    /// The total number of tasks. Every launch counts against it permanently.
     pub count: u32,
     /// Order inside the role, higher first.
     pub priority: i32,
@@ -100,7 +100,7 @@ pub struct Claim {
     pub labels: BTreeMap<String, String>,
     /// How long one task is expected to run.
     pub expected_runtime: Option<Span>,
-    /// Together or alone, where, how urgently.
+    /// Gang size, band, constraints and preemption terms.
     pub terms: Terms,
 }
 
@@ -109,16 +109,18 @@ pub struct Claim {
 pub struct Demand {
     /// Rises with each change.
     pub version: u64,
-    /// Claims put or changed.
+    /// Claims added or changed.
     pub upsert: Vec<Claim>,
     /// Claims withdrawn.
     pub remove: Vec<ClaimId>,
 }
 
-/// A hash of a set of claims as declared: equal sets give equal hashes, in whatever order they
-/// come. Broker and SDK compare theirs in each heartbeat, so it is fixed for ever: the wrapping
-/// sum of one FNV-1a (64 bits) for each claim over its fields in the order of the struct, numbers
-/// as little-endian, texts and lists with their length in front, an absent span as its maximum.
+/// An order-independent hash of a set of claims, which the leader and the SDK compare in each
+/// heartbeat.
+///
+/// The algorithm must never change. It is the wrapping sum of one 64-bit FNV-1a per claim over its
+/// fields in struct order. Numbers are little-endian, strings and lists are length-prefixed, and an
+/// absent span is the maximum value.
 #[must_use]
 pub fn hash_of<'a>(claims: impl IntoIterator<Item = &'a Claim>) -> u64 {
     claims
@@ -161,7 +163,7 @@ fn hash_of_claim(claim: &Claim) -> u64 {
     }
     let runtime = claim.expected_runtime.map_or(u64::MAX, |span| span.0);
     bytes(&runtime.to_le_bytes());
-    // Claims without wishes hash as they did before there were any.
+    // Default terms are skipped, for compatibility with releases that have no terms.
     if !claim.terms.are_usual() {
         for part in claim.terms.numbers() {
             bytes(&part.to_le_bytes());
@@ -177,13 +179,13 @@ fn hash_of_claim(claim: &Claim) -> u64 {
             bytes(part.as_bytes());
         }
     }
-    // So do those that want nothing counted.
+    // So are empty counted resources,
     for (name, amount) in shape.counted.iter() {
         bytes(&length(name.as_str().len()));
         bytes(name.as_str().as_bytes());
         bytes(&amount.to_le_bytes());
     }
-    // And those that do not mind how what they get lies.
+    // and empty pages and layouts.
     for (size, count) in shape.pages.iter() {
         bytes(&size.0.to_le_bytes());
         bytes(&count.to_le_bytes());

@@ -112,7 +112,7 @@ text_impls! { DeviceId ClassPath }
 pub struct DeviceShare {
     /// The device.
     pub id: DeviceId,
-    /// Its class, carried along so that a share can be charged without asking the agent.
+    /// The device's class, so that a share can be charged without looking up the agent.
     pub class: ClassPath,
     /// Thousandths, 1 to 1000.
     pub milli: u32,

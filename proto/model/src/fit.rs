@@ -1,10 +1,11 @@
-//! Does a shape fit these resources, with which names, else why not.
+//! Fits a task's shape into free resources and picks its cores and devices, or reports what is
+//! short.
 //!
-//! One answer everywhere: the allocator carves offers with it, the SDK packs with it, `mete why`
-//! explains with it, and the agent's own picks follow it. What no agent has is passed on and not
-//! looked for: a task that fits may still wait for its licences.
+//! The allocator, the SDK's packing, `mete why` and the agent all use these functions, so they
+//! agree. Cluster-wide counted resources are copied to the result unchecked: a task that fits may
+//! still wait for its licences.
 //!
-//! [`fit`] takes a machine for one place; [`fit_on`] knows how its parts lie to each other.
+//! [`fit`] ignores the machine's topology; [`fit_on`] takes it into account.
 
 mod cpus;
 mod places;
@@ -52,13 +53,13 @@ pub enum Miss {
         /// Free.
         have: u32,
     },
-    /// Whole cores do not give so many CPUs.
+    /// Whole cores cannot provide exactly this many CPUs.
     WholeCores {
         /// Asked for.
         want: u32,
-        /// The most below it that they give.
+        /// The nearest possible smaller count.
         have: u32,
-        /// The least above it that they give, if they do.
+        /// The nearest possible larger count, if any.
         next: Option<u32>,
     },
     /// Too few devices of the class with enough left on each.
@@ -69,7 +70,7 @@ pub enum Miss {
         milli: u32,
         /// Devices asked for.
         want: u32,
-        /// Devices that would do.
+        /// Suitable devices.
         have: u32,
     },
     /// Too few huge pages of a size.
@@ -81,11 +82,11 @@ pub enum Miss {
         /// Free.
         have: u64,
     },
-    /// All of it is free, but not in one place.
+    /// Everything is free, but not within one topology domain.
     Apart {
-        /// In one place of this level it was to be.
+        /// The required level of alignment.
         level: Level,
-        /// What is short in the place that comes closest.
+        /// What is short in the domain that comes closest.
         closest: Box<Miss>,
     },
 }
@@ -105,7 +106,7 @@ impl Miss {
         }
     }
 
-    /// Kind as quota names it, want and have, for arithmetic shown to people.
+    /// The resource kind as quota names it, the amount needed and the amount free.
     #[must_use]
     pub fn amounts(&self) -> (String, u64, u64) {
         match self {
@@ -159,26 +160,27 @@ impl fmt::Display for Miss {
     }
 }
 
-/// Picks the names that one task of `shape` would take from `free`, on a machine that is one place.
+/// Picks the resources for one task of `shape` from `free`, ignoring topology.
 ///
-/// As [`fit_on`], with the lowest numbers for cores.
+/// Like [`fit_on`], but takes the lowest-numbered cores.
 ///
 /// # Errors
-/// The first thing that is short.
+/// The first resource that is short.
 pub fn fit(shape: &Shape, free: &Resources) -> Result<Resources, Miss> {
     fit_on(shape, free, None)
 }
 
-/// Picks the names that one task of `shape` would take from `free` on a machine whose parts lie so.
+/// Picks the resources for one task of `shape` from `free` on a machine with this topology.
 ///
-/// Cores: as its layout asks, whole ones before single threads, out of as few sockets, NUMA nodes
-/// and caches as can be, from the place with the least left, and close to the devices and pages
-/// that come with them. Whole devices: lowest id first, and only untouched ones. Shares: the device
-/// with the least left that still fits, so that whole devices stay whole (best fit). Shared work
-/// gets nothing of isolated CPUs.
+/// - Cores follow the shape's layout. Whole cores come before single threads, from as few sockets,
+///   NUMA nodes and caches as possible, from the fullest domain that fits, and near the task's
+///   devices and pages.
+/// - Whole devices must be unused, and the lowest id comes first.
+/// - A device share comes from the fullest device that fits, which keeps whole devices free.
+/// - Shared CPU never comes from isolated CPUs.
 ///
 /// # Errors
-/// The first thing that is short.
+/// The first resource that is short.
 pub fn fit_on(
     shape: &Shape,
     free: &Resources,
@@ -198,7 +200,7 @@ pub fn fit_on(
     Ok(task(shape, free, cores, devices, local))
 }
 
-/// Says whether it matters to a task where on the machine something lies.
+/// Whether the shape depends on the machine's topology.
 fn minds_places(shape: &Shape) -> bool {
     shape.cores > 0 || !shape.layout.is_any()
 }
@@ -212,7 +214,7 @@ fn usable_cpu(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> M
     }
 }
 
-/// Free CPU for shared work: nothing of CPUs that the kernel keeps free of it.
+/// Free CPU for shared use, which excludes isolated CPUs.
 fn shared_cpu(free: &Resources, topology: Option<&Topology>) -> MilliCpu {
     let isolated = topology.map(Topology::isolated).unwrap_or_default();
     let isolated = u64::from(isolated.intersection(&free.cores).len());
@@ -220,7 +222,7 @@ fn shared_cpu(free: &Resources, topology: Option<&Topology>) -> MilliCpu {
     free.cpu.saturating_sub(milli)
 }
 
-/// What is counted and has no names.
+/// Checks the resources that are plain amounts.
 fn amounts(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> Result<(), Miss> {
     let (want, have) = (shape.cpu_in_all(), usable_cpu(shape, free, topology));
     if want > have {
@@ -278,7 +280,7 @@ fn pick_devices(
     let mut drawing = free.counters.drawing();
     let mut wants = in_order(&shape.devices);
     if !free.counters.is_empty() && wants.len() > 1 {
-        // Small ones find room beside large ones, and not the other way round.
+        // Large partitions first, since small ones still fit next to them.
         let least = |want: &DeviceWant| drawing.least(&free.devices, &want.class);
         wants.sort_by_key(|want| (Reverse(depth(want)), Reverse(least(want))));
     }
@@ -294,7 +296,7 @@ fn pick_devices(
     Ok(picked)
 }
 
-/// The narrowest classes first: what will do for a wider one may be all there is for them.
+/// The narrowest classes first, so that a wider class does not take their only devices.
 fn in_order(wants: &[DeviceWant]) -> Vec<&DeviceWant> {
     let mut wants: Vec<&DeviceWant> = wants.iter().collect();
     wants.sort_by_key(|want| Reverse(depth(want)));
@@ -305,8 +307,7 @@ fn links(topology: Option<&Topology>) -> &[[DeviceId; 2]] {
     topology.map_or(&[], |topology| &topology.links)
 }
 
-/// As many whole pairs as are needed, then devices without their partner, and last the pairs that
-/// would be split.
+/// Orders devices: as many linked pairs as needed, then unpaired devices, then the remaining pairs.
 fn by_links<'a>(
     mut single: Vec<&'a DeviceShare>,
     links: &[[DeviceId; 2]],
@@ -362,15 +363,15 @@ fn pick_of_class(
     Ok(())
 }
 
-/// Carves up to `most` tasks of `shape` out of `free`: the sum of their names and how many.
+/// Takes up to `most` tasks of `shape` from `free`. Returns their combined resources and number.
 ///
-/// As calling [`fit`] and subtracting, task after task.
+/// Equivalent to calling [`fit`] and subtracting, task after task.
 #[must_use]
 pub fn carve(shape: &Shape, free: &Resources, most: u32) -> (Resources, u32) {
     carve_on(shape, free, None, most)
 }
 
-/// As [`carve`], on a machine whose parts lie so.
+/// Like [`carve`], on a machine with this topology.
 #[must_use]
 pub fn carve_on(
     shape: &Shape,
@@ -396,7 +397,7 @@ pub fn carve_on(
     }
 }
 
-/// So many tasks as one, of a shape that wants nothing but amounts and CPUs.
+/// One shape for `count` tasks. The shape must need only amounts and CPUs.
 fn times(shape: &Shape, count: u32) -> Shape {
     let times = |amount: u64| amount.saturating_mul(u64::from(count));
     Shape {
@@ -458,7 +459,7 @@ fn carve_one_by_one(
     (sum, count)
 }
 
-/// How many tasks of a shape fit, devices apart; `most` at the most.
+/// How many tasks fit, up to `most`, ignoring devices.
 fn by_amount(shape: &Shape, free: &Resources, topology: Option<&Topology>, most: u32) -> u32 {
     let by = |want: u64, have: u64| have.checked_div(want).unwrap_or(u64::MAX);
     let mut count = by(shape.cpu_in_all().0, usable_cpu(shape, free, topology).0)
@@ -507,7 +508,7 @@ fn carve_devices(shape: &Shape, free: &[DeviceShare], most: u32) -> (Vec<DeviceS
     (taken(free, &left), count)
 }
 
-/// What is gone of some devices.
+/// The shares that were taken, given what is `left` of each device.
 fn taken(free: &[DeviceShare], left: &[u32]) -> Vec<DeviceShare> {
     let gone = free.iter().zip(left).filter_map(|(device, left)| {
         let milli = device.milli.saturating_sub(*left);

@@ -1,4 +1,4 @@
-//! Exact shares: compared by cross-multiplication, never rounded.
+//! Exact fractions for comparing shares, by cross-multiplication and without rounding.
 
 use std::cmp::Ordering;
 
@@ -10,13 +10,13 @@ pub struct Fraction {
 }
 
 impl Fraction {
-    /// Nothing.
+    /// Zero.
     pub const ZERO: Self = Self {
         numerator: 0,
         denominator: 1,
     };
 
-    /// Makes the fraction; nothing of nothing is nothing.
+    /// Makes a fraction. `0 / 0` is zero.
     #[must_use]
     pub fn new(numerator: u64, denominator: u64) -> Self {
         if numerator == 0 {

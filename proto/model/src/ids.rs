@@ -1,4 +1,4 @@
-//! Ids: one type for each thing that has a name, so that a wrong one does not compile.
+//! Newtypes for ids and names, with their validation and text forms.
 
 use std::fmt;
 use std::str::FromStr;
@@ -47,8 +47,8 @@ uuid_ids! {
     FrameworkId "framework id";
     /// A cluster of masters; messages with another one are refused.
     ClusterId "cluster id";
-    /// What an agent is known by before it has an id: made at its first start, kept in its
-    /// state directory.
+    /// Identifies an agent before it has an id. Generated at its first start and kept in its state
+    /// directory.
     NodeKey "node key";
 }
 
@@ -143,10 +143,10 @@ impl RolePath {
     }
 }
 
-/// One launch of a task; never used twice within its framework. Written `task#attempt`.
+/// One launch of a task, unique within its framework. Written `task#attempt`.
 ///
-/// A second use is refused while the run lives, and then for as long as the broker knows its name:
-/// the last 200 000 that ended in the cluster, for 14 days.
+/// The masters refuse a second use while the run is live or remembered. They remember the last
+/// 200,000 ended runs of the cluster for 14 days.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RunId {
     /// The task.

@@ -1,8 +1,9 @@
-//! The words mete speaks, and their arithmetic.
+//! The domain model that all mete crates share: ids, resources, claims, tasks, quota and reason
+//! codes.
 //!
-//! Every crate knows this one; it knows none. Values only: no clock, no randomness, no I/O, no
-//! floating point, no decisions beyond "does this shape fit these resources" ([`mod@fit`]), which
-//! has to be one answer everywhere: allocator, SDK packing and `mete why` call the same function.
+//! The crate is pure: it uses no clock, randomness, I/O or floating point. Its only algorithm is
+//! [`mod@fit`], which lives here so that the allocator, the SDK and `mete why` agree on whether a
+//! shape fits.
 
 #![deny(clippy::arithmetic_side_effects, clippy::float_arithmetic)]
 #![forbid(unsafe_code)]

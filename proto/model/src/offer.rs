@@ -1,4 +1,5 @@
-//! An offer: resources of one agent for one role, until it expires. A hint, never a promise.
+//! An offer: resources of one agent that a framework may accept until they expire. The launch is
+//! validated again when it is committed, so an offer guarantees nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +7,10 @@ use crate::ids::{AgentId, ClaimId, FrameworkId, OfferId, RolePath};
 use crate::resources::Resources;
 use crate::time::Timestamp;
 
-/// An outstanding offer, as the leader's book and the SDK have it.
+/// An outstanding offer, as the leader and the SDK track it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Of the leader's term.
+    /// The id, valid only in the leader's term.
     pub id: OfferId,
     /// Who may accept it.
     pub framework: FrameworkId,
@@ -19,14 +20,14 @@ pub struct Offer {
     pub claim: Option<ClaimId>,
     /// How many tasks of the claim's shape it carries; 0 for a plain offer.
     pub slots: u32,
-    /// The first offer of the bundle that it is part of; `None` if it stands alone. A bundle is
-    /// accepted, given back and taken back as one.
+    /// The first offer of its bundle, if any. A bundle is accepted, declined or rescinded as a
+    /// whole.
     pub bundle: Option<OfferId>,
-    /// Where.
+    /// The agent that has the resources.
     pub agent: AgentId,
     /// The agent's topology when it was made.
     pub topology_epoch: u64,
-    /// What, by name.
+    /// The amounts, cores and devices.
     pub resources: Resources,
     /// When it was made.
     pub made: Timestamp,

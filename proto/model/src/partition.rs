@@ -1,8 +1,8 @@
-//! The partition policy of a task: what happens to a run while nobody hears of its node.
+//! A task's network partition policy: what happens to a run while its node is unreachable.
 //!
-//! Two halves that fit together. The broker's: after how long the run may be replaced, and which
-//! of the two stays when the old one comes back. The node's: after how long without word from a
-//! leader the run ends by itself, so that a replacement is safe although nobody can reach the old.
+//! The masters decide when the run may be replaced, and which run stays if the old one returns. The
+//! node stops the run after a heartbeat timeout, which makes replacing it safe even though the node
+//! cannot be reached.
 
 use std::hash::{Hash, Hasher};
 
@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
 
-/// Less silence than this is an ordinary change of the leader, and no reason to end anything.
+/// The minimum `stop_if_silent`. An ordinary leader election can take this long.
 pub const LEAST_SILENCE: Span = Span::seconds(10);
 
-/// No policy waits longer.
+/// The maximum `replace_after` and `stop_if_silent`.
 pub const MOST_PATIENCE: Span = Span::days(365);
 
-/// The longest grace of a run that ends itself out of contact: it has to be over before anybody
-/// may take its place.
+/// The maximum grace period of a run that stops after losing contact. It must elapse before the run
+/// may be replaced.
 pub const SILENT_GRACE: Span = Span::seconds(10);
 
 /// Which run stays when a replaced one comes back.
@@ -62,18 +62,17 @@ impl std::str::FromStr for Keep {
 /// The policy; the default waits until the agent is back or gone, and keeps the run running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partition {
-    /// The run may be replaced when its agent has been unreachable for so long; `None` = it is not
-    /// replaced until the agent is back or gone.
+    /// How long the agent must be unreachable before the run may be replaced; `None` = only once
+    /// the agent is back or gone.
     pub replace_after: Option<Span>,
     /// Which run stays when the old one comes back.
     pub keep: Keep,
-    /// The run ends by itself when its node has not heard from a leader for so long; `None` = it
-    /// goes on.
+    /// The node stops the run after this long without contact with a leader; `None` = never.
     pub stop_if_silent: Option<Span>,
 }
 
 impl Hash for Partition {
-    /// Counts only when something is asked for: specs of before the policy keep their hash.
+    /// The default policy is not hashed, so specs from older releases keep their hash.
     fn hash<H: Hasher>(&self, hash: &mut H) {
         if *self != Self::default() {
             (self.replace_after, self.keep, self.stop_if_silent).hash(hash);

@@ -1,4 +1,4 @@
-//! Quantities as types: milli-CPU, bytes, thousandths of a device. Integers, checked, with units.
+//! Integer quantities with units: milli-CPU, bytes and thousandths of a device.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,7 +18,7 @@ macro_rules! quantities {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Nothing.
+            /// Zero.
             pub const ZERO: Self = Self(0);
 
             /// The sum, or `None` where it does not fit 64 bits.
@@ -33,13 +33,13 @@ macro_rules! quantities {
                 self.0.checked_sub(other.0).map(Self)
             }
 
-            /// What is left, nothing at the least.
+            /// The difference, saturating at zero.
             #[must_use]
             pub fn saturating_sub(self, other: Self) -> Self {
                 Self(self.0.saturating_sub(other.0))
             }
 
-            /// The sum, the largest number at the most.
+            /// The sum, saturating.
             #[must_use]
             pub fn saturating_add(self, other: Self) -> Self {
                 Self(self.0.saturating_add(other.0))
@@ -51,7 +51,7 @@ macro_rules! quantities {
                 self.0.checked_mul(count).map(Self)
             }
 
-            /// Says whether it is nothing.
+            /// Whether it is zero.
             #[must_use]
             pub fn is_zero(self) -> bool {
                 self.0 == 0

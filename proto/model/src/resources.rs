@@ -1,11 +1,11 @@
-//! What is on one agent: quantities and names, and their arithmetic.
+//! Resource vectors of one agent, and their arithmetic.
 //!
-//! A [`Resources`] value is a total, a free set, an offer or a grant. Named cores are *within* the
-//! cpu amount: a grant of cores 4-5 has `cpu = 2000`. So one rule covers shared and exclusive use:
-//! a grant fits if its cpu amount fits the free cpu and its names are among the free names.
+//! A [`Resources`] value is a total, a free set, an offer or a grant. Named cores are included in
+//! the CPU amount: a grant of cores 4-5 has `cpu = 2000`. One rule therefore covers shared and
+//! exclusive use: a grant fits if its amounts fit and all its cores and devices are free.
 //!
-//! What no agent has (licences) goes along with offers and grants, and never decides whether they
-//! fit an agent: how many there are is the whole cluster's business.
+//! Offers and grants also carry cluster-wide counted resources, such as licences. Those never
+//! affect the fit on an agent.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::device::{Device, DeviceShare};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::topology::{Local, NodeMemory, Topology};
 
-/// Quantities and names on one agent.
+/// Amounts, cores and devices on one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Resources {
     /// All CPU meant, 1000 for each named core included.
@@ -34,60 +34,61 @@ pub struct Resources {
     pub cores: CpuSet,
     /// Devices by name, sorted by id, each id once, no zero share.
     pub devices: Vec<DeviceShare>,
-    /// What no agent has, for example floating licences: added up and taken away, never compared.
+    /// Cluster-wide counted resources, such as licences. They are added and subtracted, but never
+    /// compared.
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub counted: Counts,
-    /// By NUMA node: ordinary memory, which is *within* `memory`, and huge pages, which are not.
-    /// What a task may take anywhere is in `memory` alone.
+    /// Per NUMA node: bound memory, which `memory` includes, and huge pages, which it does not.
+    /// Unbound memory appears only in `memory`.
     #[serde(default, skip_serializing_if = "Local::is_empty")]
     pub local: Local,
-    /// What devices have in common, where one can be had only if others are not.
+    /// The shared counters of partitionable devices.
     #[serde(default, skip_serializing_if = "Counters::is_empty")]
     pub counters: Counters,
 }
 
-/// What is missing: the first thing that does not fit.
+/// The first resource that does not fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shortage {
     /// Less CPU than wanted.
     Cpu {
         /// Asked for.
         want: MilliCpu,
-        /// There.
+        /// Free.
         have: MilliCpu,
     },
     /// Less memory than wanted.
     Memory {
         /// Asked for.
         want: Bytes,
-        /// There.
+        /// Free.
         have: Bytes,
     },
     /// Less disk than wanted.
     Disk {
         /// Asked for.
         want: Bytes,
-        /// There.
+        /// Free.
         have: Bytes,
     },
-    /// These cores are not there.
+    /// These cores are not free.
     Cores(CpuSet),
-    /// This device, or so much of it, is not there; `have` is what is left of it.
+    /// The device is missing, or too little of it is free.
     Device {
         /// Asked for.
         want: DeviceShare,
-        /// Thousandths there.
+        /// Thousandths free.
         have: u32,
     },
-    /// The devices are not to be had beside others that are held: they have something in common.
+    /// The devices would overdraw a counter that they share with granted devices.
     Counter(Overdrawn),
     /// Less memory, or fewer huge pages, of a NUMA node than wanted.
     Local {
-        /// Which.
+        /// The NUMA node and page size.
         of: NodeMemory,
         /// Asked for, in bytes or pages.
         want: u64,
-        /// There.
+        /// Free.
         have: u64,
     },
 }
@@ -124,20 +125,20 @@ impl fmt::Display for Shortage {
 }
 
 impl Resources {
-    /// Nothing at all.
+    /// Whether it is empty.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The CPU beside the named cores.
+    /// The CPU amount without the named cores.
     #[must_use]
     pub fn shared_cpu(&self) -> MilliCpu {
         let named = u64::from(self.cores.len()).saturating_mul(1000);
         self.cpu.saturating_sub(MilliCpu(named))
     }
 
-    /// Says whether a task with this grant has a part in the CPUs that are nobody's own.
+    /// Whether a task with this grant runs on the shared CPU pool.
     #[must_use]
     pub fn has_shared_cpu(&self) -> bool {
         self.cores.is_empty() || !self.shared_cpu().is_zero()
@@ -228,8 +229,8 @@ impl Resources {
         Ok(())
     }
 
-    /// Takes away what is there of `taken`, nothing below zero: for agents that shrank below
-    /// what they have given away.
+    /// Subtracts `taken`, saturating at zero. Needed when an agent shrinks below what it has
+    /// granted.
     pub fn saturating_subtract(&mut self, taken: &Self) {
         self.cpu = self.cpu.saturating_sub(taken.cpu);
         self.memory = self.memory.saturating_sub(taken.memory);
@@ -245,7 +246,7 @@ impl Resources {
         self.counters.take(&mut self.devices, shares);
     }
 
-    /// Puts `added` in; amounts stop at the largest number, names are united.
+    /// Adds the amounts, saturating, and merges the cores and devices.
     pub fn add(&mut self, added: &Self) {
         self.cpu = self.cpu.saturating_add(added.cpu);
         self.memory = self.memory.saturating_add(added.memory);
@@ -259,7 +260,7 @@ impl Resources {
         self.counters.put(&mut self.devices, shares);
     }
 
-    /// Devices that can be had all at once: of those that are in each other's way the largest.
+    /// The devices that can be held at once. Of overlapping partitions, the largest count.
     #[must_use]
     pub fn devices_together(&self) -> Cow<'_, [DeviceShare]> {
         self.counters.largest(&self.devices)
@@ -288,7 +289,7 @@ pub enum Enforcement {
     AccountedOnly,
 }
 
-/// What an agent has, as it says itself.
+/// The resources and properties that an agent reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Inventory {
     /// What may be granted in all; unhealthy devices are left out.
@@ -309,8 +310,7 @@ pub struct Inventory {
     pub fake: bool,
     /// Where the node API listens; empty when there is none.
     pub node_address: String,
-    /// How its parts lie to each other; `None` = in one place, as far as is known. Shared by all
-    /// that ask for it.
+    /// The CPU, NUMA and device topology; `None` = treat the machine as one domain.
     pub topology: Option<Arc<Topology>>,
 }
 

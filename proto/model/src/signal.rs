@@ -1,4 +1,4 @@
-//! Signals by their names.
+//! Linux signal names and numbers.
 
 /// Those of Linux, from 1 on.
 const NAMES: [&str; 31] = [

@@ -1,4 +1,4 @@
-//! What may become different of a run of containers while it goes on: CPU, cores and memory.
+//! In-place resizing of a running container group's CPU, cores and memory.
 
 use std::collections::BTreeSet;
 
@@ -6,14 +6,14 @@ use crate::container::{Container, ContainerGroup};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::resources::Resources;
 
-/// The whole of a run's new size, so that the last one that is heard says everything.
+/// A run's complete new size. It is never a delta, so only the latest one matters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Size {
-    /// Its grant. Disk, devices, huge pages and what is counted are as before.
+    /// The new grant. Disk, devices, huge pages and counted resources cannot change.
     pub resources: Resources,
     /// How its containers divide that.
     pub group: GroupSize,
-    /// Containers that begin anew if their size changes; the others go on.
+    /// Containers that restart when their size changes. The others keep running.
     pub restart: BTreeSet<String>,
 }
 
@@ -26,7 +26,7 @@ pub struct GroupSize {
     pub containers: Vec<ContainerSize>,
 }
 
-/// The fields of a [`Container`] that say how large it is; they mean what they mean there.
+/// The resizable fields of a [`Container`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ContainerSize {
     /// Which container.
@@ -39,7 +39,7 @@ pub struct ContainerSize {
     pub memory: Bytes,
     /// Cores of its own.
     pub cores: u32,
-    /// Holds from its next start.
+    /// Takes effect at its next start.
     pub oom_score: u32,
 }
 
@@ -67,7 +67,7 @@ impl GroupSize {
         self.containers.iter().find(|size| size.name == name)
     }
 
-    /// Makes a group so large.
+    /// Sets these limits in `group`.
     pub fn apply(&self, group: &mut ContainerGroup) {
         group.memory_limit = self.memory_limit;
         for container in group.init.iter_mut().chain(&mut group.containers) {
@@ -83,7 +83,8 @@ impl GroupSize {
 }
 
 impl Size {
-    /// Why a run of this grant and group can never have this size: the field and its rule.
+    /// Checks that a run with this grant and group may take this size. Returns the invalid field
+    /// and the violated rule.
     #[must_use]
     pub fn fault(
         &self,
@@ -148,8 +149,8 @@ impl Size {
         broken.map(|(_, field, rule)| (field, rule))
     }
 
-    /// What has to be added to `grant` for it to hold this size too. A core that is taken in
-    /// exchange for another one counts: for a moment the run has both.
+    /// What `grant` needs in addition to cover this size. A core that replaces another counts,
+    /// because the run briefly holds both.
     #[must_use]
     pub fn growth(&self, grant: &Resources) -> Resources {
         let new = &self.resources;
@@ -180,7 +181,7 @@ impl Size {
     }
 }
 
-/// What of a grant never changes. Of ordinary memory that is on which NUMA nodes it lies.
+/// The parts of a grant that a resize cannot change, including the NUMA nodes of its memory.
 fn fixed(grant: &Resources) -> impl PartialEq {
     let local = grant.local.iter();
     let local: Vec<_> = local

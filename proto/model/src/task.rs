@@ -1,4 +1,4 @@
-//! Tasks: their phases and legal moves, what they run, how they end.
+//! Task specs, phases and status updates.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use crate::quantity::Bytes;
 use crate::reason::Code;
 use crate::time::{Span, Timestamp};
 
-/// Where a run is in its life. Only forward; a step may be skipped, never repeated or reversed.
+/// A run's phase. Phases only advance, and may be skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskPhase {
     /// Committed, not yet at work on the agent.
@@ -21,7 +21,7 @@ pub enum TaskPhase {
     Starting,
     /// The command runs.
     Running,
-    /// Stop asked for, grace running.
+    /// A stop was requested and the grace period is running.
     Finishing,
     /// Ended by itself with exit code 0.
     Finished,
@@ -31,7 +31,7 @@ pub enum TaskPhase {
     Killed,
     /// Its agent is gone, or forgot it.
     Lost,
-    /// The agent said no before any of it ran.
+    /// The agent refused it before anything ran.
     Refused,
 }
 
@@ -107,16 +107,16 @@ pub struct Usage {
     pub wall_ms: u64,
 }
 
-/// Who made a status.
+/// The source of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StatusSource {
     /// The agent that runs it.
     Agent,
-    /// The master, for what no agent can say.
+    /// The master, when no agent can report it.
     Master,
-    /// The framework's own word.
+    /// The framework.
     Framework,
-    /// An operator's word.
+    /// An operator.
     Operator,
 }
 
@@ -131,9 +131,9 @@ pub struct Status {
     pub phase: TaskPhase,
     /// Stable reason of an end.
     pub reason: Option<Code>,
-    /// For people.
+    /// A human-readable message.
     pub message: String,
-    /// Who says so.
+    /// Who reported it.
     pub source: StatusSource,
     /// When, on the source's clock.
     pub at: Timestamp,
@@ -141,19 +141,19 @@ pub struct Status {
     pub exit: Option<Exit>,
     /// What it used.
     pub usage: Option<Usage>,
-    /// Statuses that were not ends were merged into this one.
+    /// Earlier non-terminal statuses were merged into this one.
     pub coalesced: bool,
-    /// The number of a resize that is in force from here on; 0 = this is about something else.
+    /// The number of the resize that took effect; 0 = the status is not about a resize.
     #[serde(default)]
     pub resized: u64,
 }
 
-/// How a simulated agent plays a task.
+/// The behaviour of a task on a simulated agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FakeTask {
-    /// How long it pretends to run; zero = until killed.
+    /// The simulated runtime; zero = until killed.
     pub run: Span,
-    /// The code it pretends to end with.
+    /// The simulated exit code.
     pub exit_code: u8,
 }
 
@@ -170,7 +170,7 @@ pub struct TaskSpec {
     pub user: String,
     /// SIGTERM to SIGKILL; `None` = 10 s.
     pub kill_grace: Option<Span>,
-    /// All stages before Running together; `None` = 10 min.
+    /// The time allowed to reach `Running`; `None` = 10 min.
     pub launch_timeout: Option<Span>,
     /// Hard limit of the run.
     pub time_limit: Option<Span>,
@@ -182,25 +182,25 @@ pub struct TaskSpec {
     pub log_files: Option<u32>,
     /// For simulated agents only.
     pub fake: FakeTask,
-    /// What happens while nobody hears of its node.
+    /// What happens while its node is unreachable.
     #[serde(default)]
     pub partition: Partition,
-    /// Containers of the node's container runtime in place of a command of the node.
+    /// Containers to run instead of a command.
     #[serde(default)]
     pub containers: Option<Box<ContainerGroup>>,
-    /// Its standard input stays open for who attaches; otherwise it is empty.
+    /// Keeps stdin open for attaching. Otherwise stdin is empty.
     #[serde(default)]
     pub stdin: bool,
     /// Input and output are a terminal.
     #[serde(default)]
     pub terminal: bool,
-    /// Most CPU time for each time. Never holds for cores of its own.
+    /// A hard CPU limit. It does not apply to exclusive cores.
     #[serde(default)]
     pub cpu_limit: Option<crate::MilliCpu>,
     /// Most processes and threads at a time; `None` = its node's limit, which it cannot raise.
     #[serde(default)]
     pub pids_limit: Option<u32>,
-    /// It is ended when a device of it fails; else it goes on, and its framework is told.
+    /// Stops the task when one of its devices fails. Otherwise the framework is only notified.
     #[serde(default)]
     pub end_with_device: bool,
 }
@@ -208,7 +208,7 @@ pub struct TaskSpec {
 /// SIGTERM to SIGKILL, when neither spec nor kill says otherwise.
 pub const KILL_GRACE: Span = Span::seconds(10);
 
-/// All stages before Running together, when the spec does not say otherwise.
+/// The default time allowed to reach `Running`.
 pub const LAUNCH_TIMEOUT: Span = Span::minutes(10);
 
 /// A launch label that marks a run as overhead of its node, such as a network daemon. The run is

@@ -1,7 +1,6 @@
-//! On which terms a claim wants its tasks placed, beside their shape: together or alone, where, how
-//! urgently, and how they may be taken back.
+//! The scheduling terms of a claim: gang size, band, constraints, backfill and preemption.
 //!
-//! Most claims have no wishes: they share one empty value, which costs nothing to carry along.
+//! Most claims use the defaults, which [`Terms`] stores without allocating.
 
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
@@ -18,31 +17,31 @@ use crate::time::Span;
 /// The terms of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClaimTerms {
-    /// So many tasks start together or not at all; 1 = each alone. What the claim has above that is
-    /// elastic.
+    /// The minimum number of tasks that start together; 1 = no gang. Tasks beyond it are elastic.
     pub min: u32,
-    /// How urgent it is in the whole cluster; at most what its role may use.
+    /// The priority class, at most the role's `max_band`.
     pub band: Band,
-    /// Waiting time after which capacity is kept for it; `None` = the role's `starve_after`.
+    /// How long the claim waits for a backfill reservation; `None` = the role's `starve_after`.
     pub reserve_after: Option<Span>,
-    /// What is kept for it before the `starve_after` of its role is kept from that role alone.
+    /// Until the role's `starve_after` has passed, the reservation holds back only that role's
+    /// claims.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reserve_in_role: bool,
     /// Time a task needs to stop or to checkpoint; `None` = unknown.
     pub stop_time: Option<Span>,
-    /// Its tasks start only on what the role owns, and are not taken back by quota.
+    /// Its tasks start only within the role's guarantee, and are never preempted for quota.
     pub no_reclaim: bool,
     /// Where its tasks may run.
     #[serde(default)]
     pub constraints: Constraints,
-    /// Its tasks are made ready and wait until `min` of them are; then all begin at once.
+    /// Tasks wait at a start barrier until `min` of them are ready, then start together.
     #[serde(default)]
     pub barrier: bool,
-    /// It is one set of members of a super-gang.
+    /// The super-gang that the claim belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sets: Option<Sets>,
-    /// Its tasks make do with so little time where that lets them pass a claim for which room is
-    /// kept. Their offer then says how long they may take.
+    /// The shortest time limit that its tasks accept in order to fit a backfill window, like
+    /// Slurm's `--time-min`. The offer states the actual limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shortest: Option<Span>,
 }
@@ -53,15 +52,15 @@ pub struct ClaimTerms {
 pub struct Sets {
     /// All its claims, 2 to [`Sets::MOST`].
     pub claims: BTreeSet<ClaimId>,
-    /// So many of them reach their `min` together, or none starts.
+    /// How many of the claims must reach their `min` together for any to start.
     pub needed: u32,
 }
 
 impl Sets {
-    /// Claims of one super-gang, at the most.
+    /// Maximum claims in one super-gang.
     pub const MOST: usize = 8;
 
-    /// How many sets are needed beside those that are there.
+    /// How many more sets are needed, given those for which `is_there` holds.
     #[must_use]
     pub fn missing(&self, is_there: impl Fn(&ClaimId) -> bool) -> usize {
         let there = self.claims.iter().filter(|id| is_there(id)).count();
@@ -101,8 +100,7 @@ impl ClaimTerms {
         self.is_gang() || self.constraints.mind_others()
     }
 
-    /// The terms as numbers, constraints apart, in the order of the struct, for hashes that two
-    /// sides compare.
+    /// The terms except the constraints, as numbers in struct order, for the demand hash.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
         let span = |span: Option<Span>| span.map_or(u64::MAX, |span| span.0);
         let band = Band::ALL.iter().position(|band| *band == self.band);
@@ -115,7 +113,7 @@ impl ClaimTerms {
             u64::from(self.no_reclaim) | u64::from(self.reserve_in_role) << 1,
         ]
         .into_iter()
-        // Claims without one hash as before there were barriers.
+        // Skipped when unset, for compatibility with releases that have no barriers.
         .chain(self.barrier.then_some(1))
         .chain(
             self.sets
@@ -148,7 +146,7 @@ impl From<ClaimTerms> for Terms {
 }
 
 impl Terms {
-    /// Says whether nothing is wished for.
+    /// Whether all terms have their defaults.
     #[must_use]
     pub fn are_usual(&self) -> bool {
         self.0.is_none()
@@ -156,7 +154,7 @@ impl Terms {
 }
 
 impl Hash for Terms {
-    /// Usual terms take no part, so that what is without any hashes as before there were terms.
+    /// Default terms are not hashed, so records from older releases keep their hash.
     fn hash<H: Hasher>(&self, hash: &mut H) {
         if let Some(terms) = &self.0 {
             terms.hash(hash);

@@ -1,6 +1,6 @@
-//! What a name may look like, and the error that says so.
+//! Validation of names, and the parse error that the whole crate uses.
 
-/// A name that was refused: what it was, and the rule it broke.
+/// A text that failed to parse, with the rule that it violates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadText {
     /// What kind of name was read, for example "role path".

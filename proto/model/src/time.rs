@@ -1,4 +1,4 @@
-//! Points and spans of time as integers. Nothing here reads a clock.
+//! Integer timestamps and durations. Nothing here reads a clock.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,13 +22,13 @@ pub struct Timestamp(pub u64);
 pub struct Span(pub u64);
 
 impl Timestamp {
-    /// The point `span` later, the last one there is at the most.
+    /// The time `span` later, saturating.
     #[must_use]
     pub fn after(self, span: Span) -> Self {
         Self(self.0.saturating_add(span.0))
     }
 
-    /// How long ago `earlier` was; nothing if it is later.
+    /// The time since `earlier`, or zero if that is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
@@ -51,7 +51,7 @@ impl Span {
         Self::seconds(count.saturating_mul(60))
     }
 
-    /// As people read it: tenths of seconds below ten of them, and nothing finer.
+    /// Formats the span for display, with tenths of a second below ten seconds and nothing finer.
     #[must_use]
     pub fn rough(self) -> String {
         match self.0 {

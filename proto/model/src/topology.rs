@@ -1,8 +1,8 @@
-//! How the cores, caches, memory and devices of one machine lie to each other, and how a task wants
-//! them to lie.
+//! A machine's hardware topology (cores, caches, NUMA nodes and devices) and a task's alignment
+//! requirements.
 //!
-//! An agent reads it from its machine; whoever picks names for a task picks with it. Ids are the
-//! kernel's: they may have holes, and a NUMA node may have no CPUs, or no memory.
+//! The agent discovers the topology, and [`crate::fit::fit_on`] uses it. Ids are the kernel's, so
+//! they may have gaps. A NUMA node may have no CPUs or no memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +22,8 @@ pub type Pages = Amounts<Bytes>;
 /// Memory and huge pages of NUMA nodes.
 pub type Local = Amounts<NodeMemory>;
 
-/// What lies on one NUMA node: its ordinary memory, in bytes, or its huge pages of one size, in
-/// pages. Written `0` and `0/2097152`.
+/// One memory pool of a NUMA node: ordinary memory in bytes, or huge pages of one size. Written `0`
+/// and `0/2097152`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct NodeMemory {
@@ -86,7 +86,7 @@ impl TryFrom<String> for NodeMemory {
     }
 }
 
-/// What sort of core it is, where a machine has several.
+/// The type of a core on a hybrid CPU.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -94,9 +94,9 @@ pub enum CoreKind {
     /// All cores are alike, or nothing is known.
     #[default]
     Plain,
-    /// A fast one.
+    /// A performance core.
     Performance,
-    /// A thrifty one.
+    /// An efficiency core.
     Efficient,
 }
 
@@ -132,14 +132,14 @@ pub struct Node {
     pub distances: Vec<u32>,
 }
 
-/// How the parts of one machine lie to each other. Nothing in it = all lies in one place.
+/// The hardware topology of a machine. An empty one means a single domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
     /// All physical cores with an online CPU, offered or not, by their lowest CPU.
     pub cores: Vec<Core>,
     /// All online NUMA nodes, by id.
     pub nodes: Vec<Node>,
-    /// NUMA nodes that devices are close to; a device that is not in it is as close to all.
+    /// The NUMA nodes near each device. An unlisted device is equally near to all.
     pub devices: BTreeMap<DeviceId, Vec<u32>>,
     /// Online CPUs that are kept for the host and never offered.
     pub reserved: CpuSet,
@@ -160,15 +160,14 @@ pub struct BlockDevice {
     pub name: String,
     /// All of it, whatever is on it.
     pub size: Bytes,
-    /// The kernel takes it for one with platters.
+    /// The kernel reports it as rotational.
     pub rotational: bool,
     /// NUMA node; `None` where the kernel names none.
     pub node: Option<u32>,
 }
 
 impl Topology {
-    /// CPUs on which no shared task runs: the kernel keeps them free of others, or a thread beside
-    /// them.
+    /// CPUs on which no shared task runs: the kernel isolates them or a sibling thread.
     #[must_use]
     pub fn isolated(&self) -> CpuSet {
         let isolated = self.cores.iter().filter(|core| core.isolated);
@@ -176,7 +175,7 @@ impl Topology {
     }
 }
 
-/// Places that contain each other, the smallest first.
+/// Nested topology levels, smallest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Level {
     /// One physical core.
@@ -222,13 +221,13 @@ impl FromStr for Level {
     }
 }
 
-/// All that a task gets of a machine in one place of a level. Written `numa` where it rather waits,
-/// `numa?` where it rather runs apart.
+/// Keeps all of a task's resources within one domain of a level. Written `numa` if required and
+/// `numa?` if preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Align {
     /// Which places.
     pub level: Level,
-    /// Rather wait than lie apart.
+    /// If set, the task waits until it fits in one domain.
     pub required: bool,
 }
 
@@ -253,28 +252,28 @@ impl FromStr for Align {
     }
 }
 
-/// How what a task gets of a machine shall lie there.
+/// A task's requirements on the machine's topology.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Layout {
-    /// Exclusive CPUs are whole physical cores: nobody else runs on a thread beside the task's.
-    /// Without it whole cores are taken first, and single threads where none is left.
+    /// Requires whole physical cores, so no other task runs on a sibling thread. Otherwise whole
+    /// cores are only preferred.
     pub whole_cores: bool,
-    /// In one place.
+    /// Alignment within one domain.
     pub align: Option<Align>,
-    /// Exclusive CPUs evenly over places of this level; within what `align` leaves.
+    /// Spreads exclusive CPUs evenly over the domains of this level, within what `align` allows.
     pub spread: Option<Level>,
 }
 
 impl Layout {
-    /// Asks for nothing.
+    /// Whether it has no requirements.
     #[must_use]
     pub fn is_any(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The three wishes as texts, empty where there is none.
+    /// The three fields as text, empty where unset.
     #[must_use]
     pub fn texts(&self) -> [String; 3] {
         let text =

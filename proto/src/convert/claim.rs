@@ -1,4 +1,4 @@
-//! Claims: a shape, how many of it, and its place in the role's order.
+//! Converts claims.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use super::terms::{read_terms, write_terms};
 use super::text::read_labels;
 use crate::types::v1 as wire;
 
-/// Claims of one framework, and so of one call.
+/// Maximum claims per framework, and therefore per call.
 pub const MOST_CLAIMS: usize = 10_000;
 
-/// Tasks of one claim.
+/// Maximum tasks per claim.
 pub const MOST_MEMBERS: u32 = 100_000;
 
 /// Reads a claim.

@@ -1,4 +1,4 @@
-//! Containers of a task.
+//! Converts container groups.
 
 use mete_model::container::{
     GroupEnd, GroupNetwork, HostPort, LastWord, PullImage, Resolver, Restart, Shared,
@@ -122,7 +122,7 @@ fn read_list<W, T>(
     read.into_iter().collect()
 }
 
-/// Says whether a program can be given its command and arguments.
+/// Checks that the command and arguments are valid for `execve`.
 fn are_words(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> bool {
     let mut words = true;
     for (name, list) in [

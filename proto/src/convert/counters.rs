@@ -1,4 +1,4 @@
-//! What devices of one agent have in common.
+//! Converts the shared counters of partitionable devices.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Devices, shares of them, and wants for them.
+//! Converts devices, device shares and device requests.
 
 use mete_model::device::WHOLE;
 use mete_model::{ClassPath, Device, DeviceId, DeviceShare, DeviceWant};
@@ -8,10 +8,10 @@ use super::quantity::read_count;
 use super::text::read_labels;
 use crate::types::v1 as wire;
 
-/// Devices of one agent, and names of devices in one grant.
+/// Maximum devices per agent and per grant.
 pub const MOST_DEVICES: usize = 4096;
 
-/// Devices that one task may want of one class.
+/// Maximum devices of one class per task.
 pub const MOST_WANTED: u32 = 4096;
 
 fn read_class(text: &str, at: At<'_>, faults: &mut Faults) -> Option<ClassPath> {

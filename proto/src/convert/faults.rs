@@ -1,11 +1,11 @@
-//! Every wrong field of a message at once, each with its path and what is permitted.
+//! Collects all validation errors of a message, each with its field path.
 
 use std::fmt;
 
-/// Faults kept of one message; the rest is counted. A hostile message cannot make a flood.
+/// Maximum errors kept per message. The rest are only counted.
 pub const MOST_FAULTS: usize = 256;
 
-/// One wrong field.
+/// One invalid field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Its path as on the wire, for example `upsert[2].shape.cpu_milli`.
@@ -22,7 +22,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Nothing is wrong so far.
+    /// An empty list.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -67,7 +67,8 @@ impl Faults {
             Some(value) if self.is_empty() => Ok(value),
             Some(_) | None => {
                 let mut faults = self;
-                // Reading stopped without a word: a defect of a conversion, still never silence.
+                // A reader failed without recording an error. That is a bug, but the caller needs
+                // an error.
                 if faults.is_empty() {
                     faults.add(At::ROOT, "could not be read");
                 }
@@ -109,7 +110,7 @@ pub fn whole<T>(read: impl FnOnce(&mut Faults) -> Option<T>) -> Result<T, Faults
     faults.finish(value)
 }
 
-/// Where a field is. Costs nothing until a fault is written down.
+/// A field path. It allocates nothing until an error is recorded.
 #[derive(Clone, Copy, Debug)]
 pub struct At<'a> {
     above: Option<&'a At<'a>>,
@@ -140,7 +141,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// A field of what is here.
+    /// A field of this message.
     #[must_use]
     pub fn field(&'a self, name: &'a str) -> Self {
         Self {
@@ -149,7 +150,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// An item of the list that is here.
+    /// An item of this list.
     #[must_use]
     pub fn index(&'a self, index: usize) -> Self {
         Self {
@@ -158,7 +159,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// An entry of the map that is here.
+    /// An entry of this map.
     #[must_use]
     pub fn key(&'a self, key: &'a str) -> Self {
         Self {

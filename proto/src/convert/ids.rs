@@ -1,4 +1,4 @@
-//! Ids and names.
+//! Converts ids and names.
 
 use std::fmt::Display;
 
@@ -27,7 +27,7 @@ pub fn read_framework(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Fra
 /// Characters of a framework's name at the most.
 const LONGEST_FRAMEWORK_NAME: usize = 128;
 
-/// Holds a framework's name against what a master takes.
+/// Checks a framework's name by the masters' rule.
 pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
     let characters = name.chars().count();
     if !(1..=LONGEST_FRAMEWORK_NAME).contains(&characters) {

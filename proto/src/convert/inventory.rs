@@ -1,4 +1,4 @@
-//! What an agent has, as it says itself.
+//! Converts an agent's inventory.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ fn check_described(total: &Resources, devices: &[Device], at: At<'_>, faults: &m
     }
 }
 
-/// Reads enforcement by kind; a promise that this release does not know reads as the weakest.
+/// Reads enforcement by kind. An unknown value reads as the weakest level.
 pub fn read_enforcement(
     enforcement: &BTreeMap<String, i32>,
     at: At<'_>,

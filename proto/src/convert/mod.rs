@@ -1,13 +1,12 @@
-//! Wire to model and back.
+//! Validating conversions between protobuf messages and the model.
 //!
-//! Called by everything that speaks gRPC, in both directions. To the wire (`write_…`) nothing can
-//! fail. From the wire (`read_…`) a conversion either succeeds or has noted **every** wrong field
-//! in [`Faults`], with its path and what is permitted: nothing is silently dropped, rounded or cut.
-//! An unknown enum value that would decide something is a fault; where it decides nothing it is
-//! tolerated.
+//! The `write_…` functions cannot fail. The `read_…` functions either succeed or record **every**
+//! invalid field in [`Faults`], with its path and the permitted values. Nothing is silently
+//! dropped, rounded or truncated. An unknown enum value is an error if it would affect a decision,
+//! and is tolerated otherwise.
 //!
-//! Readers have the shape `read_claim(wire, at, faults) -> Option<Claim>`; [`whole`] turns one into
-//! a `Result`. They do not ask whether a thing exists or who may do what: others decide that.
+//! Readers have the form `read_claim(wire, at, faults) -> Option<Claim>`; [`whole`] turns that into
+//! a `Result`. They check neither existence nor permissions.
 
 pub mod claim;
 mod container;

@@ -1,4 +1,4 @@
-//! Offers, as frameworks get them.
+//! Converts offers for frameworks.
 
 use mete_model::{Inventory, Offer, Timestamp};
 
@@ -8,8 +8,8 @@ use super::resources::write_resources;
 use super::topology::write_topology;
 use crate::framework::v1 as wire;
 
-/// Writes an offer; `node` and `inventory` are those of its agent, `now` is what is left of its
-/// life counted from, `bundled` how many offers its bundle has.
+/// Writes an offer. `node` and `inventory` describe its agent, the remaining lifetime counts from
+/// `now`, and `bundled` is the number of offers in its bundle.
 #[must_use]
 pub fn write_offer(
     offer: &Offer,

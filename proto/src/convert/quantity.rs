@@ -1,4 +1,4 @@
-//! Amounts: never negative, never so large that sums of a million of them would not fit.
+//! Range checks for amounts, which keep sums from overflowing.
 
 use mete_model::quantity::LARGEST;
 use mete_model::{Bytes, MilliCpu, Span};

@@ -1,5 +1,5 @@
-//! What a role is promised. One message serves both a change, in which most is not set, and an
-//! answer, in which everything is.
+//! Converts role quota. The same message serves as a patch, with most fields unset, and as a full
+//! description.
 
 use mete_model::quota::{
     Amounts, AmountsPatch, Band, CountedName, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch,
@@ -108,7 +108,7 @@ pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
     }
 }
 
-/// Writes all that a role is promised.
+/// Writes a role's full quota.
 #[must_use]
 pub fn write_role_quota(quota: &RoleQuota) -> wire::RoleQuota {
     write_role_patch(&RolePatch::to(quota))
@@ -197,7 +197,7 @@ pub(super) fn write_amounts(amounts: &AmountsPatch) -> Vec<wire::Amount> {
     amounts.iter().map(write).collect()
 }
 
-/// Reads what no agent has: each name once, with an amount above zero.
+/// Reads cluster-wide counted resources. Each name appears once, with a positive amount.
 pub(super) fn read_counts(
     amounts: Vec<wire::Amount>,
     at: At<'_>,
@@ -228,7 +228,7 @@ pub(super) fn read_counts(
     Some(counts.into_iter().collect())
 }
 
-/// Writes what no agent has.
+/// Writes cluster-wide counted resources.
 pub(super) fn write_counts(counts: &Counts) -> Vec<wire::Amount> {
     let write = |(name, amount): (&CountedName, u64)| wire::Amount {
         kind: Kind::Counted(name.clone()).to_string(),

@@ -1,4 +1,4 @@
-//! Quantities and names on one agent.
+//! Converts resource vectors.
 
 use mete_model::{CpuSet, Resources};
 
@@ -10,7 +10,7 @@ use super::quota::{read_counts, write_counts};
 use super::topology::{read_local, write_local};
 use crate::types::v1 as wire;
 
-/// Text of a set of cores, in bytes: every second of 8192 CPUs, named one by one.
+/// Maximum length of a CPU list in bytes: enough to list every second one of 8192 CPUs.
 const LONGEST_CORES: usize = 32 * 1024;
 
 /// Reads resources. An absent message is nothing at all. The cpu amount includes 1000 for each

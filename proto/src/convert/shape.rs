@@ -1,4 +1,4 @@
-//! What one task of a claim needs.
+//! Converts task shapes.
 
 use mete_model::cpu_set::LARGEST_CPU;
 use mete_model::{DeviceWant, Shape};

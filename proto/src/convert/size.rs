@@ -1,4 +1,4 @@
-//! The size of a run of containers.
+//! Converts the sizes used to resize a container group.
 
 use mete_model::container::MOST_CONTAINERS;
 use mete_model::cpu_set::LARGEST_CPU;
@@ -13,7 +13,7 @@ use crate::types::v1 as wire;
 /// Of a container's name, in bytes.
 const LONGEST_NAME: usize = 63;
 
-/// Reads a size. Whether a run may have it, [`Size::fault`] says.
+/// Reads a size. [`Size::fault`] checks whether a given run may take it.
 pub fn read_size(size: Option<wire::Size>, at: At<'_>, faults: &mut Faults) -> Option<Size> {
     let size = size.unwrap_or_default();
     let resources = read_resources(size.resources, at.field("resources"), faults);

@@ -1,4 +1,4 @@
-//! Phases, ends and statuses of runs.
+//! Converts task phases, exit statuses and status updates.
 
 use mete_model::{
     Bytes, Code, Exit, FrameworkId, Status, StatusSource, TaskPhase, Timestamp, Usage,
@@ -13,7 +13,7 @@ use crate::types::v1 as wire;
 /// Text that a status may carry, in bytes.
 pub const LONGEST_MESSAGE: usize = 64 * 1024;
 
-/// Reads a phase. It decides, so a value this release does not know is a fault.
+/// Reads a phase. An unknown value is an error.
 pub fn read_phase(phase: i32, at: At<'_>, faults: &mut Faults) -> Option<TaskPhase> {
     let known = wire::TaskPhase::try_from(phase).unwrap_or(wire::TaskPhase::Unspecified);
     let read = match known {
@@ -50,8 +50,8 @@ pub fn write_phase(phase: TaskPhase) -> wire::TaskPhase {
     }
 }
 
-/// Reads how a process ended: a code of 0 to 255 or a signal of 1 to 127. A way to end that this
-/// release does not know is tolerated: the phase decides, this only tells.
+/// Reads an exit code (0 to 255) or a signal (1 to 127). An unknown variant is tolerated, because
+/// only the phase affects decisions.
 pub fn read_exit(
     exit: Option<wire::Exit>,
     at: At<'_>,
@@ -125,8 +125,8 @@ pub fn write_usage(usage: Usage) -> wire::Usage {
     }
 }
 
-/// Reads one numbered status and whose it is. The sequence counts from 1. A reason that this
-/// release does not know decides nothing here: it is kept in front of the message.
+/// Reads a status and its framework. Sequence numbers start at 1. An unknown reason code is
+/// prepended to the message.
 pub fn read_status(
     status: wire::Status,
     at: At<'_>,
@@ -174,8 +174,7 @@ fn keep_reason(reason: &str, message: String) -> (Option<Code>, String) {
     }
 }
 
-/// Reads who said it. It decides nothing: one that is not known reads as the agent, which sends
-/// them.
+/// Reads a status's source. An unknown value reads as the agent.
 #[must_use]
 pub fn read_source(source: i32) -> StatusSource {
     match wire::StatusSource::try_from(source).unwrap_or(wire::StatusSource::Unspecified) {

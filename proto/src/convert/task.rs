@@ -1,4 +1,4 @@
-//! How a task runs.
+//! Converts task specs.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +18,8 @@ pub const LONGEST_SPEC: usize = 1 << 20;
 /// Log files that may be kept of one task.
 pub const MOST_LOG_FILES: u32 = 1000;
 
-/// Reads a spec of at most [`LONGEST_SPEC`] bytes. The command may be empty only for pretended
-/// tasks, and must be for containers; commands, variables and paths may not hold NUL bytes, which
-/// no kernel takes.
+/// Reads a spec of at most [`LONGEST_SPEC`] bytes. The command must be empty for containers, and
+/// may be for simulated tasks. Commands, variables and paths must not contain NUL bytes.
 pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
     let size = spec.encoded_len();
     if size > LONGEST_SPEC {

@@ -1,4 +1,4 @@
-//! Terms of a claim: together or alone, where, how urgently.
+//! Converts the scheduling terms of a claim.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -12,10 +12,10 @@ use super::ids::read_claim_id;
 use super::quota::{read_band, write_band};
 use crate::types::v1 as wire;
 
-/// Tasks that start together, at the most: one accept has to carry them.
+/// Maximum gang size. One accept must carry the whole gang.
 pub const MOST_TOGETHER: u32 = 10_000;
 
-/// Reads terms; none are the usual ones.
+/// Reads terms. An absent message means the defaults.
 pub fn read_terms(
     terms: Option<wire::ClaimTerms>,
     at: At<'_>,
@@ -55,7 +55,7 @@ pub fn read_terms(
     }))
 }
 
-/// Writes terms; nothing for the usual ones.
+/// Writes terms, or `None` for the defaults.
 #[must_use]
 pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
     let sets = terms.sets.as_ref();

@@ -1,4 +1,4 @@
-//! Free texts and labels: how long they may be.
+//! Length and syntax checks for free text, labels and addresses.
 
 use std::collections::BTreeMap;
 

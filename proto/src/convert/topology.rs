@@ -1,4 +1,4 @@
-//! Memory by NUMA node, huge pages, wishes for a layout, and how a machine's parts lie.
+//! Converts machine topologies, layouts, huge pages and per-NUMA-node memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bo
     count > most
 }
 
-/// Notes a text without meaning.
+/// Records a parse error.
 fn parsed<T>(read: Result<T, BadText>, at: At<'_>, faults: &mut Faults) -> Option<T> {
     read.map_err(|error| faults.add(at, error)).ok()
 }
@@ -101,7 +101,7 @@ pub(super) fn write_pages(pages: &Pages) -> Vec<wire::Pages> {
     pages.iter().map(write).collect()
 }
 
-/// Reads wishes for a layout; absent = anywhere.
+/// Reads a layout. An absent message means no requirements.
 pub(super) fn read_layout(
     layout: Option<wire::Layout>,
     at: At<'_>,
@@ -120,7 +120,7 @@ pub(super) fn read_layout(
     })
 }
 
-/// Writes wishes for a layout.
+/// Writes a layout.
 pub(super) fn write_layout(layout: Layout) -> Option<wire::Layout> {
     (!layout.is_any()).then(|| wire::Layout {
         whole_cores: layout.whole_cores,
@@ -133,7 +133,7 @@ pub(super) fn write_layout(layout: Layout) -> Option<wire::Layout> {
     })
 }
 
-/// Reads how the parts of a machine lie to each other; absent = in one place.
+/// Reads a machine's topology, which may be absent.
 pub fn read_topology(
     topology: Option<wire::Topology>,
     at: At<'_>,
@@ -240,7 +240,7 @@ fn read_node(node: wire::NumaNode, at: At<'_>, faults: &mut Faults) -> Option<No
     })
 }
 
-/// Writes how the parts of a machine lie to each other.
+/// Writes a machine's topology.
 #[must_use]
 pub fn write_topology(topology: &Topology) -> wire::Topology {
     let core = |core: &Core| wire::Core {

@@ -1,8 +1,8 @@
-//! Old wire bytes decode for ever.
+//! Checks that messages from earlier releases still decode.
 //!
-//! `corpus/<message>/<name>.bin` holds bytes that some release has sent, `<name>.txt` beside it
-//! what they mean. `METE_WRITE_CORPUS=1 cargo test -p mete-proto --test corpus` adds what is
-//! missing; it never changes a file that is there.
+//! `corpus/<message>/<name>.bin` holds bytes that a release has sent, and `<name>.txt` their
+//! meaning. `METE_WRITE_CORPUS=1 cargo test -p mete-proto corpus` adds missing files and never
+//! changes existing ones.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 use std::fmt::Debug;

@@ -1,4 +1,4 @@
-//! What goes to the wire comes back the same, and what must not come in is named.
+//! Tests that conversions round-trip and that they report invalid fields.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 use crate::dice::Dice;

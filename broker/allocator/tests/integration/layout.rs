@@ -1,4 +1,4 @@
-//! Claims that mind where on a machine their cores, memory and pages lie.
+//! Tests claims with topology requirements on their cores, memory and huge pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

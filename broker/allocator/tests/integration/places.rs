@@ -1,5 +1,5 @@
-//! P10: what is placed together is placed whole, where its constraints permit, and found whenever
-//! there is room: held against a search over all places.
+//! Property P10, checked against an exhaustive search: a gang is placed whole, within its
+//! constraints, and whenever it fits.
 
 #![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
 

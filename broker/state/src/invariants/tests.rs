@@ -1,5 +1,4 @@
-//! Each check can fail: a state that is right is made wrong by hand, and the check that should see
-//! it does.
+//! Tests that each invariant check detects a deliberately corrupted state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What is bounded stays bounded, and says so before anything is lost.
+//! Tests the state's size limits, and that reaching one refuses a command instead of losing data.
 
 #![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
 

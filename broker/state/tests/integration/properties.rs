@@ -1,7 +1,8 @@
-//! Random sequences of commands, odd ones among them: after each the invariants hold, `check` has
-//! told what `apply` does, a refusal has changed nothing, two replicas are equal, and a snapshot
-//! gives the same state again (`crate::support::Cluster::step` checks all of it). What is owed leads to
-//! an end: when everything owed is carried out, nothing is owed any more.
+//! Property tests on random command sequences, including invalid commands.
+//!
+//! After each command, `crate::support::Cluster::step` checks that the invariants hold, `check`
+//! predicted `apply`, a rejection changed nothing, two replicas agree and a snapshot round-trips.
+//! The tests also check convergence: carrying out everything that is owed leaves nothing owed.
 
 #![expect(
     clippy::arithmetic_side_effects,

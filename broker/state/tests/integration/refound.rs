@@ -1,4 +1,4 @@
-//! A state that begins again from a backup: what it promises, and that it is one like any other.
+//! Tests restoring a state from a backup.
 
 #![expect(
     clippy::arithmetic_side_effects,

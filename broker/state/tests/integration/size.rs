@@ -1,5 +1,5 @@
-//! How much memory a live run takes in the state: a million of them, with 50 000 agents, have to
-//! fit well below 4 GiB together with everything else a master holds.
+//! Measures the state's memory per live run. A master must hold a million runs and 50,000 agents in
+//! well under 4 GiB.
 
 #![cfg(target_os = "linux")]
 #![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]

@@ -1,4 +1,4 @@
-//! The test broker itself, and the smallest framework through every fault script.
+//! Tests `TestBroker`, and runs a minimal framework through the conformance suite.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The broker behind a real port, with a directory: what only sockets and disks can show.
+//! Tests `Cluster`, which uses real sockets and a data directory.
 
 use std::time::Duration;
 

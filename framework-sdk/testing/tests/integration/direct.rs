@@ -1,4 +1,4 @@
-//! Frameworks that choose themselves where their tasks run, on what the broker says is free.
+//! Tests frameworks that place tasks with direct grants.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A broker that does exactly what a test says: every call is handed to the test, which answers it.
+//! A scripted master, which hands every call to the test to answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Which of a group's devices are whose among its containers.
+//! Assigns a group's granted devices to its containers.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use crate::{DeviceShare, DeviceWant};
 type Divided<'a> = BTreeMap<&'a str, Vec<DeviceShare>>;
 
 impl ContainerGroup {
-    /// The devices of each container, by its name: its own, and those that are nobody's own. Those
-    /// that run side by side have different ones if enough were granted. Always the same for one
-    /// grant.
+    /// The devices of each container, by name: its own plus those that no container asked for.
+    /// Concurrent containers get different ones if enough were granted. The result is
+    /// deterministic.
     #[must_use]
     pub fn divide_devices(&self, granted: &[DeviceShare]) -> BTreeMap<&str, Vec<DeviceShare>> {
         let mut all = Divided::new();
         give(self.lasting(), granted, Vec::new(), &mut all);
-        // A step ends before the containers begin, but meets the steps that stay.
+        // An init container ends before the main containers start, but overlaps with sidecars.
         let (stay, end): (Vec<_>, Vec<_>) = self
             .init
             .iter()
@@ -50,7 +50,7 @@ fn give<'a>(
 ) {
     let wants = |it: &'a Container| it.devices.iter().map(|want| (&*it.name, want));
     let mut wants: Vec<(&str, &DeviceWant)> = containers.into_iter().flat_map(wants).collect();
-    // Who takes any of a class comes after those who want a kind of it.
+    // Serve specific classes before their ancestors.
     wants.sort_by_key(|(_, want)| Reverse(want.class.as_str().len()));
     for (name, want) in wants {
         let mut own = granted.to_vec();

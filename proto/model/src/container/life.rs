@@ -1,98 +1,98 @@
-//! What a container may have beyond a command: rights, probes, hooks, a last word.
+//! Security settings, probes, lifecycle hooks and the termination message of a container.
 
 use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
 
-/// As whom, and with which rights, a container runs.
+/// The groups and privileges of a container (Kubernetes' `securityContext`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Security {
     /// Main group; `None` = the user's.
     pub group: Option<u32>,
     /// Further groups.
     pub groups: Vec<u32>,
-    /// It is refused if its user is 0.
+    /// Refuses to start the container as uid 0.
     pub non_root: bool,
-    /// With all rights over the node and its devices.
+    /// Gives it all privileges and the node's devices.
     pub privileged: bool,
-    /// Its image cannot be written.
+    /// Mounts the root file system read-only.
     pub read_only_root: bool,
-    /// No program that it starts has more rights than it.
+    /// Sets `no_new_privs`.
     pub no_new_privileges: bool,
-    /// `NET_ADMIN`; `ALL` for all.
+    /// Capabilities to add, such as `NET_ADMIN`, or `ALL`.
     pub add_capabilities: Vec<String>,
-    /// The same, taken away first.
+    /// Capabilities to drop before any are added.
     pub drop_capabilities: Vec<String>,
-    /// `runtime/default`, `unconfined`, or `localhost/` and the path of one on the node; empty = as
-    /// the container runtime does.
+    /// The seccomp profile: `runtime/default`, `unconfined` or `localhost/PATH`; empty = the
+    /// runtime's default.
     pub seccomp: String,
-    /// The same with the name of one.
+    /// The AppArmor profile, in the same form with `localhost/NAME`.
     pub apparmor: String,
-    /// It sees all of `/proc`.
+    /// Leaves `/proc` unmasked.
     pub unmasked: bool,
 }
 
-/// What is done at a container, by a probe or a hook.
+/// The action of a probe or hook.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Action {
-    /// A command in the container; good = exit code 0.
+    /// Runs a command in the container. Succeeds on exit code 0.
     Exec(Vec<String>),
-    /// A GET; good = an answer from 200 to 399.
+    /// Sends an HTTP GET. Succeeds on status 200 to 399.
     Http(HttpGet),
-    /// A connection that is closed at once; good = somebody listens.
+    /// Opens and closes a TCP connection. Succeeds if it connects.
     Tcp {
         /// Empty = the group's address.
         host: String,
         /// 1 to 65535.
         port: u16,
     },
-    /// The standard health service; good = SERVING.
+    /// Calls the gRPC health service. Succeeds on `SERVING`.
     Grpc {
         /// 1 to 65535.
         port: u16,
         /// Empty = the server as a whole.
         service: String,
     },
-    /// Waits; for hooks.
+    /// Sleeps. Valid only in hooks.
     Sleep(Span),
 }
 
-/// What a GET asks for.
+/// An HTTP GET request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HttpGet {
     /// Empty = the group's address.
     pub host: String,
     /// 1 to 65535.
     pub port: u16,
-    /// With its query.
+    /// The path and query.
     pub path: String,
     /// Names and values.
     pub headers: Vec<(String, String)>,
-    /// Over TLS; whose certificate it is does not matter.
+    /// Uses TLS, without verifying the certificate.
     pub tls: bool,
 }
 
-/// Something that is tried again and again.
+/// A periodic health check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Probe {
-    /// What.
+    /// The check to run.
     pub action: Action,
-    /// Before the first one.
+    /// The delay before the first check.
     pub delay: Span,
-    /// Between two.
+    /// The interval between checks.
     pub period: Span,
-    /// One that takes longer is bad.
+    /// A check that takes longer fails.
     pub timeout: Span,
-    /// So many good ones in a row change a bad result; at least 1.
+    /// Consecutive successes that make the probe pass; at least 1.
     pub successes: u32,
-    /// So many bad ones in a row change a good result; at least 1.
+    /// Consecutive failures that make the probe fail; at least 1.
     pub failures: u32,
-    /// SIGTERM to SIGKILL when it ends the container; `None` = the run's.
+    /// The grace period when the probe stops the container; `None` = the run's.
     pub grace: Option<Span>,
 }
 
 impl Probe {
-    /// Every 10 s, for 1 s at the most; three bad ones count, and one good one.
+    /// A probe with a 10 s period, a 1 s timeout, and thresholds of three failures and one success.
     #[must_use]
     pub fn new(action: Action) -> Self {
         Self {
@@ -107,32 +107,33 @@ impl Probe {
     }
 }
 
-/// What is tried at a container while it runs.
+/// The probes of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Probes {
-    /// Until it is good the others wait; when it fails the container ends.
+    /// The other probes wait until this one passes. If it fails, the container is stopped.
     pub startup: Option<Probe>,
-    /// When it fails the container ends.
+    /// If it fails, the container is stopped.
     pub liveness: Option<Probe>,
-    /// Says whether the container is ready; without one it is when it has started.
+    /// Decides readiness. Without it, the container is ready once started.
     pub readiness: Option<Probe>,
 }
 
-/// What is done at turns of a container's life.
+/// The lifecycle hooks of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hooks {
-    /// Just after it has begun. It counts as begun when this is over; a failure ends it.
+    /// Runs right after the start. The container counts as started when it finishes; a failure
+    /// stops the container.
     pub post_start: Option<Action>,
-    /// Before it is asked to stop, within its grace.
+    /// Runs before the stop signal, within the grace period.
     pub pre_stop: Option<Action>,
 }
 
-/// Where a container says why it has ended; at most 4 KiB of it are told.
+/// The source of a container's termination message, of which at most 4 KiB is reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LastWord {
-    /// In the container, absolute; empty = nowhere.
+    /// An absolute path in the container; empty = none.
     pub path: String,
-    /// When nothing is there and it has failed: the end of its output.
+    /// Falls back to the end of the output if the container failed and wrote no message.
     pub or_output: bool,
 }
 
@@ -200,7 +201,7 @@ impl Action {
 }
 
 impl Probes {
-    /// With the names of their fields.
+    /// Each probe with its field name.
     fn all(&self) -> impl Iterator<Item = (&'static str, &Probe)> {
         let all = [
             ("probes.startup", &self.startup),

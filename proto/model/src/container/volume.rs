@@ -1,4 +1,4 @@
-//! Files that containers of a group see.
+//! Volumes and mounts of a container group.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use crate::quantity::Bytes;
 /// A volume of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Volume {
-    /// Its own in the group, as for a container.
+    /// Unique in the group; same syntax as a container name.
     pub name: String,
     /// Where its files come from.
     pub source: Source,
@@ -18,38 +18,38 @@ pub struct Volume {
 pub enum Source {
     /// An empty directory that ends with the run.
     Empty {
-        /// In memory, and counted as such.
+        /// Uses a tmpfs, which counts as memory.
         memory: bool,
-        /// The most that it holds, for one in memory; zero = no limit of its own.
+        /// The size limit of a tmpfs; zero = none.
         size: Bytes,
-        /// In huge pages of this size, which the group was granted; zero = in ordinary memory.
+        /// Backs it with the group's huge pages of this size; zero = ordinary memory.
         page: Bytes,
     },
     /// A directory or file of the node, at this absolute path.
     Host {
-        /// Where.
+        /// The path on the node.
         path: String,
-        /// What has to be there.
+        /// The required file type.
         kind: HostKind,
     },
-    /// Files that the framework sends to the node itself: they pass no master and are in no log.
-    /// Nothing of the group runs before they are there.
+    /// Secrets and projected files, which the framework sends directly to the agent so that they
+    /// never reach a master or the log. The group starts only after they arrive.
     Supplied,
 }
 
-/// What has to be at a path of the node.
+/// The file type required at a host path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HostKind {
-    /// Whatever is there.
+    /// Any type.
     #[default]
     Any,
     /// A directory.
     Directory,
-    /// A directory, made if nothing is there.
+    /// A directory, created if missing.
     DirectoryOrCreate,
     /// An ordinary file.
     File,
-    /// An ordinary file, made if nothing is there.
+    /// A regular file, created if missing.
     FileOrCreate,
     /// A socket.
     Socket,
@@ -72,7 +72,7 @@ impl HostKind {
         Self::BlockDevice,
     ];
 
-    /// Its word on the wire, which is Kubernetes' own; empty for whatever is there.
+    /// The name on the wire, as in Kubernetes; empty for any type.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -87,22 +87,22 @@ impl HostKind {
         }
     }
 
-    /// The one with this word.
+    /// Parses a name returned by [`Self::word`].
     #[must_use]
     pub fn named(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.word() == word)
     }
 }
 
-/// Which mounts go through another one.
+/// Mount propagation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Propagation {
     /// None.
     #[default]
     None,
-    /// Those of the node are seen in the container.
+    /// The container sees later mounts of the node.
     FromNode,
-    /// Those of the container are seen on the node, too.
+    /// The node also sees the container's mounts.
     BothWays,
 }
 
@@ -113,14 +113,13 @@ pub struct Mount {
     pub source: String,
     /// In the container, absolute.
     pub target: String,
-    /// It cannot be written there.
+    /// Mounts it read-only.
     pub read_only: bool,
-    /// Of the group, by its name.
+    /// The name of one of the group's volumes.
     pub volume: String,
-    /// What of the volume, relative; made if it is not there. Empty = all. It never leads out of
-    /// the volume.
+    /// A relative path within the volume, created if missing; empty = the whole volume.
     pub path: String,
-    /// Whether what is mounted below it later is seen.
+    /// How later mounts below it propagate.
     pub propagation: Propagation,
 }
 
@@ -154,7 +153,7 @@ fn is_path(path: &str) -> bool {
     path.starts_with('/') && !path.contains('\0')
 }
 
-/// Says whether a path is relative and never goes up; the empty one is.
+/// Whether a path is relative and has no `..`. The empty path qualifies.
 #[must_use]
 pub fn is_inside(path: &str) -> bool {
     !path.starts_with('/') && !path.contains('\0') && path.split('/').all(|part| part != "..")

@@ -1,4 +1,4 @@
-//! Which exclusive CPUs a task gets of those that are free in one place.
+//! Picks a task's exclusive CPUs from the free ones in one topology domain.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use crate::cpu_set::CpuSet;
 use crate::quantity::MilliCpu;
 use crate::topology::{Core, CoreKind, Layout, Level, Topology};
 
-/// Places within each other, the widest first: a task's CPUs lie in as few of each as can be.
+/// Nested levels, widest first. A task's CPUs span as few domains of each as possible.
 const COMPACT: [Level; 3] = [Level::Socket, Level::Numa, Level::Cache];
 
-/// A physical core with what is free of it.
+/// A physical core and its free threads.
 #[derive(Clone, Debug)]
 pub(super) struct Room<'a> {
     pub(super) core: &'a Core,
@@ -21,16 +21,15 @@ pub(super) struct Room<'a> {
 }
 
 impl Room<'_> {
-    /// The order in which sorts of cores are given away: those that the kernel keeps free of others
-    /// first, fast ones before thrifty ones.
+    /// The sort key for handing out cores: isolated cores first, then performance cores before
+    /// efficiency cores.
     fn sort(&self) -> (bool, bool) {
         let is_thrifty = self.core.kind == CoreKind::Efficient;
         (!self.core.isolated, is_thrifty)
     }
 }
 
-/// All cores of a machine, also those of which nothing is free. A CPU that the topology does not
-/// know is picked by nobody: an agent names only what it describes.
+/// All cores of a machine, including full ones. A CPU outside the topology is never picked.
 pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<Room<'a>> {
     let room = |core: &'a Core| {
         let here = core.threads.intersection(free);
@@ -45,12 +44,11 @@ pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<Room<'a>> 
     topology.cores.iter().map(room).collect()
 }
 
-/// Picks `count` CPUs out of these cores.
+/// Picks `count` CPUs from these cores.
 ///
-/// Whole cores first, out of as few sockets, NUMA nodes and caches as can be, and of those that
-/// would do, out of the one with the least left. What is over comes from cores that are broken
-/// already, close to the others where there are such. At most `most_shared` of them are taken from
-/// those who share CPUs, since the others do no shared work.
+/// Whole cores come first, from as few sockets, NUMA nodes and caches as possible, preferring the
+/// fullest domain that fits. The remainder comes from partly used cores nearby. At most
+/// `most_shared` CPUs may come from the shared pool; the others must be isolated.
 pub(super) fn pick(
     count: u32,
     rooms: &[&Room<'_>],
@@ -92,7 +90,7 @@ pub(super) fn pick(
     })
 }
 
-/// How many of these CPUs do shared work while nobody has them alone.
+/// How many of these CPUs belong to the shared pool when they are free.
 fn shared_in(rooms: &[&Room<'_>], cpus: &CpuSet) -> u32 {
     let mut isolated = rooms.iter().filter(|room| room.core.isolated).peekable();
     if isolated.peek().is_none() {
@@ -190,7 +188,7 @@ fn by_place<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> BTreeMap<u32, Vec<&'a
     places
 }
 
-/// The cores in such an order that neighbours lie in different places of the level.
+/// Interleaves the cores round-robin over the domains of `level`.
 fn in_turns<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> Vec<&'a Room<'a>> {
     let places = by_place(rooms, level).into_values();
     let mut turns: Vec<(usize, &Room<'_>)> = places
@@ -200,7 +198,7 @@ fn in_turns<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> Vec<&'a Room<'a>> {
     turns.into_iter().map(|(_, room)| room).collect()
 }
 
-/// Whole cores that have exactly so many CPUs together.
+/// Whole cores with exactly `count` CPUs in total (subset sum).
 fn exactly<'a>(rooms: &[&'a Room<'a>], count: u32) -> Result<Vec<&'a Room<'a>>, Miss> {
     let widest = rooms.iter().map(|room| room.width).max().unwrap_or(0);
     // One core more than is wanted, to say what would do.
@@ -250,8 +248,8 @@ fn exactly<'a>(rooms: &[&'a Room<'a>], count: u32) -> Result<Vec<&'a Room<'a>>, 
     })
 }
 
-/// One CPU after another from cores of which none is picked: from those close to the picked ones
-/// first, and there from the one of which the least is free.
+/// Picks single threads from cores not yet picked: nearest to the picked cores first, then fullest
+/// first.
 fn singles(rooms: &[&Room<'_>], rest: u32, picked: &[&Room<'_>], cpus: &mut CpuSet) {
     if rest == 0 {
         return;
@@ -287,7 +285,7 @@ fn one_of_each(rooms: &[&Room<'_>], count: u32) -> CpuSet {
         .collect()
 }
 
-/// A number for the place in which a core lies, unique on its machine within the level.
+/// The id of the core's domain at `level`, unique on the machine.
 pub(super) fn place_of(core: &Core, level: Level) -> u32 {
     match level {
         Level::Core => core.threads.iter().next().unwrap_or(core.core),

@@ -1,7 +1,7 @@
-//! In which place of a machine a task finds all that it wants.
+//! Picks the topology domain (core, cache, NUMA node or socket) that holds a whole task.
 //!
-//! Only places that have what is asked for are looked at, and a bounded number of sets of them, so
-//! that a machine with dozens of NUMA nodes is answered as fast as one with two.
+//! The search skips domains that have nothing the task needs and tries a bounded number of
+//! combinations, so it stays fast on machines with dozens of NUMA nodes.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use crate::quantity::Bytes;
 use crate::resources::Resources;
 use crate::topology::{Level, Local, NodeMemory, Topology};
 
-/// Sets of several places that are tried for a task that fits into none: so many beginnings, and so
-/// many places in one.
+/// For a task that fits no single domain: the maximum starting points to try, and the maximum
+/// domains per combination.
 const MOST_SETS: usize = 64;
 
 /// A machine with what is free of it, and what a task wants there.
@@ -23,11 +23,11 @@ struct Search<'a> {
     shape: &'a Shape,
     free: &'a Resources,
     topology: &'a Topology,
-    /// Exclusive CPUs that may come from those that do shared work.
+    /// The maximum exclusive CPUs that may come from the shared pool.
     most_shared: u32,
 }
 
-/// A part of a machine.
+/// A topology domain, or a union of several.
 #[derive(Clone, Debug, Default)]
 struct Place<'a> {
     rooms: Vec<&'a Room<'a>>,
@@ -39,7 +39,7 @@ struct Place<'a> {
     binds_memory: bool,
 }
 
-/// Picks the place, and the task's names in it.
+/// Picks the domain, and the task's resources in it.
 pub(super) fn pick(
     shape: &Shape,
     free: &Resources,
@@ -56,10 +56,10 @@ pub(super) fn pick(
         topology,
         most_shared: u32::try_from(most_shared).unwrap_or(u32::MAX),
     };
-    // What the whole machine has not is no matter of places.
+    // A shortage on the whole machine is not an alignment problem.
     let apart = search.within(&search.whole(&rooms))?;
     let align = shape.layout.align;
-    // Who wants CPUs by name with something that lies somewhere wants them close to it.
+    // Exclusive CPUs should be near the task's devices and huge pages.
     let is_mixed = shape.cores > 0 && !(shape.devices.is_empty() && shape.pages.is_empty());
     let level = match align {
         Some(align) => align.level,
@@ -126,8 +126,8 @@ impl<'a> Search<'a> {
         Ok(taken.into_iter().collect())
     }
 
-    /// The place with the least left that has all of it, else what is short in the one that comes
-    /// closest. A place with devices that the task does not want is left to others if it can be.
+    /// Fits the task into the fullest domain that holds it, avoiding domains with devices that it
+    /// does not need. Otherwise reports what is short in the closest domain.
     fn best(&self, places: &[Place<'_>]) -> Result<Resources, Miss> {
         let strange = self.strange_devices();
         let mut best: Option<((u32, u64), Resources)> = None;
@@ -304,7 +304,7 @@ impl Place<'_> {
     }
 }
 
-/// Between nodes of which the kernel tells no distance: further than a socket's own parts.
+/// The NUMA distance assumed when the kernel reports none: greater than any within a socket.
 const FAR: u32 = 20;
 
 fn distance(topology: &Topology, from: u32, to: u32) -> Option<u32> {

@@ -1,7 +1,8 @@
-//! What a grant, an offer or a capacity counts, per kind. The only place that decides it.
+//! Converts grants, offers and capacities into the amounts that count against quota.
 //!
-//! Charged is what is withdrawn, not what was asked. A device counts in its class and in every
-//! ancestor class, so that "10 GPUs of any type" and "5 of this model" are both one number.
+//! A role is charged for what it takes from the node, which may exceed what it asked for. A device
+//! counts in its class and in every ancestor class, so limits on "any GPU" and on one model each
+//! compare a single number.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,8 +32,8 @@ pub enum Kind {
     Device(ClassPath),
     /// Exclusively pinned logical CPUs.
     PinnedCpu,
-    /// Pieces of something that no agent has, for example floating licences; how many there are is
-    /// said at the root of the role tree.
+    /// A cluster-wide counted resource, such as a floating licence. The root of the role tree holds
+    /// the total.
     Counted(CountedName),
 }
 
@@ -184,7 +185,7 @@ impl Charge {
         }
     }
 
-    /// Where not all devices can be had together, as many of each class count as can.
+    /// Counts only as many partitionable devices per class as can be held together.
     fn count_together(&mut self, resources: &Resources) {
         if resources.counters.left().is_none() {
             return;
@@ -217,7 +218,7 @@ impl Charge {
         self.0.get(kind).copied().unwrap_or(0)
     }
 
-    /// The part that no agent has.
+    /// The cluster-wide counted resources in this charge.
     #[must_use]
     pub fn counted(&self) -> Counts {
         self.iter().filter_map(counted).collect()
@@ -264,7 +265,7 @@ impl Charge {
     }
 }
 
-/// The amount by its name, if no agent has the kind.
+/// The name and amount, if the kind is a cluster-wide counted resource.
 fn counted((kind, amount): (&Kind, u64)) -> Option<(CountedName, u64)> {
     let Kind::Counted(name) = kind else {
         return None;

@@ -1,4 +1,4 @@
-//! Arithmetic of shares: what a grant is charged, per kind, and what a role is promised.
+//! Quota: the settings of roles, what grants are charged, and the rules of preemption.
 
 pub mod charge;
 pub mod extras;

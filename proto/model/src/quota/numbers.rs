@@ -1,8 +1,8 @@
-//! The numbers that are shown of a role, the same everywhere: what is its own, what it uses, what
-//! it has borrowed, what it has lent. Worked out from those of its siblings and never stored:
-//! nobody has to remember who lent to whom.
+//! Computes how much each role has borrowed and lent, for display.
+//!
+//! The figures derive from the usage of sibling roles. Nothing records who lent to whom.
 
-/// One kind of one role, among its siblings.
+/// One role's guarantee and usage of one resource kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// Owned.
@@ -26,11 +26,11 @@ impl Held {
     }
 }
 
-/// What each of the siblings has lent of its idle guarantee to the others, in their order.
+/// How much of its idle guarantee each sibling has lent to the others, in the same order.
 ///
-/// `amount` is what they have together. What they use beyond their guarantees comes out of what
-/// nobody owns first; only the rest is lent, in proportion to what each has idle (largest
-/// remainder, the earlier of equals first).
+/// `amount` is their combined capacity. Usage beyond guarantees comes from unowned capacity first.
+/// The rest is lent in proportion to each sibling's idle guarantee, rounded by largest remainder
+/// with ties going to the earlier one.
 #[must_use]
 pub fn lent(amount: u64, siblings: &[Held]) -> Vec<u64> {
     let sum = |part: fn(Held) -> u64| -> u64 {

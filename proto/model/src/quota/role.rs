@@ -1,8 +1,8 @@
-//! What an administrator promises a role: guarantee, reserve, limit, weight, and how it is kept.
+//! The quota settings of a role, and patches to them.
 //!
-//! The words are fixed: *guarantee* is owned and comes back within
-//! the grace; *reserve* is the part of it that is never lent; *limit* is never passed; *weight*
-//! is the part of what is idle on top of all guarantees.
+//! A role owns its *guarantee* and gets it back within the grace period. The *reserve* is the part
+//! that is never lent. Usage never exceeds the *limit*. The *weight* sets the role's share of the
+//! capacity left after all guarantees.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use super::Kind;
 use crate::time::Span;
 
-/// Amounts by kind in which a kind that is absent is *unset*, and zero is a number like any other:
-/// a limit of zero forbids, no limit permits everything.
+/// Amounts by kind. An absent kind is *unset*, which differs from zero: a limit of zero forbids the
+/// resource, and an unset limit allows any amount.
 pub type Amounts = BTreeMap<Kind, u64>;
 
-/// How urgent a unit is in the whole cluster. Granted by a role's `max_band`, not by users.
+/// A cluster-wide priority class. A role's `max_band` caps the bands that its claims may use.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -49,17 +49,17 @@ impl Band {
     }
 }
 
-/// Which rules may be used *by* a role to take units of others.
+/// Which preemption rules a role may use against other roles.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum ReclaimPolicy {
-    /// None: it waits for natural ends.
+    /// None: it waits for tasks to end.
     Never,
-    /// R0, R1 and R1L: what it owns comes back.
+    /// R0, R1 and R1L: it reclaims its guarantee.
     Guarantee,
-    /// Also R2 and R2L: its fair part of the rest comes back.
+    /// Also R2 and R2L: it reclaims its fair share.
     #[default]
     Fair,
 }
@@ -85,40 +85,39 @@ pub const USUAL_WEIGHT_MILLI: u32 = 1_000;
 /// Everything that is set for a role. The default is a role that owns nothing and is not limited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleQuota {
-    /// Owned: entitled back within `grace`. Unset is 0 for a role without children, and the sum of
-    /// the children's for one with children.
+    /// The amount that the role owns and gets back within `grace`. If unset, it is the sum of the
+    /// children's guarantees.
     pub guarantee: Amounts,
     /// The part of the guarantee that is never lent; at most the guarantee.
     pub reserve: Amounts,
-    /// Never passed by a start. Unset is unlimited.
+    /// No launch may take the role above this. Unset is unlimited.
     pub limit: Amounts,
-    /// Part of what is idle, in thousandths; 0 = only what nobody else wants.
+    /// The weight for sharing idle capacity, in thousandths; 0 = only what no other role wants.
     pub weight_milli: u32,
     /// Higher tiers fill first from what is idle.
     pub tier: i32,
     /// Time within which lent guarantee is back.
     pub grace: Span,
-    /// A fresh unit of the role is not taken by R2 before it ran so long.
+    /// R2 does not preempt the role's tasks until they have run this long.
     pub min_runtime: Span,
-    /// What the role may use to get its share back.
+    /// The preemption rules that the role may use.
     pub reclaim: ReclaimPolicy,
     /// The highest band its claims may use.
     pub max_band: Band,
-    /// The role is never pushed below its guarantee for the sake of a lump.
+    /// Preempting an indivisible victim never takes this role below its guarantee.
     pub strict_owner: bool,
-    /// Its tasks may be ended to begin again elsewhere, where that makes room for a larger one.
+    /// Its tasks may be preempted and restarted elsewhere to make room for a larger one.
     pub movable: bool,
-    /// From the lowering of a limit to the taking back of what is above it.
+    /// The delay between lowering a limit and preempting the excess.
     pub limit_delay: Span,
-    /// Waiting time after which a claim of the role has capacity kept for it.
+    /// How long a claim waits before it gets a backfill reservation.
     pub starve_after: Span,
-    /// Claims of the role that may have capacity kept for them at a time.
+    /// How many of the role's claims may hold a backfill reservation at once.
     pub reserve_depth: u32,
 }
 
 impl Hash for RoleQuota {
-    /// What came later counts only when it is used, so that a snapshot of an earlier release keeps
-    /// its digest.
+    /// Newer fields are hashed only when set, so snapshots from older releases keep their digest.
     fn hash<H: Hasher>(&self, hash: &mut H) {
         self.guarantee.hash(hash);
         self.reserve.hash(hash);
@@ -163,8 +162,8 @@ impl Default for RoleQuota {
 /// A change of amounts: a kind gets a number, or is unset with `None`.
 pub type AmountsPatch = BTreeMap<Kind, Option<u64>>;
 
-/// What changes of a role; what is not given stays as it is, so that two who change different
-/// things do not undo each other's.
+/// A partial update of a role. Omitted fields keep their values, so concurrent edits of different
+/// fields do not undo each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolePatch {
     /// Kinds of the guarantee.
@@ -263,9 +262,9 @@ pub fn changed(before: &Amounts, patch: &AmountsPatch) -> Amounts {
 /// What is set for the cluster as a whole, at the root of the role tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RootQuota {
-    /// Guarantees may pass what there is; in a shortage they shrink in proportion.
+    /// Allows guarantees to exceed capacity. In a shortage they shrink proportionally.
     pub overcommit: bool,
-    /// How many there are of kinds that no agent has.
+    /// The totals of cluster-wide counted resources.
     pub counted: Amounts,
 }
 

@@ -1,4 +1,4 @@
-//! The record of one reclaim, as everybody names it: its number, and the rule behind it.
+//! Ticket ids, and the rules under which tasks are preempted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,18 +31,18 @@ impl FromStr for TicketId {
     }
 }
 
-/// The rule by which units are taken back. Each reclaimed unit names exactly one.
+/// The preemption rule. Every victim is preempted under exactly one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Cause {
     /// A claim of a higher band.
     R0,
     /// A role below its guarantee.
     R1,
-    /// The same, where only a lump can be taken that pushes its owner below his own.
+    /// Like R1, but the only victim is indivisible and takes its role below its own guarantee.
     R1L,
-    /// A role below its fair part.
+    /// A role below its fair share.
     R2,
-    /// The same for a lump that has waited long.
+    /// Like R2, for a large claim that has waited long.
     R2L,
     /// The limit of the role itself was lowered.
     #[serde(rename = "LIMIT")]
@@ -68,7 +68,7 @@ impl Cause {
         Self::Move,
     ];
 
-    /// Nobody's guarantee, limit or band asks for it: units move for a fairer division alone.
+    /// Whether the rule serves fair sharing only, rather than a guarantee, limit or band.
     #[must_use]
     pub fn is_fair(self) -> bool {
         matches!(self, Self::R2 | Self::R2L)

@@ -1,4 +1,4 @@
-//! Devices that have something in common: whole ones and the parts that they can be split into.
+//! Tests fitting with partitionable devices.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Small machines, made up.
+//! Builders for small machine topologies.
 
 use mete_model::device::WHOLE;
 use mete_model::topology::{Core, Node};

@@ -1,4 +1,4 @@
-//! Which names a task gets on a machine with a topology: worked cases, and any small machine.
+//! Tests topology-aware fitting with worked cases and properties.
 
 mod counters;
 mod machine;

@@ -1,5 +1,5 @@
-//! Any small machine, any task: what is picked is free, lies as it shall, and is found if it is
-//! there.
+//! Property tests of fitting: the picked resources are free, satisfy the layout, and are found
+//! whenever they exist.
 
 use mete_model::topology::{Core, Level};
 use mete_model::{Align, Bytes, Layout, Miss, NodeMemory, Resources, Shape, fit_on};

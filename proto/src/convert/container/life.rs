@@ -1,4 +1,4 @@
-//! Rights, probes and hooks of a container.
+//! Converts the security settings, probes and hooks of a container.
 
 use mete_model::Span;
 use mete_model::container::{Action, Hooks, HttpGet, LastWord, Probe, Probes, Security};
@@ -8,7 +8,7 @@ use crate::convert::quantity::read_amount;
 use crate::types::v1 as wire;
 use crate::types::v1::container_action::What;
 
-/// Nothing for what says nothing: its bytes are those of earlier releases.
+/// Omits a default value, so that the encoding matches that of older releases.
 fn set<T: Default + PartialEq, W>(value: &T, write: impl FnOnce(&T) -> W) -> Option<W> {
     (*value != T::default()).then(|| write(value))
 }
@@ -152,7 +152,7 @@ fn write_probe(probe: &Probe) -> wire::Probe {
     }
 }
 
-/// What is absent stays so; a fault is the end of the whole.
+/// Reads an optional message. The outer `None` means that it is invalid.
 fn optional<W, T>(wire: Option<W>, read: impl FnOnce(W) -> Option<T>) -> Option<Option<T>> {
     match wire {
         Some(wire) => read(wire).map(Some),

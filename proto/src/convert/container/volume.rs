@@ -1,4 +1,4 @@
-//! Volumes of a group, and what its containers see of them.
+//! Converts volumes and mounts.
 
 use mete_model::Bytes;
 use mete_model::container::{HostKind, Mount, Propagation, Source, Volume};

@@ -1,6 +1,6 @@
-//! Values of the model made from a number: the same number makes the same values.
+//! Generates model values deterministically from a seed.
 //!
-//! Used by the round-trip and corpus tests of the wire here, and of stored formats in the broker.
+//! The round-trip and corpus tests use it, both here and for the broker's stored formats.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Clusters made up from bytes: whatever may happen to a view, and the same kept the plain way.
+//! Generates clusters from random bytes, applying each change to a view and to a simple model of
+//! it.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The promises of the crate's documentation, P1 to P9, on clusters made up by proptest.
+//! Property tests of promises P1 to P9 in the crate documentation.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

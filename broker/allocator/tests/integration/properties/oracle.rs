@@ -1,4 +1,4 @@
-//! What must hold of a round, checked the slow way against the view that it came from.
+//! Checks a round's result by brute force against the view that produced it.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Failures that users of other systems reported, as far as a plan can show them. Each test is
-//! named by the right outcome; the numbers of the cases stand in their comments.
+//! Preemption failures that users of other schedulers have reported. Each test is named after the
+//! correct outcome, and its comment gives the case number.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Closed systems: jobs of fixed size on fixed agents. Nothing ends by itself and nobody changes
-//! what he wants, so that all must come to rest.
+//! Convergence tests: with fixed jobs, agents and demand, preemption must eventually stop.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What no agent has, and may come from anywhere.
+//! Tests preemption for cluster-wide counted resources, such as licences.
 
 use std::borrow::Cow;
 

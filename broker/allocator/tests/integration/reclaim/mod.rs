@@ -1,5 +1,5 @@
-//! The reclaim planner: worked numbers of the quota design, failures reported of other systems, and
-//! what holds of every small cluster.
+//! Tests the preemption planner with worked examples, failure cases from other schedulers and
+//! properties.
 
 mod cases;
 mod closed;

@@ -1,5 +1,5 @@
-//! The invariants of the quota design that a plan can break, by their numbers. `METE_LONG=1` tries
-//! many more systems.
+//! Property tests of the numbered quota invariants that a preemption plan could violate.
+//! `METE_LONG=1` runs many more cases.
 
 use std::cell::RefCell;
 

@@ -1,4 +1,4 @@
-//! The worked numbers of the quota design, by their rows.
+//! The quota design's worked examples of preemption, by row number.
 
 use mete_allocator::reclaim::{Agent, Cluster, NoPlan, Pace, Planner, Role, Rules};
 use mete_model::quota::{Band, Cause, Charge, Kind};

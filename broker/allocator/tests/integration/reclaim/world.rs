@@ -1,4 +1,4 @@
-//! Small clusters, written down in few words.
+//! Builders for small test clusters.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,5 +1,4 @@
-//! Failures that users of other systems reported, as far as they are about who is served next to
-//! whom. The numbers are those of the list of quota failures.
+//! Failures in the order of service that users of other schedulers have reported, by case number.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
-//! What holds at every moment of any history of small clusters; the names carry the numbers of the
-//! quota design.
+//! Property tests of the numbered quota invariants over random histories of small clusters.
 //!
-//! Each is tried twice: as it is, and with a fault that it must notice.
+//! Each also runs with an injected fault that it must detect.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Rounds on a clock: what is kept for whom, what may start on what is lent, and why others wait.
+//! Tests offer rounds over simulated time: backfill reservations, borrowing and waiting reasons.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

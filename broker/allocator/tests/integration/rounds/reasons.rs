@@ -1,8 +1,8 @@
-//! I22: every claim that waits has one reason, and what the reason says would help does help.
+//! Invariant I22: every waiting claim has one reason, and the remedy that the reason implies works.
 //!
-//! Small clusters are made up and served until nothing more fits. Then each claim that still waits
-//! is looked at alone, all others withdrawn: it must still wait, unless it was told that another
-//! goes first, and start as soon as that is done which its reason asks for.
+//! The test fills a random cluster, then examines each waiting claim with all others withdrawn. The
+//! claim must still wait, unless its reason was another claim's precedence, and must start once the
+//! remedy is applied.
 
 use std::collections::BTreeMap;
 

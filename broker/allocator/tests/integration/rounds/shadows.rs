@@ -1,4 +1,4 @@
-//! P11: room for claims that have waited long enough.
+//! Property P11: backfill reservations for claims that have waited long enough.
 
 use std::collections::BTreeMap;
 

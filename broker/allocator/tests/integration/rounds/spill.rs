@@ -1,4 +1,5 @@
-//! What nobody can use who is due it is lent to whom gives it back in time.
+//! Tests spill: capacity that its entitled roles cannot use is lent to tasks that can return it in
+//! time.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A small cluster on a clock: agents with runs that end when they said, and roles with claims.
+//! A small cluster with a simulated clock, whose runs end at their expected time.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Failures that users of other systems reported, as far as they are about targets and about who is
-//! served first. The numbers are those of the list of quota failures.
+//! Failures in fair-share targets and ordering that users of other schedulers have reported, by
+//! case number.
 
 use mete_allocator::reference::{agent_id, framework_id};
 use mete_allocator::{Change, ClaimView, Dirty, Limits, RoleView, View, allocate, targets};

@@ -1,4 +1,4 @@
-//! Targets: the worked numbers of the quota design, and what holds of every tree.
+//! Tests fair-share targets with worked examples and properties.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

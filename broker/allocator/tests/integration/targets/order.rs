@@ -1,4 +1,4 @@
-//! Rounds follow the targets: what each role ends up with, and what is said to those who wait.
+//! Tests that rounds converge on the fair-share targets, and the reasons given to waiting claims.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
-//! What holds of targets in every tree; the names carry the numbers of the quota design.
+//! Property tests of the numbered invariants of fair-share targets.
 //!
-//! Each property is tried twice: on the targets as they are, and on some that are wrong in a way
-//! that it must notice.
+//! Each also runs on deliberately wrong targets, which it must detect.
 
 use std::fmt::Debug;
 

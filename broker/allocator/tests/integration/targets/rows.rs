@@ -1,4 +1,4 @@
-//! The worked numbers, W1 to W28, as far as they are targets.
+//! The fair-share targets of worked examples W1 to W28.
 
 use mete_allocator::reference::book;
 use mete_allocator::{Dirty, Limits, Waiting, allocate, targets};

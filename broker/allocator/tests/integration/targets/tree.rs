@@ -1,4 +1,4 @@
-//! A role tree on one large agent, written in few words.
+//! Builders for a role tree on one large agent.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Commands with many parts, read from the arguments of a line.
+//! Parses the golden scripts' more complex commands.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What scripts show: verdicts, effects, and pieces of the state, with names for ids.
+//! Formats verdicts, effects and state for the golden scripts, with names in place of ids.
 
 use std::fmt::Write as _;
 

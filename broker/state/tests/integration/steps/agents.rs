@@ -1,4 +1,4 @@
-//! Steps of agents, and of what the leader says of them.
+//! Random steps for agent registration and reachability.
 
 use mete_model::{Code, TaskPhase};
 use mete_state::command::HeldRun;

@@ -1,4 +1,4 @@
-//! Steps around agents that are lost and found, and runs that are replaced meanwhile.
+//! Random steps for network partitions and the replacement of runs.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Steps of random sequences: small numbers, and the command that they mean in a state.
+//! Generates the steps of random command sequences, and turns each into a command for the current
+//! state.
 
 #![expect(
     clippy::wildcard_enum_match_arm,

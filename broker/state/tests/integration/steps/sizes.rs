@@ -1,4 +1,4 @@
-//! Runs that change their size, and agents that say so: in time, late, or never.
+//! Random steps for resizes, which agents confirm promptly, late or never.
 
 use mete_model::{Resources, Status, TaskPhase};
 use mete_state::{Caller, Command, State};

@@ -1,4 +1,4 @@
-//! Steps about reclaim tickets and drains: mostly sound ones, some stale.
+//! Random steps for tickets and drains, mostly valid and sometimes stale.
 
 use mete_model::quota::{Cause, TicketId};
 use mete_model::{Code, FrameworkId, Resources, RunId, Span, fit::fit};

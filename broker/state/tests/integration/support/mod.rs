@@ -1,5 +1,5 @@
-//! What golden scripts and property tests share: small machines, small commands, and one step that
-//! checks everything that must hold whatever the command is.
+//! Helpers for golden scripts and property tests: inventories, command builders and a step that
+//! checks all general properties.
 
 #![expect(clippy::arithmetic_side_effects, reason = "numbers in tests are small")]
 
