@@ -78,7 +78,7 @@ impl CallStream {
         })
     }
 
-    /// Says whether the stream takes a call of so many bytes.
+    /// Whether the stream takes a call of so many bytes.
     pub(crate) fn takes(&self, bytes: usize) -> bool {
         bytes <= LARGEST && !locked(&self.waiting).is_over
     }

@@ -362,7 +362,7 @@ impl Framework for TaskPool {
     }
 }
 
-/// Says whether a run in this phase does its work.
+/// Whether a run in this phase does its work.
 fn works(phase: TaskPhase) -> bool {
     phase == TaskPhase::Running
 }

@@ -323,7 +323,7 @@ impl View {
         }
     }
 
-    /// Says whether a status was handled already.
+    /// Whether a status was handled already.
     pub(crate) fn is_handled(&self, run: &RunId, sequence: u64) -> bool {
         match self.runs.get(run) {
             Some(known) => sequence > 0 && sequence <= known.handled,

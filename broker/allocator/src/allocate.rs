@@ -1,4 +1,5 @@
-//! One round, from the view to the result.
+//! Runs one allocation round: selects the claims and agents to examine, fills them, makes plain
+//! offers and computes the waiting reasons.
 
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
@@ -10,10 +11,10 @@ use crate::view::{Place, View};
 /// With more dirty agents than this, looking at all agents is quicker than at each of them.
 const FEW_AGENTS: usize = 64;
 
-/// Decides who gets what next. See the crate's documentation for what it promises.
+/// Computes one round of placements. The crate documentation lists its promises.
 ///
-/// Nothing is remembered: whatever of the round is made an offer has to be patched into the view
-/// before the next round.
+/// It keeps no state: the caller must patch the offers that it makes into the view before the next
+/// round.
 #[must_use]
 pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     let wanted = wanted(view, dirty);
@@ -41,7 +42,7 @@ pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     }
 }
 
-/// What there is to fill.
+/// The claims and agents that this round must examine.
 fn wanted(view: &View, dirty: &Dirty) -> Wanted {
     let mut wanted = Wanted {
         all: dirty.all,

@@ -1,7 +1,6 @@
-//! Who contends in a round: frameworks in their roles, and the order among them.
+//! The contenders of a round: each is a framework in one role, with a cursor over its claims.
 //!
-//! Everything here points into the view and is copied when the round first changes it: most
-//! contenders of a round never get a turn.
+//! They borrow from the view and copy on first write, because most never get a turn.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -23,7 +22,7 @@ pub(crate) enum Domain {
     Dirty,
 }
 
-/// Amounts of the view until the round adds to them.
+/// Amounts borrowed from the view until the round changes them.
 pub(crate) type Held<'a> = Cow<'a, [u64]>;
 
 /// Adds so many times a charge.
@@ -34,7 +33,7 @@ pub(crate) fn add_times(held: &mut Held<'_>, charge: &[(usize, u64)], times: u32
     }
 }
 
-/// What is out to a framework, this round included.
+/// A framework's outstanding offers, including this round's.
 #[derive(Debug)]
 pub(crate) struct Out<'a> {
     pub(crate) framework: FrameworkId,
@@ -42,7 +41,7 @@ pub(crate) struct Out<'a> {
     pub(crate) halvings: u32,
 }
 
-/// Claims in order, all of one domain.
+/// A cursor over claims in order, all with one domain.
 struct Source<'a> {
     domain: Domain,
     /// Their shape, if they all have the same.
@@ -65,7 +64,7 @@ pub(crate) struct Head<'a> {
     pub(crate) place: &'a Place,
     pub(crate) domain: Domain,
     pub(crate) shape: usize,
-    /// Its number once it had a turn.
+    /// Its index among the examined claims, once it has had a turn.
     pub(crate) looked: Option<usize>,
 }
 
@@ -81,8 +80,8 @@ enum Taken<'a> {
     },
 }
 
-/// How long a task stands where it is put: until it ends, and until it has stopped if it must. What
-/// others may not use is closed to all that stay longer.
+/// How long a task occupies its resources: its runtime and its stop time. An agent that is closed
+/// to one task is closed to all that stay longer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stay {
     lasts: u64,
@@ -109,30 +108,30 @@ impl Stay {
 
 /// A framework in one role.
 pub(crate) struct Contender<'a> {
-    /// Its role's place in the round.
+    /// The index of its role in the round.
     pub(crate) role: usize,
     pub(crate) framework: FrameworkId,
-    /// The place of what is out to it.
+    /// The index of its outstanding offers.
     pub(crate) out: usize,
     pub(crate) queue: &'a Queue,
     /// Claims that may be placed everywhere, whatever changed.
     pub(crate) touched: Option<&'a BTreeSet<Place>>,
-    /// Of the other claims.
+    /// The domain of the other claims.
     pub(crate) domain: Domain,
     pub(crate) held: Held<'a>,
     pub(crate) head: Option<Head<'a>>,
-    /// With one task of the head, when it was put in line.
+    /// Its share including one task of the head, when it was queued.
     pub(crate) share: Share,
     /// Claims that had a turn in an earlier pass, with their numbers.
     pub(crate) known: BTreeMap<&'a Place, usize>,
-    /// Shapes that fit nowhere for it, where refusals or what is kept for others make that its own
-    /// matter: for claims that stay as long.
+    /// Shapes that fit nowhere for this contender, because of declines or reservations. This
+    /// applies to claims that stay at least as long.
     pub(crate) failed: BTreeMap<usize, Stay>,
-    /// Its first claim for which room is kept, and how long it is until that starts.
+    /// Its first claim with a reservation, and the backfill window until that starts.
     pub(crate) hole: Option<(Place, Span)>,
-    /// Claims behind that one which are taken and put in order, the next one last.
+    /// Claims behind that one, sorted for backfill, the next one last.
     pub(crate) window: Vec<Next<'a>>,
-    /// The last claim that got all it wants, once one has for which room was kept.
+    /// The last fully served claim, once a claim with a reservation has been served.
     pub(crate) front: Option<&'a Place>,
     taken: Taken<'a>,
 }
@@ -255,7 +254,7 @@ impl<'a> Contender<'a> {
     }
 }
 
-/// A contender's place in its role: by share, then id; with its number.
+/// A contender's sort key within its role (share, then id), and its index.
 pub(crate) type Seat = (Share, FrameworkId, usize);
 
 /// Contenders of a role by share. The first stands outside the heap: most roles have only one.
@@ -301,7 +300,7 @@ pub(crate) struct RoleState<'a> {
     pub(crate) share: Share,
 }
 
-/// A role's place: its turn in the pass, then its path; with its number in the round.
+/// A role's sort key (its key in the pass, then its path), and its index in the round.
 pub(crate) type Rank<'a> = Reverse<(Turn, &'a RolePath, usize)>;
 
 impl<'a> RoleState<'a> {

@@ -1,7 +1,9 @@
-//! What frameworks take by themselves, held against the same dues as a round.
+//! Checks direct grants, which frameworks take without offers, against the same quota and
+//! reservations as a round.
 //!
-//! A task with a claim may use what the claim would get in any pass, one without a claim only what
-//! nobody else is due. Which agent it is on, and what is free there, is the caller's business.
+//! A task with a claim may use what the claim would get in any pass. One without a claim may use
+//! only what no other role is entitled to. The caller checks that the resources are free on the
+//! agent.
 
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath};
@@ -15,15 +17,15 @@ use crate::view::{Asker, View};
 /// A task that a framework would start without an offer.
 #[derive(Clone, Copy, Debug)]
 pub struct Taking<'a> {
-    /// Who.
+    /// The framework.
     pub framework: FrameworkId,
     /// For which role.
     pub role: &'a RolePath,
     /// Its claim with the claim's terms, if it has one.
     pub claim: Option<(&'a ClaimId, &'a ClaimTerms)>,
-    /// What it counts.
+    /// Its charge against quota.
     pub charge: &'a Charge,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
     /// What stays free there.
     pub left: &'a Resources,
@@ -34,15 +36,15 @@ pub struct Taking<'a> {
 pub enum Withheld {
     /// It would pass a limit.
     Limit(Bound),
-    /// Of what no agent has there is less free than it wants.
+    /// Too little of a cluster-wide counted resource is free.
     Short(Short),
-    /// Others are due it, or the claim's terms forbid to start on what they may ask back.
+    /// Other roles are entitled to it, or the claim's terms forbid borrowing.
     Due,
-    /// Room is kept for this claim, which has waited long enough.
+    /// This claim has a backfill reservation on it.
     For(FrameworkId, ClaimId),
 }
 
-/// What has been taken since the view was looked at. Made anew when the view is patched.
+/// Tracks the direct grants made since the view was last patched. Rebuild it after a patch.
 #[derive(Debug, Default)]
 pub struct Direct {
     /// `None` where no role is guaranteed or limited: then nobody is due anything.
@@ -51,7 +53,7 @@ pub struct Direct {
 }
 
 impl Direct {
-    /// Looks at what everybody is due.
+    /// Computes every role's entitlement.
     #[must_use]
     pub fn of(view: &View) -> Self {
         let mut standing = (view.promises > 0).then(|| Standing::of(view));
@@ -80,10 +82,10 @@ impl Direct {
         })
     }
 
-    /// Takes a task's resources, and says in which pass they would have been offered.
+    /// Books a task's resources and returns the pass that would have offered them.
     ///
     /// # Errors
-    /// What keeps them from it.
+    /// Why the resources are withheld.
     pub fn take(&mut self, view: &View, taking: Taking<'_>) -> Result<Pass, Withheld> {
         if let Some(short) = self.short_of_pieces(view, taking.charge) {
             return Err(Withheld::Short(short));
@@ -162,8 +164,8 @@ fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
     charge.iter().filter_map(known).collect()
 }
 
-/// Keeps what is due in a pass to frameworks that have as much out as they may: it is offered to
-/// them when they have answered. Who let offers expire has nothing kept.
+/// Withholds what is due in a pass to frameworks at their offer cap, until they answer. Nothing is
+/// withheld for a framework that lets offers expire.
 fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
     let scale = Scale {
         capacity: view.capacity.amounts(),

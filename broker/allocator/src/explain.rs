@@ -1,4 +1,4 @@
-//! One claim against every agent, for `mete why`: nothing is decided here, only shown.
+//! Explains why a claim waits by checking it against every agent, for `mete why`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ const SAMPLES: usize = 5;
 /// Why a claim waits, and what is the matter with each agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// A reason of the part "waiting". `NOT_DECIDED` when an agent fits: then the last round's
-    /// word counts (`ORDER`, `OFFERED`), or the next round has not come yet.
+    /// A waiting reason. `NOT_DECIDED` means that an agent fits: then the last round's reason
+    /// applies (`ORDER`, `OFFERED`), or the next round is pending.
     pub reason: Code,
     /// The arithmetic behind the reason, where there is one.
     pub short: Option<Short>,
@@ -42,8 +42,8 @@ pub struct NodeGroup {
     pub nearest: Option<(AgentId, Short)>,
 }
 
-/// Explains one claim; `None` if the view does not know it, `NOTHING_WAITS` without groups if
-/// nothing of it remains. Looks at every agent, so it is for people and not for rounds.
+/// Explains one claim. Returns `None` for an unknown claim, and `NOTHING_WAITS` without groups if
+/// no task remains. It scans every agent, so rounds do not use it.
 #[must_use]
 pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<Explanation> {
     let members = view.members(framework, claim);

@@ -1,9 +1,9 @@
-//! Progressive filling: turn after turn the role with the smallest share gives its framework with
-//! the smallest share a few tasks of its first claim.
+//! Progressive filling with weighted Dominant Resource Fairness (DRF).
 //!
-//! A turn goes on until the role's share passes the next step of the grid; that of the framework
-//! too, where others have claims in the same role. So where a turn ends depends on nobody's
-//! success, and claims that cannot be served leave no trace in the order of other roles.
+//! In each turn, the role with the smallest share gives a few tasks to the first claim of its
+//! framework with the smallest share. The turn ends when the role's share passes the next step of a
+//! fixed grid, or the framework's does if the role has several. The end of a turn never depends on
+//! whether other claims fit, so unplaceable claims do not affect the order of other roles.
 
 mod backfill;
 mod booking;
@@ -28,7 +28,7 @@ use crate::spent::Spent;
 use crate::view::free::Free;
 use crate::view::{ClaimView, Place, Queue, ShapeEntry, View, Want};
 
-/// A claim that was looked at.
+/// A claim that the round has examined.
 #[derive(Clone, Debug)]
 pub(crate) struct Looked<'a> {
     pub(crate) framework: FrameworkId,
@@ -37,11 +37,11 @@ pub(crate) struct Looked<'a> {
     pub(crate) shape: usize,
     domain: Domain,
     pub(crate) placed: u32,
-    /// The cap left no room.
+    /// The framework's offer cap stopped it.
     pub(crate) capped: bool,
     /// Its tasks have to start together, and there is no room for that.
     pub(crate) apart: Option<Apart>,
-    /// There would be, but it is kept for others.
+    /// It would fit, but the room is reserved for others.
     pub(crate) kept: bool,
     /// What was placed for it starts together or not at all.
     pub(crate) bundle: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Wanted {
 pub(crate) struct Fill<'a> {
     pub(crate) view: &'a View,
     pub(crate) scratch: Scratch<'a>,
-    /// Of the turn; kept for its room.
+    /// The current turn's search, reused to avoid allocations.
     search: Search,
     pub(crate) scale: Scale,
     pub(crate) shapes: Vec<ShapeState<'a>>,
@@ -88,8 +88,7 @@ pub(crate) struct Fill<'a> {
     pub(crate) standing: Option<Standing>,
     pass: Pass,
     pub(crate) looked: Vec<Looked<'a>>,
-    /// Claims with room kept for them that got some of it in this round: what is kept is out of
-    /// date.
+    /// Claims with a reservation that were served in this round, so their reservation is stale.
     pub(crate) served: Vec<(FrameworkId, &'a ClaimId)>,
     limits: Limits,
     /// Agents that were looked at to find out who contends.
@@ -162,7 +161,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Says whether only dirty agents count in this round, and nothing fits on them any more.
+    /// Whether only dirty agents count in this round, and nothing fits on them any more.
     fn nothing_left(&self) -> bool {
         !self.wanted.all
             && self.wanted.touched.is_empty()
@@ -197,7 +196,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Says whether the limits are reached.
+    /// Whether the limits are reached.
     pub(crate) fn is_over(&self) -> bool {
         // What comes before the first turn has to be done in each round: it would never come.
         let examined = self.scratch.examined.saturating_sub(self.gathered);
@@ -241,7 +240,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Says whether some dirty agent has the numbers for the shape.
+    /// Whether some dirty agent has the numbers for the shape.
     fn fits_dirty(&self, entry: &ShapeEntry) -> bool {
         let covers = |found: &Found| found.entry.free.covers(&entry.need);
         self.dirty.iter().any(covers)
@@ -588,9 +587,8 @@ impl<'a> Fill<'a> {
         remaining.min(room).min(due).min(of_role).min(of_own)
     }
 
-    /// Tasks up to the framework's own next step. One that is alone in its role has nobody there to
-    /// take turns with; then only kinds that have no say in the pass count, since the role's part
-    /// does not bound them and other roles want them too.
+    /// Tasks up to the framework's own next step. If it is alone in its role, only the kinds that
+    /// the pass does not bound count, since other roles compete for them too.
     fn tasks_in_own_step(
         &self,
         contender: &Contender<'_>,
@@ -612,8 +610,7 @@ impl<'a> Fill<'a> {
         self.scale.tasks_in_step(share, held, &others, 1000)
     }
 
-    /// So many of `due` tasks as leave room in the role's due, and under the limits on its path,
-    /// for claims that go first.
+    /// Caps `due` so that the role's target and limits leave room for reservations that go first.
     pub(crate) fn beside_first(&mut self, number: usize, looked: usize, due: u32) -> u32 {
         let (Some(standing), Some(contender)) = (&self.standing, self.contenders.get_mut(number))
         else {
@@ -637,8 +634,7 @@ impl<'a> Fill<'a> {
         due.min(beside)
     }
 
-    /// Tasks that the quota permits a looked-at claim of a contender in this pass, and for which
-    /// there are pieces of what no agent has.
+    /// How many tasks of a claim the quota and the free counted resources permit in this pass.
     fn due(&self, number: usize, looked: usize) -> u32 {
         let (contender, looked) = (self.contenders.get(number), self.looked.get(looked));
         let (Some(contender), Some(looked)) = (contender, looked) else {
@@ -660,7 +656,7 @@ impl<'a> Fill<'a> {
     }
 }
 
-/// What is out to a framework before the round.
+/// A framework's outstanding offers before the round.
 pub(crate) fn out_of(view: &View, framework: FrameworkId) -> Option<Out<'_>> {
     let entry = view.frameworks.get(&framework)?;
     Some(Out {

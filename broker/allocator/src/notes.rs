@@ -1,10 +1,10 @@
-//! What a round notes of agents, by their small numbers.
+//! A sparse, paged array from an agent's slot number to an index.
 
-/// Notes of one page.
+/// Entries per page.
 const PAGE: usize = 256;
 
-/// By the agent's number in the view: its place in `touched`. In pages, so that a round which
-/// books on a few agents does not prepare notes on all of them.
+/// Maps an agent's slot to its index in `Scratch::touched`. Pages are allocated on demand, so a
+/// round that uses few agents pays only for those.
 #[derive(Clone, Debug)]
 pub(crate) struct Notes(Vec<Option<Box<[u32; PAGE]>>>);
 

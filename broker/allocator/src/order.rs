@@ -1,4 +1,4 @@
-//! The fair order as arithmetic: dominant shares including the claim, and the cap.
+//! The arithmetic of DRF: dominant shares, grid steps and the cap on outstanding offers.
 
 use crate::share::{Share, Weight, most_within};
 use crate::view::ShapeEntry;

@@ -1,4 +1,4 @@
-//! Plain offers: what the claims left free goes, agent by agent, to frameworks that opted in.
+//! Plain offers: gives what the claims left free, agent by agent, to frameworks that opted in.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub(crate) struct Taker<'a> {
     everywhere: bool,
 }
 
-/// All of them, and what their roles hold.
+/// All takers of plain offers, in fair order.
 #[derive(Default)]
 pub(crate) struct Takers<'a> {
     pub(crate) list: Vec<Taker<'a>>,
@@ -130,7 +130,7 @@ impl<'a> Takers<'a> {
             .flat_map(|role| role.queue.iter().map(|(_, number)| *number))
     }
 
-    /// Says whether somebody takes agents that did not change.
+    /// Whether somebody takes agents that did not change.
     pub(crate) fn anywhere(&self) -> bool {
         self.list.iter().any(|taker| taker.everywhere)
     }
@@ -229,7 +229,7 @@ impl<'a> Fill<'a> {
         takers.enter(&self.scale, number);
     }
 
-    /// Says whether what would be left of an agent is too little for claims that wait for it.
+    /// Whether what would be left of an agent is too little for claims that wait for it.
     fn is_kept(
         &self,
         takers: &Takers<'_>,

@@ -1,4 +1,5 @@
-//! What new claims would get: rounds on a copy of the view, as if each offer were accepted at once.
+//! Forecasts what new claims would get, by running rounds on a copy of the view and accepting every
+//! offer.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The dynamic quota: what each role of the tree is entitled to now, by kind.
+//! Hierarchical quota: computes each role's current entitlement (its *target*) per resource kind.
 //!
-//! [`targets()`] is the only place that works it out. The order of offers, the reclaim planner and
-//! what people are shown all read the same numbers.
+//! Offer order, the preemption planner and the figures shown to users all come from this one
+//! computation; see [`targets()`].
 
 mod classes;
 pub(crate) mod companions;
@@ -38,7 +38,7 @@ pub struct Targets {
 /// One role. A kind that is absent counts zero; roles below are counted in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleTargets {
-    /// Its part of the cluster: what it gets when everybody has what is due to him.
+    /// Its fair share: what it gets when every role has its entitlement.
     pub target: Charge,
     /// The effective guarantee: the guarantee as far as it is asked for, less in a shortage.
     pub owned: Charge,
@@ -52,7 +52,7 @@ pub struct RoleTargets {
     pub held: Charge,
     /// Held, and waited for by claims that could run; within the role's limit.
     pub demand: Charge,
-    /// The part of the reserve that lies idle for it.
+    /// The part of its reserve that is idle.
     pub kept: Charge,
 }
 
@@ -86,7 +86,7 @@ impl Targets {
         })
     }
 
-    /// Says whether the role stays within its target on the whole path with so much more.
+    /// Whether the role stays within its target on the whole path with so much more.
     #[must_use]
     pub fn permits(&self, role: &RolePath, more: &Charge) -> bool {
         more.iter().all(|(kind, more)| {
@@ -95,7 +95,7 @@ impl Targets {
         })
     }
 
-    /// Says whether the role has less than its target of something that a task wants.
+    /// Whether the role has less than its target of something that a task wants.
     #[must_use]
     pub fn is_below(&self, role: &RolePath, task: &Charge) -> bool {
         self.of_work(role).is_some_and(|role| {
@@ -110,9 +110,9 @@ impl Targets {
     }
 }
 
-/// Works out the targets of all roles: per kind, what there is goes down the tree level by level;
-/// at each, every role gets its guarantee as far as it asks for it, and then a part of what is idle
-/// by tier and weight. Whole numbers, rounded by the largest remainder, ties by path.
+/// Computes all roles' targets. Each kind's capacity is divided from the root down. At each level a
+/// role first gets its guarantee, up to its demand, and then a share of the rest by tier and
+/// weight. Amounts are rounded by largest remainder, with ties broken by path.
 #[must_use]
 pub fn targets(view: &View) -> Targets {
     let standing = Standing::of(view);

@@ -1,4 +1,4 @@
-//! Why a claim still waits: worked out at the end of the round, from what is free then.
+//! Computes why each examined claim still waits, from what is free at the end of the round.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow;
@@ -164,14 +164,14 @@ impl Fill<'_> {
         Some(Short::of(self.view.kind_name(kind)?, want, left(kind)))
     }
 
-    /// Says whether the claim that went first is of the same role.
+    /// Whether the claim that went first is of the same role.
     fn is_same_role(&self, looked: &Looked<'_>, entry: &Waiting) -> bool {
         let first = entry.behind.as_ref();
         let first = first.and_then(|(framework, claim)| self.view.claim(*framework, claim));
         first.is_some_and(|first| first.role == looked.claim.role)
     }
 
-    /// Says whether less than one task is free of some kind for which this holds.
+    /// Whether less than one task is free of some kind for which this holds.
     fn is_short(&self, task: &[(usize, u64)], of: impl Fn(usize) -> bool) -> bool {
         let taken = &self.scratch.taken;
         task.iter().any(|(kind, want)| {
@@ -187,7 +187,7 @@ fn together(task: &[(usize, u64)], tasks: u32) -> Vec<(usize, u64)> {
         .collect()
 }
 
-/// Says whether room that is kept for another could be what is missing.
+/// Whether room that is kept for another could be what is missing.
 fn lacks_room(reason: Code) -> bool {
     matches!(reason, Code::Declined | Code::NoShape)
 }
@@ -382,7 +382,7 @@ fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verd
     }
 }
 
-/// Says whether some agent could run the shape when empty.
+/// Whether some agent could run the shape when empty.
 pub(crate) fn runs_when_empty(view: &View, want: &Want, need: &Free) -> bool {
     let mut groups = view.groups.iter();
     groups.any(|(classes, group)| {

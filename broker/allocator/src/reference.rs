@@ -1,8 +1,8 @@
-//! The allocator written the plain way, a made-up cluster, and the booking of a round: what tests
-//! and `mete bench allocator` compare with and work on. The broker itself uses none of it.
+//! A brute-force reference allocator and synthetic clusters, for tests and `mete bench allocator`.
+//! The master uses none of it.
 //!
-//! [`naive`] decides task by task and looks at every claim and every agent for each: the same fair
-//! order, no index, no chunk. It does only claims, no plain offers and no reasons.
+//! [`naive`] places one task at a time and scans every claim and agent for each, in the same fair
+//! order but without indexes or batching. It makes no plain offers and gives no reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -245,7 +245,7 @@ pub fn accept_all(view: &mut View) {
     }
 }
 
-/// A small generator of numbers (xorshift): the same seed, the same cluster, everywhere.
+/// A xorshift generator, so that a seed gives the same cluster everywhere.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Numbers(u64);
 

@@ -1,4 +1,4 @@
-//! What a round gives: placements to be offered, and a reason for each claim that got nothing.
+//! The inputs and results of a round: work limits, the dirty set, placements and waiting reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,13 +40,13 @@ pub struct Dirty {
 /// Resources of one agent for one claim, to be offered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// To whom.
+    /// The framework.
     pub framework: FrameworkId,
     /// Who is charged.
     pub role: RolePath,
     /// `None` for a plain offer.
     pub claim: Option<ClaimId>,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
     /// By name.
     pub resources: Resources,
@@ -54,8 +54,7 @@ pub struct Placement {
     pub slots: u32,
 }
 
-/// In which pass of a round a task is served: the passes come one after the other, so that nobody
-/// takes what is due to another.
+/// The passes of a round. They run in order, so no role takes what another is entitled to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pass {
     /// Within the effective guarantee of the role, or within its part of an ancestor's.
@@ -75,9 +74,9 @@ impl Pass {
 /// Why a claim still waits after a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The claim.
     pub claim: ClaimId,
     /// Tasks that still wait.
     pub remaining: u32,
@@ -142,7 +141,7 @@ pub struct Round {
     pub placements: Vec<Placement>,
     /// Claims whose placements start together or not at all.
     pub bundles: BTreeSet<(FrameworkId, ClaimId)>,
-    /// Claims whose tasks may take so long only, which is less than they expect.
+    /// The backfill window of claims that were placed for less than their expected runtime.
     pub holes: BTreeMap<(FrameworkId, ClaimId), Span>,
     /// One for each looked-at claim that still waits.
     pub waiting: Vec<Waiting>,

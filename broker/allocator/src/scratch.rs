@@ -1,4 +1,5 @@
-//! The round's own copy of what is free: found on, booked on, thrown away.
+//! A round's copy-on-write view of free resources. It scores agents for a task and records
+//! tentative placements, and is discarded afterwards.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ const TENTH: i64 = 100;
 /// What a framework refused in a role.
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
-/// What keeps a claim off agents that have room for it.
+/// What excludes a claim from agents where it fits: declines and backfill reservations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hidden<'a> {
     pub(crate) refused: Refused<'a>,
@@ -70,7 +71,7 @@ impl ShapeState<'_> {
         self.shape.devices.is_empty() && !self.has_places
     }
 
-    /// Says whether an agent with devices of these classes, one of which is wanted, fits as soon as
+    /// Whether an agent with devices of these classes, one of which is wanted, fits as soon as
     /// its numbers cover the need: there is only one want, of one device or of untouched ones, and
     /// only one class that may serve it.
     fn is_simple(&self, classes: &[ClassPath]) -> bool {
@@ -127,7 +128,7 @@ struct Move {
     after: Free,
 }
 
-/// The copy.
+/// A round's working copy of the free resources.
 #[derive(Clone, Debug)]
 pub(crate) struct Scratch<'a> {
     pub(crate) view: &'a View,
@@ -295,7 +296,7 @@ impl<'a> Scratch<'a> {
         after.saturating_sub(idle(free.devices, free.cpu)) / TENTH
     }
 
-    /// Says whether refusals, constraints or what is kept for others keep the shape off an agent,
+    /// Whether refusals, constraints or what is kept for others keep the shape off an agent,
     /// devices apart.
     pub(crate) fn is_closed(
         &self,
@@ -515,7 +516,7 @@ impl<'a> Scratch<'a> {
         self.moves = moves;
     }
 
-    /// Says whether the trees are up to date.
+    /// Whether the trees are up to date.
     pub(crate) fn is_settled(&self) -> bool {
         self.moves.is_empty()
     }
@@ -622,7 +623,7 @@ fn set_amounts(names: &mut Resources, free: &Free) {
     names.disk.0 = free.disk;
 }
 
-/// Says whether a group's classes hold one for every device that the shape wants.
+/// Whether a group's classes hold one for every device that the shape wants.
 pub(crate) fn has_classes(classes: &[ClassPath], shape: &Shape) -> bool {
     shape
         .devices

@@ -1,8 +1,7 @@
-//! Which agents take tasks of a shape, the best fit first.
+//! Best-fit search for the agents that take tasks of one shape.
 //!
-//! One search serves a whole turn: it remembers which agents it has compared and how far it has
-//! come, so that the next task costs a glance and not the same way again. For that the trees stay
-//! as they are until the turn is over ([`Scratch::move_agents`]).
+//! One search serves a whole turn and resumes where it stopped, so each further task is cheap. The
+//! trees must therefore stay unchanged until the turn ends ([`Scratch::move_agents`]).
 
 use std::ops::ControlFlow;
 

@@ -1,13 +1,12 @@
-//! Room for large claims that smaller ones would starve.
+//! Computes backfill reservations, which keep small tasks from starving large claims (EASY
+//! backfill, generalized by a role's `reserve_depth`).
 //!
-//! What becomes free is taken by small tasks before it is enough for a large one. So the first
-//! claims of a role cast a shadow on agents once they have waited for as long as they bear with:
-//! where they will start, and when, by what those who run there have declared. Until then a round
-//! lets only those in who are not in the way (see [`Shadow`]'s fields, and "Backfill" in
-//! `docs/internals/allocation.md`).
+//! Once a role's first claims have waited long enough, each reserves agents and a start time,
+//! computed from the declared run times of the running tasks. Until then, rounds admit only tasks
+//! that do not delay it. See [`Shadow`], and "Backfill" in `docs/internals/allocation.md`.
 //!
-//! A claim that could not start anyway casts none: one that fits nowhere, or whose role has its
-//! part of the cluster, or has reached a limit, with tasks that do not end soon.
+//! A claim that could not start anyway gets no reservation: it fits nowhere, or its role is at its
+//! target or limit with tasks that do not end soon.
 
 mod sets;
 
@@ -32,10 +31,10 @@ const CLOSELY: usize = 64;
 /// Claims for which places are looked for in one call; the others keep those that they have, and
 /// come next time.
 const SEARCHES: usize = 64;
-/// When that ends which does not say.
+/// The end time of a run that declares none.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// Something that runs on an agent.
+/// A run on an agent, with its expected end.
 #[derive(Clone, Copy, Debug)]
 pub struct End<'a> {
     /// When it will have ended; [`NEVER`] if that is unknown.
@@ -46,7 +45,7 @@ pub struct End<'a> {
     pub resources: &'a Resources,
 }
 
-/// What is looked at beside the view.
+/// The inputs besides the view.
 #[derive(Clone, Copy)]
 pub struct Facts<'a> {
     /// What each role is due.
@@ -65,8 +64,8 @@ impl std::fmt::Debug for Facts<'_> {
 
 type Key = (FrameworkId, ClaimId);
 
-/// Brings the shadows of a view up to date: of all roles, or of those alone of which something has
-/// changed since the last call. Gives the agents of which less is kept than before.
+/// Updates the view's reservations, for all roles or only those that changed since the last call.
+/// Returns the agents on which a reservation was released.
 pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
     let unsettled = view.take_unsettled();
     if !all && unsettled.is_empty() {
@@ -110,8 +109,8 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
     brighter
 }
 
-/// Says whether a claim could have room kept at once, and asks for more than its role waited
-/// for when these targets were worked out. By them it would get none, and others would pass it.
+/// Whether a claim is due for a reservation but is missing from the demand behind `targets`. With
+/// these stale targets it would get none and be overtaken.
 #[must_use]
 pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> bool {
     let claim = view.claim(*framework, id).filter(|it| view.is_due(it));
@@ -297,12 +296,12 @@ impl<'a> Caster<'a> {
         if !self.is_permitted(view, &head, (&places, at)) {
             return None;
         }
-        // What ends early brings it nearer: who passes must not go by the time of before.
+        // An early end moves the start forward, so backfilled tasks must not rely on the old time.
         let due = known.filter(|_| !self.anew && claim.terms.reserve_after.is_none());
         let due = due.unwrap_or_else(|| self.due_at(view, &head));
         let in_role = self.in_role(view, &head, (&places, at.max(due)), soon);
         let start = Some(at.max(due)).filter(|start| *start < NEVER);
-        // Where nobody says when he ends, only those may stay who are gone in the grace.
+        // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
         let shade = |(agent, tasks): (AgentId, u32)| {
@@ -431,7 +430,7 @@ impl<'a> Caster<'a> {
         // A few agents that are free altogether are touched rather than many.
         rooms.sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), *agent));
         let mut best = places;
-        // Where nobody says when he ends, room gathers where least is missing.
+        // Without declared ends, capacity accumulates where least is missing.
         let steps = if at < NEVER { rooms.len() } else { 0 };
         let (mut low, mut high) = (0, steps);
         while low < high {
@@ -511,7 +510,7 @@ impl<'a> Caster<'a> {
         (tasks > 0).then_some(tasks)
     }
 
-    /// Says whether the quota lets the tasks start: no limit is passed, and no role on the path has
+    /// Whether the quota lets the tasks start: no limit is passed, and no role on the path has
     /// more than its part already, or is asked for more than that at once. What ends in the grace,
     /// or before there is room, does not count any more.
     ///
@@ -550,8 +549,8 @@ impl<'a> Caster<'a> {
         })
     }
 
-    /// What a claim keeps of its role's due until then. Nobody else of the role is held up for long
-    /// because of it unless it asked for that, or for no one knows how long.
+    /// The role quota that a claim reserves. This holds up the role's other claims, so it needs a
+    /// known start, within the grace unless the claim asked for the reservation.
     fn in_role(
         &mut self,
         view: &View,

@@ -1,7 +1,8 @@
-//! Agents that a round has filled up, and which agent comes closest to what fits nowhere.
+//! Keeps exhausted agents out of a round's search trees, and finds the agent that comes closest to
+//! fitting a shape.
 //!
-//! Where nothing that waits has room any more an agent does not go back into the trees: every
-//! search would have to pass it. A reason may name it still, so those that come closest are kept.
+//! An agent on which no waiting shape fits would only slow every search. A waiting reason may still
+//! name it, so those with the most left are remembered.
 
 use std::borrow::Cow;
 
@@ -18,7 +19,7 @@ const KEPT: usize = 64;
 /// Agents that are looked at for the one with the most huge pages.
 const MOST_LOOKED_AT: usize = 4096;
 
-/// What a round remembers of agents that it has filled up.
+/// The agents that a round has filled.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Spent {
     /// The least of each number that anything needs; `None`: all agents stay in the trees.
@@ -30,7 +31,7 @@ pub(crate) struct Spent {
 impl Spent {
     /// For a round over everything; a smaller one would not get back what this costs.
     pub(crate) fn of(view: &View) -> Self {
-        // Whoever takes whatever is left is served last, and changes what came closest.
+        // Plain offers take the leftovers last, which changes which agent comes closest.
         if !view.takers.is_empty() {
             return Self::default();
         }
@@ -45,7 +46,7 @@ impl Spent {
         }
     }
 
-    /// Says whether nothing can fit on an agent any more, and takes note of it then.
+    /// Whether nothing can fit on an agent any more, and takes note of it then.
     pub(crate) fn takes(&mut self, group: usize, agent: &Entry) -> bool {
         if self.least.is_none_or(|least| agent.free.covers(&least)) {
             return false;
@@ -100,7 +101,7 @@ fn in_trees<'a>(
     })
 }
 
-/// Says whether a group has no devices for a shape that wants some.
+/// Whether a group has no devices for a shape that wants some.
 fn has_no_devices(shape: &ShapeState<'_>, group: usize) -> bool {
     !shape.shape.devices.is_empty() && !shape.groups.contains(&group)
 }

@@ -1,12 +1,10 @@
-//! What the allocator looks at: free resources, waiting claims, shares. Patched, never rebuilt
-//! within a term.
+//! The allocator's view of the cluster: agents, roles, frameworks and waiting claims.
 //!
-//! The leader keeps one [`View`] and patches it with every change of the state and of its offer
-//! book. Everything is given as numbers and names; the view knows no offers' ids, and the time only
-//! as it is told.
+//! The leader keeps one [`View`] per term and patches it on every change of the state or its
+//! offers. The view knows no offer ids, and gets the time only through a patch.
 //!
-//! Patches may come in any order: a claim may be put before its framework, a framework before its
-//! role. A role that was never put has weight 1.
+//! Patches may come in any order: a claim before its framework, or a framework before its role. An
+//! unknown role has weight 1.
 
 mod book;
 mod counted;
@@ -70,7 +68,7 @@ pub struct FrameworkView {
     pub offered: mete_model::quota::Charge,
     /// Halves the cap: 0 = whole, 1 = half … (offers that expired in a row).
     pub cap_halvings: u32,
-    /// Halves what its claims count that wait: 0 = all of it (what was set aside for them in vain).
+    /// Penalties for unused earmarks. Each halves the waiting demand that counts towards targets.
     pub doubts: u32,
 }
 
@@ -119,8 +117,8 @@ impl ClaimView {
     }
 }
 
-/// What one framework refused on one agent. Hides the agent from a claim while both hold: a task of
-/// the claim is no more than what was refused, and nothing more has become free since.
+/// A framework's decline on one agent. It hides the agent from a claim as long as a task fits in
+/// the declined resources and nothing more has become free.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefusalView {
     /// What was declined.
@@ -129,12 +127,12 @@ pub struct RefusalView {
     pub free: Resources,
     /// Shapes of claims that were declared or changed since: nothing is hidden from them.
     pub except: Vec<Shape>,
-    /// Others that stand beside it: each hides by itself.
+    /// Further declines on the same agent, each of which applies independently.
     pub others: Vec<RefusalView>,
 }
 
 impl RefusalView {
-    /// Says whether the agent, with so much free now, is hidden from a claim of this shape; `None`
+    /// Whether the agent, with so much free now, is hidden from a claim of this shape; `None`
     /// for a plain offer, which is of all that is free.
     #[must_use]
     pub fn hides(
@@ -172,7 +170,7 @@ pub enum Change {
     Agent(AgentId, Option<AgentView>),
     /// A framework put or removed; removing takes its claims and refusals along.
     Framework(FrameworkId, Option<FrameworkView>),
-    /// What there is of kinds that no agent has.
+    /// The cluster-wide counted resources.
     Counted(CountedView),
     /// A role put or removed.
     Role(RolePath, Option<RoleView>),
@@ -182,14 +180,13 @@ pub enum Change {
     Refusal(FrameworkId, RolePath, AgentId, Option<RefusalView>),
     /// Labels and devices of an agent; it goes with its agent.
     Site(AgentId, Option<Site>),
-    /// Where the tasks of a claim are, offered ones among them; for claims whose tasks mind one
-    /// another's places. Nowhere removes.
+    /// A claim's tasks per agent, including offered ones, for claims with gang, affinity or spread
+    /// terms. An empty map removes the entry.
     Members(FrameworkId, ClaimId, BTreeMap<AgentId, u32>),
     /// What open tickets count on.
     Promised(Promised),
-    /// The time now. It matters to what is kept for claims that have waited long enough, and to
-    /// nothing else; a view without a time keeps nothing.
+    /// The current time. Only backfill reservations use it, and a view without a time has none.
     Clock(Timestamp),
-    /// What is kept for a claim, put or removed. [`crate::shadow::cast`] works it out.
+    /// A claim's backfill reservation, as [`crate::shadow::cast`] computes it.
     Shadow(FrameworkId, ClaimId, Option<Shadow>),
 }

@@ -1,20 +1,21 @@
-//! What the simulator needs inside the state: a deliberate defect, which it must catch, and a
-//! behaviour that differs between two levels, so that mixed releases are more than a number.
+//! Test hooks for the simulator: a deliberate bug that it must catch, and a behaviour that differs
+//! between feature levels, for testing mixed releases.
 //!
-//! A release build has neither; any other has them off until a test asks for its own thread.
+//! Release builds omit this module. Elsewhere the hooks are off until a test enables them for its
+//! thread.
 
 use std::cell::Cell;
 
 use mete_model::{Span, Timestamp};
 
-/// By what a command behaves that level 1 has changed.
+/// What selects the level-dependent test behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trial {
-    /// There is no such command.
+    /// The behaviour is disabled.
     Off,
-    /// By the level that the state says: as it must be.
+    /// The replicated level, which is correct.
     ByState,
-    /// By the release that applies it, which is of this level: replicas will differ.
+    /// The applying release's own level, which makes replicas diverge.
     ByRelease(u32),
 }
 
@@ -23,17 +24,17 @@ thread_local! {
     static LAUNCHES_UNCHECKED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From here on this thread books launches without a look at what is free, or looks again.
+/// Makes this thread grant launches without checking free resources, or check them again.
 pub fn leave_launches_unchecked(unchecked: bool) {
     LAUNCHES_UNCHECKED.set(unchecked);
 }
 
-/// Launches are booked without a look at what is free.
+/// Whether launches skip the check of free resources.
 pub(crate) fn launches_are_unchecked() -> bool {
     LAUNCHES_UNCHECKED.get()
 }
 
-/// From here on this thread's states have the behaviour, by the rule given.
+/// Sets the level-dependent test behaviour for this thread.
 pub fn try_levels(trial: Trial) {
     TRIAL.set(trial);
 }

@@ -1,5 +1,5 @@
-//! What goes into the log. Each command is complete: ids are minted, time is stamped, nothing is
-//! left to look up, so that every replica does the same with it.
+//! The commands of the replicated log. Each is self-contained: the leader assigns ids and the
+//! timestamp before logging it, so every replica applies it identically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,67 +22,67 @@ pub struct Stamped {
     pub command: Command,
 }
 
-/// One change of the replicated truth.
+/// One change of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// An agent is new, or came back with something changed.
     AdmitAgent(AdmitAgent),
     /// The leader has lost an agent, or has it back unchanged.
     SetAgentCondition {
-        /// Which.
+        /// The agent.
         agent: AgentId,
         /// `Ready` or `Unreachable`.
         condition: AgentCondition,
     },
-    /// Runs of an unreachable agent may be replaced: all of which the time has come.
+    /// Marks the runs of an unreachable agent whose `replace_after` has passed.
     MarkReplaceable {
         /// Which agent's.
         agent: AgentId,
     },
     /// An operator says that an agent never comes back.
     RemoveAgent {
-        /// Which.
+        /// The agent.
         agent: AgentId,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// An agent gets no new work; what runs there goes on.
     DeactivateAgent {
-        /// Which.
+        /// The agent.
         agent: AgentId,
         /// For how long; `None` = until an operator takes it back.
         pause: Option<Span>,
-        /// For people.
+        /// A human-readable reason.
         reason: String,
         /// Who said so, or [`FLAPPING`](crate::deactivation::FLAPPING).
         actor: String,
     },
     /// An agent gets new work again.
     ReactivateAgent {
-        /// Which.
+        /// The agent.
         agent: AgentId,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// A framework process subscribes.
     Subscribe(Subscribe),
     /// A framework's last stream has closed: its failover timeout begins.
     Disconnect {
-        /// Which.
+        /// The framework.
         framework: FrameworkId,
         /// Of this incarnation; an older one is ignored.
         incarnation: u64,
     },
     /// A framework changes itself.
     UpdateFramework {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
         /// The new settings, whole.
         settings: FrameworkSettings,
     },
     /// Claims put and withdrawn.
     UpdateDemand {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
         /// Rises with each change.
         version: u64,
@@ -93,7 +93,7 @@ pub enum Command {
     },
     /// Roles suppressed or revived by the framework.
     Suppress {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
         /// Which roles; empty = all of the framework.
         roles: Vec<RolePath>,
@@ -102,13 +102,13 @@ pub enum Command {
     },
     /// Roles suppressed or revived by an operator.
     SuppressByOperator {
-        /// Which framework.
+        /// The framework.
         framework: FrameworkId,
         /// To suppress.
         suppress: Vec<RolePath>,
         /// To revive.
         revive: Vec<RolePath>,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// Tasks launched on one agent; whether an offer was behind it is not known here.
@@ -117,24 +117,24 @@ pub enum Command {
     LaunchTogether(LaunchTogether),
     /// Runs to be ended, by their framework.
     Kill {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
-        /// Which runs.
+        /// The runs.
         runs: Vec<RunId>,
         /// SIGTERM to SIGKILL; `None` = the spec's.
         grace: Option<Span>,
-        /// For people.
+        /// A human-readable reason.
         reason: String,
     },
     /// Runs to be ended, by an operator.
     KillByOperator {
-        /// Which runs.
+        /// The runs.
         runs: Vec<(FrameworkId, RunId)>,
         /// SIGTERM to SIGKILL; `None` = the spec's.
         grace: Option<Span>,
-        /// For people.
+        /// A human-readable reason.
         reason: String,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// Statuses of one agent's runs, in order.
@@ -146,14 +146,14 @@ pub enum Command {
     },
     /// Statuses that a framework has handled.
     Acknowledge {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
         /// Run and the sequence up to which.
         items: Vec<(RunId, u64)>,
     },
     /// Records of the framework's store, all or nothing.
     WriteStore {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
         /// Key, value, expected revision (0 = must not exist).
         puts: Vec<StorePut>,
@@ -162,50 +162,49 @@ pub enum Command {
     },
     /// The framework ends itself.
     Teardown {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
     },
     /// An operator ends a framework.
     RemoveFramework {
-        /// Which.
+        /// The framework.
         framework: FrameworkId,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// A framework was without a stream for longer than its failover timeout: it ends, unless it is
     /// back by then.
     ExpireFramework {
-        /// Which.
+        /// The framework.
         framework: FrameworkId,
         /// Of this incarnation; a newer one has come back.
         incarnation: u64,
     },
     /// A role made or changed.
     SetRole {
-        /// Which.
+        /// The role.
         path: RolePath,
         /// In thousandths; `None` = unchanged, 1000 for a new role.
         weight_milli: Option<u32>,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// Several roles made, changed or removed, and what is set at the root: all or nothing.
     ChangeRoles(ChangeRoles),
     /// A role removed.
     RemoveRole {
-        /// Which.
+        /// The role.
         path: RolePath,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
-    /// Capacity to be taken back: refused, with nothing changed, where the plan does not hold any
-    /// more.
+    /// Opens a preemption ticket. Rejected if the plan is stale.
     OpenTicket(OpenTicket),
     /// Running tasks have another time limit.
     RecordTimeLimit {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
-        /// Which runs.
+        /// The runs.
         runs: Vec<RunId>,
         /// From the start of each; `None` = no limit, or an unknown one.
         limit: Option<Span>,
@@ -214,82 +213,82 @@ pub enum Command {
     },
     /// A running group of containers gets another size.
     Resize {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
-        /// Which run.
+        /// The run.
         run: RunId,
         /// All of its size.
         size: Box<Size>,
     },
-    /// What a framework says to a ticket that wants runs of it to make room.
+    /// A framework's answer to a preemption notice.
     AnswerReclaim {
-        /// Who calls.
+        /// The calling framework.
         caller: Caller,
-        /// Which ticket.
+        /// The ticket.
         ticket: TicketId,
-        /// What it says.
+        /// The answer.
         said: Said,
     },
     /// The deadline of a ticket has passed: what is left is evicted, once.
     EvictTicket {
-        /// Which.
+        /// The ticket.
         ticket: TicketId,
     },
-    /// What a ticket has set aside was not taken in time.
+    /// Releases capacity that a ticket's claim did not use in time.
     ExpireTicket {
-        /// Which.
+        /// The ticket.
         ticket: TicketId,
     },
-    /// A ticket is not needed any more, or for fewer tasks, or an operator says so.
+    /// Cancels or shrinks a ticket.
     CancelTicket {
-        /// Which.
+        /// The ticket.
         ticket: TicketId,
         /// Tasks that it is still for; 0 = it is over.
         keep: u32,
-        /// For people.
+        /// A human-readable reason.
         reason: String,
         /// Who said so; empty = the leader.
         actor: String,
     },
     /// Work is moved away from an agent until a deadline.
     DrainAgent {
-        /// Which.
+        /// The agent.
         agent: AgentId,
         /// From now to the deadline.
         within: Span,
         /// The longest time from SIGTERM to SIGKILL for what is left then.
         kill_grace: Span,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// An agent is not drained any more: what still runs there goes on.
     EndDrain {
-        /// Which.
+        /// The agent.
         agent: AgentId,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
     /// A master that is to join: it gets its node id when this applies.
     AddMaster(AddMaster),
-    /// Something of a master changes, or one names itself. The membership follows.
+    /// Changes a master, or registers one that announces itself. The Raft configuration follows.
     SetMaster(SetMaster),
     /// A master has left: its record goes, its node id is never used again.
     RemoveMaster {
         /// Its node id.
         node: u64,
-        /// Who said so.
+        /// Who requested it.
         actor: String,
     },
-    /// Every master knows this level: commands behave by it from here on.
+    /// Raises the feature level once every master supports it.
     RaiseLevel {
         /// Rises by any number; a lower one changes nothing.
         level: u32,
     },
-    /// Time alone: history ages, tombstones lapse.
+    /// Expires history, tombstones and temporary deactivations.
     Tick,
 }
 
-/// A plan to take capacity back.
+/// A preemption plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenTicket {
     /// The rule behind it.
@@ -306,18 +305,18 @@ pub struct OpenTicket {
     pub deadline: Timestamp,
     /// The longest time from SIGTERM to SIGKILL at the eviction.
     pub kill_grace: Span,
-    /// Of the targets by which the plan is legal.
+    /// Identifies the fair-share targets that justified the plan.
     pub targets: u64,
 }
 
-/// What a plan wants of one agent.
+/// A plan's slots and victims on one agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacePlan {
-    /// Which.
+    /// The agent.
     pub agent: AgentId,
     /// What each task of the claim will take here, by amount and name.
     pub slots: Vec<Resources>,
-    /// Runs that make room, the least dispensable first.
+    /// The victims, least dispensable first.
     pub victims: Vec<(FrameworkId, RunId)>,
 }
 
@@ -330,10 +329,9 @@ pub struct ChangeRoles {
     pub root: RootPatch,
     /// Changes of `insist` and percentages.
     pub extras: ExtrasChange,
-    /// Refused with `CONFLICT` when the tree has changed after this log index: a plan that was made
-    /// for another tree says nothing. `None` = whatever has changed.
+    /// If set, the change is refused with `CONFLICT` when the tree changed after this log index.
     pub basis: Option<u64>,
-    /// Who said so.
+    /// Who requested it.
     pub actor: String,
 }
 
@@ -342,30 +340,30 @@ pub struct ChangeRoles {
 pub struct AddMaster {
     /// `host:port`, no other master's but that of the one it replaces.
     pub address: String,
-    /// What its seat shall be.
+    /// Its desired Raft membership.
     pub seat: Seat,
-    /// A known master that leaves in the very step that gives this one its vote; 0 = none.
+    /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// Its node id lies above this one, and above every id there ever was.
     pub above: u64,
-    /// Who said so.
+    /// Who requested it.
     pub actor: String,
 }
 
 /// What changes of a master; what is not given stays as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetMaster {
-    /// Its node id: a known one, or, for one that names itself, above every id there ever was.
+    /// A known node id or, for a self-registering master, one above all earlier ids.
     pub node: u64,
     /// `host:port`, no other master's.
     pub address: Option<String>,
-    /// What its seat shall be.
+    /// Its desired Raft membership.
     pub seat: Option<Seat>,
-    /// A known master that leaves in the very step that gives this one its vote; 0 = none.
+    /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: Option<u64>,
-    /// Of its store; said once, and never another one.
+    /// The identity of its store. It can be set only once.
     pub birth: Option<u64>,
-    /// Who said so.
+    /// Who requested it.
     pub actor: String,
 }
 
@@ -420,7 +418,7 @@ impl Command {
 /// What every call of a framework carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Who.
+    /// The framework.
     pub framework: FrameworkId,
     /// The fence, compared when the command applies.
     pub incarnation: u64,
@@ -452,9 +450,9 @@ pub struct AdmitAgent {
 /// A run that an agent has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldRun {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The run.
     pub run: RunId,
     /// Where it is.
     pub phase: TaskPhase,
@@ -469,7 +467,7 @@ pub enum AgentCondition {
     Ready,
     /// Lost; its runs may live.
     Unreachable,
-    /// Never coming back, by an operator's word.
+    /// Permanently removed by an operator.
     Gone,
 }
 
@@ -508,11 +506,11 @@ pub struct FrameworkSettings {
 /// Tasks launched on one agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
-    /// Who calls.
+    /// The calling framework.
     pub caller: Caller,
     /// Who is charged.
     pub role: RolePath,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
     /// The topology the names come from.
     pub topology_epoch: u64,
@@ -522,8 +520,8 @@ pub struct Launch {
     pub each_alone: bool,
 }
 
-/// Launches of one caller in one role that stand or fall together: each holds the next tasks that
-/// go to one agent.
+/// An atomic launch on several agents, with one caller and role. Each part holds consecutive tasks
+/// for one agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchTogether {
     /// The first tasks.
@@ -550,11 +548,11 @@ pub struct LaunchTask {
     pub resources: Resources,
     /// How it runs; shared among tasks.
     pub spec: Arc<TaskSpec>,
-    /// Over the spec's environment.
+    /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
-    /// Over the spec's labels.
+    /// Overrides the spec's labels.
     pub labels: BTreeMap<String, String>,
-    /// A run that may be replaced, and whose place this one takes.
+    /// The replaceable run that this one replaces.
     pub replaces: Option<RunId>,
 }
 
@@ -578,7 +576,7 @@ pub struct StoreDelete {
     pub expected: Option<u64>,
 }
 
-/// Reason of a master-made end, shared by the rooms that make them.
+/// The phase and reason of a run that the master ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MasterEnd {
     /// The phase it ends in.

@@ -1,5 +1,5 @@
-//! What no agent has, for example floating licences: how many pieces nobody holds, and which of
-//! them tickets keep for their claims.
+//! Accounts for cluster-wide counted resources, such as floating licences: the total, the free
+//! amount and what tickets hold for their claims.
 
 use mete_model::quota::{Charge, TicketId};
 use mete_model::{Counts, Resources};
@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::ticket::Ticket;
 
 impl State {
-    /// All pieces that there are, as set at the root of the role tree.
+    /// The totals set at the root of the role tree.
     #[must_use]
     pub fn counted_total(&self) -> Counts {
         let total = self.meta.root.counted.iter();
@@ -16,7 +16,7 @@ impl State {
         total.counted()
     }
 
-    /// Pieces that nobody holds; none where more are held than there are since a change.
+    /// The amounts not granted. Zero if a total was lowered below its usage.
     #[must_use]
     pub fn counted_free(&self) -> Counts {
         let mut free = self.counted_total();
@@ -26,8 +26,7 @@ impl State {
         free
     }
 
-    /// Pieces that open tickets keep for their claims, oldest ticket first. Nobody else is offered
-    /// them.
+    /// The amounts that open tickets hold for their claims, oldest ticket first.
     #[must_use]
     pub fn counted_kept(&self) -> Vec<(&Ticket, Counts)> {
         let mut kept = Vec::new();
@@ -48,8 +47,7 @@ impl State {
         kept
     }
 
-    /// What a ticket wants to keep: the need of its tasks, less what the runs hold that are still
-    /// to make room.
+    /// What a ticket tries to hold: its need, less what its live victims will free.
     fn counted_wish(&self, ticket: &Ticket) -> Counts {
         let mut wish = ticket.counted_need();
         if !wish.is_empty() {
@@ -58,7 +56,7 @@ impl State {
         wish
     }
 
-    /// What the runs hold together that are still to make room for a ticket.
+    /// What a ticket's live victims hold.
     pub(crate) fn counted_of_live(&self, ticket: &Ticket) -> Counts {
         let mut held = Counts::NONE;
         for (_, victim) in ticket.live() {
@@ -69,16 +67,15 @@ impl State {
         held
     }
 
-    /// Open tickets whose tasks need pieces of what no agent has.
+    /// Open tickets that need counted resources.
     pub(crate) fn tickets_with_counted(&self) -> impl Iterator<Item = TicketId> {
         let open = self.open_tickets();
         let with_counted = open.filter(|ticket| !ticket.counted_need().is_empty());
         with_counted.map(|ticket| ticket.id)
     }
 
-    /// Pieces that a ticket which is taken out will have once its runs have ended: all that older
-    /// ones do not keep. Where more are held than there are since a change, what comes free first
-    /// makes up for that.
+    /// What a taken-out ticket will have once its victims have ended, less what older tickets hold.
+    /// Usage above a lowered total is covered first.
     pub(crate) fn counted_to_come(&self, ticket: &Ticket) -> Counts {
         let mut others = self.used_in_all().counted();
         others.subtract(&self.counted_of_live(ticket));
@@ -91,7 +88,7 @@ impl State {
         free
     }
 
-    /// Pieces that a ticket which is taken out may count on now: all that others do not keep.
+    /// The free amounts that no ticket in the state holds.
     pub(crate) fn counted_available(&self) -> Counts {
         let mut free = self.counted_free();
         for (_, kept) in self.counted_kept() {
@@ -102,13 +99,13 @@ impl State {
 }
 
 impl Ticket {
-    /// What its tasks need of kinds that no agent has.
+    /// The counted resources that its slots need.
     pub(crate) fn counted_need(&self) -> Counts {
         counted_of(self.places.iter().flat_map(|place| &place.slots))
     }
 }
 
-/// What tasks need together of kinds that no agent has.
+/// The counted resources that these slots need.
 pub(crate) fn counted_of<'a>(slots: impl Iterator<Item = &'a Resources>) -> Counts {
     let mut need = Counts::NONE;
     slots.for_each(|slot| need.add(&slot.counted));

@@ -1,9 +1,8 @@
-//! A sorted map that is copied in a moment: copies share what neither of them has changed.
+//! A copy-on-write sorted map with cheap clones.
 //!
-//! Snapshots, lists and rehearsals read copies of the state while commands go on. Entries stand
-//! in leaves of at most [`LEAF`], each behind a shared pointer: a copy takes one pointer for each
-//! leaf, and a change copies the one leaf it falls into, once for each copy that still holds it.
-//! Without a copy alive nothing is ever copied.
+//! Snapshots, listings and dry runs read clones of the state while commands apply. Entries are
+//! stored in reference-counted leaves of at most [`LEAF`]. A clone copies one pointer per leaf, and
+//! a write copies only the leaf that it touches, if that is shared.
 
 use std::borrow::Borrow;
 use std::ops::Bound;
@@ -15,7 +14,7 @@ const LEAF: usize = 128;
 
 type Leaf<K, V> = Vec<(K, V)>;
 
-/// A sorted map; see the module.
+/// A copy-on-write sorted map.
 #[derive(Clone, Debug)]
 pub(crate) struct CowMap<K, V> {
     /// In order; none is empty.

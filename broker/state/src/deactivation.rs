@@ -1,5 +1,5 @@
-//! Agents that get no new work, whatever their condition: by an operator's word until that is taken
-//! back, or for a while because they were lost again and again.
+//! The deactivation record of an agent that takes no new work, either until an operator reactivates
+//! it or temporarily because it is flapping.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -8,14 +8,14 @@ use mete_model::{Span, Timestamp};
 
 use crate::record::Agent;
 
-/// Who deactivates an agent that is lost again and again.
+/// The actor recorded for an automatic deactivation of a flapping agent.
 pub const FLAPPING: &str = "flapping";
 
-/// After so long an agent that was lost again and again begins anew: the next pause is a short one.
+/// After this long without a deactivation, an agent's flapping backoff resets.
 pub const FORGIVEN: Span = Span::days(1);
 
-/// Whether an agent is left out of new work. Nothing for nearly all agents, which then takes no
-/// room and, so that the state of an earlier release keeps its digest, no part in a hash.
+/// An agent's last deactivation, if any. The empty value does not affect hashes, so states from
+/// older releases keep their digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Activity(Option<Box<Deactivation>>);
 
@@ -26,13 +26,13 @@ pub struct Deactivation {
     pub since: Timestamp,
     /// When it ends by itself; `None` = when an operator says so.
     pub until: Option<Timestamp>,
-    /// It is over since then; kept for as long as it makes the next one longer.
+    /// When it ended. The record is kept while it lengthens the next backoff.
     pub ended: Option<Timestamp>,
-    /// Who said so; [`FLAPPING`] when nobody did.
+    /// The operator, or [`FLAPPING`].
     pub actor: String,
-    /// For people.
+    /// A human-readable reason.
     pub reason: String,
-    /// How many times in a row the agent was deactivated for being lost again and again.
+    /// Consecutive deactivations for flapping.
     pub times: u32,
 }
 
@@ -71,14 +71,13 @@ impl Activity {
         self.0.as_deref()
     }
 
-    /// The one that stands.
+    /// The deactivation in effect.
     #[must_use]
     pub fn deactivation(&self) -> Option<&Deactivation> {
         self.last().filter(|last| last.ended.is_none())
     }
 
-    /// How often in a row it was deactivated for being lost again and again, as far as that counts
-    /// at `now`.
+    /// Consecutive deactivations for flapping that still count at `now`.
     #[must_use]
     pub fn times(&self, now: Timestamp) -> u32 {
         let Some(last) = self.last() else { return 0 };
@@ -105,7 +104,7 @@ impl Agent {
         self.activity.deactivation()
     }
 
-    /// Neither is it left out of new work, nor is work moved away from it.
+    /// Whether the agent is neither deactivated nor draining.
     #[must_use]
     pub fn takes_new_work(&self) -> bool {
         self.drain().is_none() && self.deactivation().is_none()

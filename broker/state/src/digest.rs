@@ -1,9 +1,8 @@
-//! A hash of the whole state, to compare replicas of one release within one process: tests and
-//! simulations. It follows the types as they are, so it is never stored and never sent; the digest
-//! of a snapshot is worked out from its stored form, where that is known.
+//! A digest of the whole state, for comparing replicas of one release in tests and simulations.
 //!
-//! FNV-1a over every record in snapshot order; numbers go in as little-endian whatever the
-//! machine. Derived things are left out: they follow from the records.
+//! It is FNV-1a over every record in snapshot order, with little-endian numbers and without derived
+//! data. It depends on the Rust types, so it is never stored or sent. A snapshot's digest is
+//! computed from its stored form instead.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,4 +1,4 @@
-//! Nodes from which work is moved away until a deadline.
+//! The drain record of an agent whose runs must leave by a deadline.
 
 use std::hash::{Hash, Hasher};
 
@@ -7,8 +7,7 @@ use mete_model::{AgentId, Span, Timestamp};
 use crate::record::Agent;
 use crate::state::State;
 
-/// Whether an agent is drained. Nothing for nearly all agents, which then takes no room and no part
-/// in a hash.
+/// An agent's drain, if any. The empty value does not affect hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Draining(Option<Box<Drain>>);
 
@@ -40,7 +39,7 @@ impl From<Option<Drain>> for Draining {
 }
 
 impl Agent {
-    /// The drain that stands, if one does.
+    /// The drain in effect, if any.
     #[must_use]
     pub fn drain(&self) -> Option<&Drain> {
         self.draining.0.as_deref()

@@ -1,7 +1,7 @@
-//! What time alone makes necessary: the state and a point in time give commands.
+//! The state's timers: computes which commands are due at a given time.
 //!
-//! The leader asks with its stamp clock, which goes on from `State::clock` when its term begins: a
-//! change of leader may extend a deadline, never shorten it.
+//! The leader polls with its own clock, which resumes from `State::clock` when its term begins. A
+//! failover can therefore extend a deadline but never shorten it.
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, Timestamp};
@@ -12,10 +12,10 @@ use crate::cow_map::CowMap;
 use crate::limits::{DUE_AT_ONCE, TOMBSTONE_AGE};
 use crate::state::State;
 
-/// Who ends a framework whose time without a stream is over.
+/// The actor recorded when the failover timeout tears a framework down.
 pub const FAILOVER_TIMEOUT: &str = "failover timeout";
 
-/// Something that ends by itself.
+/// A timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lapse {
     /// An agent that is gone, or unreachable and without runs, is forgotten.
@@ -26,14 +26,14 @@ pub(crate) enum Lapse {
     Tombstone(FrameworkId),
     /// An agent that was deactivated for a while gets new work again.
     Deactivation(AgentId),
-    /// What a ticket still wants is evicted, or what it has set aside goes back.
+    /// A ticket's victims are evicted, or the capacity that it holds is released.
     Ticket(TicketId),
-    /// Runs of an unreachable agent may be replaced. Kept apart: leave is given slowly and not
-    /// while too many agents are unreachable, and what waits for it must not hold up the rest.
+    /// Runs of an unreachable agent become replaceable. These timers have their own queue, because
+    /// the leader paces or suspends them and they must not block the others.
     Runs(AgentId),
 }
 
-/// When each of them does.
+/// All timers, ordered by deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lapses {
     when: CowMap<Lapse, Timestamp>,
@@ -139,7 +139,7 @@ impl State {
         self.lapses.when.get(&Lapse::Framework(framework)).copied()
     }
 
-    /// To be called after each change of what a lapse depends on.
+    /// Recomputes a timer. Call it after any change that the timer depends on.
     pub(crate) fn refresh_lapse(&mut self, lapse: Lapse) {
         if let Lapse::Tombstone(id) = lapse {
             self.settle(id);

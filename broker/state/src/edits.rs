@@ -1,4 +1,4 @@
-//! The last changes of the role tree: who made them, when, and what was before.
+//! A bounded audit history of changes to the role tree.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct RoleEdit {
     pub revision: u64,
     /// When.
     pub at: Timestamp,
-    /// Who said so.
+    /// Who requested it.
     pub actor: String,
     /// What was changed.
     pub what: Edited,
@@ -29,7 +29,7 @@ pub struct RoleEdit {
 pub enum Edited {
     /// Of a role.
     Role {
-        /// Which.
+        /// The role.
         path: RolePath,
         /// `None` = it was made.
         before: Option<RoleQuota>,
@@ -46,7 +46,7 @@ pub enum Edited {
 }
 
 impl RoleEdit {
-    /// Amounts that it names: what it takes of the room.
+    /// The number of amounts in the edit, which counts against the history's size limit.
     #[must_use]
     pub fn kinds(&self) -> usize {
         let of = |quota: &Option<RoleQuota>| {

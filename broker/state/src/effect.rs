@@ -1,4 +1,4 @@
-//! What comes out of a command: the answer, what is owed to others, and what has changed.
+//! The results of applying a command: its verdict, its effects and the changed objects.
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, GrantId, RolePath, RunId};
@@ -12,7 +12,7 @@ pub struct Outcome {
     pub verdict: Verdict,
     /// Log index the verdict was made at: the command's own, an earlier one for a repeated call.
     pub revision: u64,
-    /// To be carried out by the leader; each may be lost, and is still owed then.
+    /// Messages for the leader to send. A lost one can be recomputed from the state.
     pub effects: Vec<Effect>,
     /// Which objects have changed, for views and rows.
     pub changes: Vec<Change>,
@@ -57,7 +57,7 @@ pub enum Verdict {
     },
     /// To `OpenTicket`.
     TicketOpened(TicketId),
-    /// To `AnswerReclaim`: runs of the caller that are to make room now.
+    /// To `AnswerReclaim`: the caller's runs that are now victims.
     ReclaimAnswered(Vec<RunId>),
     /// To `SetRole` and `ChangeRoles`.
     RoleSet {
@@ -71,7 +71,7 @@ pub enum Verdict {
 pub struct LaunchVerdict {
     /// `Ok`, or why not.
     pub code: Code,
-    /// Facts, for people; empty for `Ok`.
+    /// Why it was refused; empty for `Ok`.
     pub detail: String,
     /// The grant of an `Ok`; of the first run where it is `ALREADY_EXISTS`.
     pub grant: Option<GrantId>,
@@ -82,7 +82,7 @@ pub struct LaunchVerdict {
 pub struct ItemVerdict {
     /// `Ok`, or why not.
     pub code: Code,
-    /// Facts, for people.
+    /// A human-readable explanation.
     pub detail: String,
 }
 
@@ -109,104 +109,104 @@ pub enum StoreVerdict {
 pub enum Effect {
     /// A staged run to be started; its facts are in the state.
     StartTask {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
     },
     /// A run that is ready and may begin: enough of its gang are.
     OpenGate {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
     },
     /// A run that is to have another size, which is in the state.
     ResizeTask {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
     },
     /// A run to be ended; grace and reason are in the state.
     KillTask {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
     },
     /// A run the agent must end and forget without telling anybody.
     DiscardTask {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
     },
     /// Statuses up to `sequence` are durable here.
     ForgetStatuses {
-        /// Where.
+        /// The agent.
         agent: AgentId,
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
         /// Covers 1 … sequence.
         sequence: u64,
     },
     /// A status the framework has not acknowledged.
     TellStatus {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The run.
         run: RunId,
         /// The status; it is in the state until acknowledged.
         sequence: u64,
     },
     /// An agent that holds runs of the framework has changed.
     TellAgent {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which.
+        /// The agent.
         agent: AgentId,
         /// How it is now.
         condition: AgentCondition,
     },
     /// A run of the framework may be replaced: its agent is unreachable for too long.
     TellReplaceable {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
-        /// Which agent.
+        /// The agent.
         agent: AgentId,
-        /// Which run.
+        /// The run.
         run: RunId,
     },
-    /// A ticket wants runs of the framework to make room, or does not want some of them any more.
+    /// A ticket preempts runs of the framework, or has spared some.
     TellTicket {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
         /// Which; its runs are in the state.
         ticket: TicketId,
     },
     /// Streams of older incarnations must end.
     Fence {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
         /// The one that is right now.
         incarnation: u64,
     },
     /// All streams of the framework must end: it is torn down.
     EndStreams {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
     },
 }
@@ -224,7 +224,7 @@ pub enum Change {
     Claim(FrameworkId, ClaimId),
     /// A run: phase, statuses, kill; in history when it is over and acknowledged.
     Run(FrameworkId, RunId),
-    /// A master, by node id: address, what its seat shall be.
+    /// A master, by node id: its address or desired membership.
     Master(u64),
     /// A ticket: phase, what has become of its runs, answers.
     Ticket(TicketId),

@@ -1,7 +1,7 @@
-//! Runs that are over and acknowledged: kept whole for a while, then by name for a while longer.
+//! The history of ended and acknowledged runs: first full records, later only ids.
 //!
-//! Bounded three ways: per framework, in all, by age. The names keep a late repeat of an old
-//! launch from starting it a second time, and let a kill of it be answered.
+//! It is bounded per framework, in total and by age. The ids keep a late duplicate of a launch from
+//! starting the run again, and let a kill of it be answered.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -72,8 +72,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Takes in a run that is over and acknowledged; gives the runs that are too much for it and of
-    /// which only the name is left.
+    /// Adds an ended, acknowledged run. Returns the runs that this reduces to their ids.
     pub(crate) fn put(&mut self, run: Arc<Run>) -> Vec<(FrameworkId, RunId)> {
         let framework = run.framework;
         let number = self.whole.put(framework, run.id.clone(), run);
@@ -131,7 +130,7 @@ impl History {
         }
     }
 
-    /// Drops what is too old; gives the runs of which only the name is left.
+    /// Drops expired entries. Returns the runs that this reduces to their ids.
     pub(crate) fn age(&mut self, now: Timestamp) -> Vec<(FrameworkId, RunId)> {
         let mut shortened = Vec::new();
         while let Some((number, run)) = self.whole.entries.first()

@@ -1,30 +1,30 @@
-//! What must hold after every command, checked from the records alone.
+//! The state's invariants, which must hold after every command, and their checker.
 //!
 //! - **I1**: no core is in two live grants, no device is granted beyond one whole, and nothing
-//!   launched since an agent's last change passes its total.
-//! - **I2**: the ledger equals one rebuilt from the runs: free, granted, sums by framework, by role
-//!   with all ancestors, and in all.
-//! - **I3**: a run is terminal exactly when it has ended; over and acknowledged ones are in history
-//!   only; its statuses rise in number and never go back in phase; a kill shows as `Finishing` or
-//!   an end.
+//!   launched since an agent's last change exceeds its total.
+//! - **I2**: the ledger equals one rebuilt from the runs: free, granted, and the sums by framework,
+//!   by role and in total.
+//! - **I3**: a run is terminal exactly when it has an end time. Ended and acknowledged runs are
+//!   only in history. Statuses rise in number and never go back in phase. A killed run is
+//!   `Finishing` or terminal.
 //! - **I4**: a live run has an agent that is not gone, and a framework that is live or a tombstone.
-//! - **I5**: a claim has launched at least as many runs as are known of it, and only roles that are
-//!   held have claims.
+//! - **I5**: a claim counts at least as many launches as it has known runs, and its framework holds
+//!   its role.
 //! - **I6**: every index and count equals one rebuilt from the records.
-//! - **I7**: each grant is behind one run, and counted.
-//! - **I8**: history and memories are within their bounds.
-//! - **I9**: no two masters have one address unless one replaces the other, each one's id is at
-//!   most the highest ever given, and each that replaces another replaces a known one.
-//! - **I10**: a run is marked as replaceable only while its agent is unreachable, and not before
-//!   its policy's time; the run that took its place says so; and when its agent is back one of the
-//!   two is over or being ended.
-//! - **I11**: a run makes room for one open ticket at the most, and lives where that says; what was
-//!   evicted is being ended; a ticket in history is over and wants nothing.
-//! - **I12**: what tickets keep is free, and kept once; whatever runs on a drained agent is in a
-//!   ticket.
+//! - **I7**: each grant id belongs to one run, and is at most the last one assigned.
+//! - **I8**: histories and stores are within their limits.
+//! - **I9**: no two masters share an address unless one replaces the other. Each id is at most the
+//!   last one assigned, and a replaced master is known.
+//! - **I10**: a run is marked replaceable only while its agent is unreachable and after its
+//!   `replace_after`. Its replacement refers back to it. Once the agent returns, one of the two has
+//!   ended or is being killed.
+//! - **I11**: a run is a victim of at most one open ticket, and is live on the agent that the
+//!   ticket names. Evicted victims are being killed. A closed ticket has no live victims.
+//! - **I12**: the capacity that tickets hold is free, and no two hold the same. Every run on a
+//!   draining agent is in a ticket.
 //!
-//! A violation is a defect of ours, never of the input: the caller raises an alarm and makes no new
-//! offers, and goes on.
+//! A violation is always a bug in mete, never bad input. The caller raises an alarm and stops
+//! making offers, but keeps running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,7 +42,7 @@ use crate::limits::{
 use crate::record::{Agent, Run};
 use crate::state::State;
 
-/// Something that must hold and does not.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// `I1` and so on, as listed above.
@@ -57,10 +57,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Looks at one thing in the whole state.
+/// One check of the whole state.
 type Look = fn(&State, &mut Found);
 
-/// What the records must keep, and what must be as if it were derived from them anew.
+/// All checks, of the records and of the data derived from them.
 const LOOKS: [Look; 10] = [
     names_and_amounts,
     runs,
@@ -74,8 +74,8 @@ const LOOKS: [Look; 10] = [
     tickets,
 ];
 
-/// Checks everything; takes a walk over the whole state, with memory for a second ledger. While
-/// commands go on, have it look at a copy.
+/// Checks all invariants. This scans the whole state and builds a second ledger, so a live master
+/// runs it on a clone.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut found = Found::default();
@@ -85,7 +85,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     found.0
 }
 
-/// Violations that are told of one look: one defect may show in every record.
+/// Maximum violations reported, since one bug may affect every record.
 const MOST: usize = 1_000;
 
 #[derive(Default)]
@@ -149,8 +149,7 @@ fn replacements(state: &State, found: &mut Found) {
     }
 }
 
-/// Each run makes room for one ticket at the most; what is kept is free, and kept once; a drained
-/// node has no run that nobody was told of.
+/// Checks I11 and I12.
 fn tickets(state: &State, found: &mut Found) {
     let mut index = crate::tickets::Index::default();
     let mut victims: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
@@ -244,8 +243,8 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
     counters(state, holdings, id, found);
 }
 
-/// Devices that have something in common are granted only as far as there is enough of it. An agent
-/// may shrink below its grants: then what was granted later must fit again.
+/// Checks that grants do not overdraw shared device counters. An agent may shrink below its grants,
+/// so only later launches must fit.
 fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
     let Some(there) = holdings.total.counters.left() else {
         return;

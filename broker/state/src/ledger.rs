@@ -1,8 +1,7 @@
-//! Who holds what on each agent, and the same grants summed by framework and by role.
+//! The ledger of granted and free resources per agent, with sums by framework and role.
 //!
-//! Derived from the runs: a run is booked when it is launched and released once, when its phase
-//! becomes terminal. An agent that shrank below what it has given away has nothing free, and gets
-//! free again only as far as it is really below its total.
+//! It is derived from the runs: a run is booked at launch and released once, when its phase becomes
+//! terminal. An agent that shrank below its grants has nothing free until they fit its total again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use mete_model::{
 use crate::cow_map::CowMap;
 use crate::record::Run;
 
-/// What one agent has given away.
+/// One agent's total, granted and free resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holdings {
     /// What it has in all.
@@ -36,8 +35,8 @@ impl Holdings {
         self.free.saturating_subtract(&self.granted);
     }
 
-    /// What goes along with these devices when they are granted: what the agent says of them. Of
-    /// one that somebody holds a share of, what was said then, so that all of them say the same.
+    /// The shared-counter draws to record in a grant of these devices. A device that is already
+    /// shared keeps its earlier draw, so that all its grants agree.
     pub(crate) fn counters_of(&self, devices: &[DeviceShare]) -> Counters {
         if self.total.counters.is_empty() && self.granted.counters.is_empty() {
             return Counters::NONE;
@@ -71,13 +70,13 @@ pub(crate) struct Ledger {
     capacity: BTreeMap<Kind, u128>,
     /// How many runs there are of each band.
     bands: BTreeMap<Band, usize>,
-    /// Live tasks by agent, of claims whose tasks mind one another's places.
+    /// Live tasks per agent, for claims with gang, affinity or spread terms.
     members: CowMap<(FrameworkId, ClaimId), Arc<BTreeMap<AgentId, u32>>>,
     /// Tasks that wait at the gate of their gang, and those that have passed it.
     gates: CowMap<(FrameworkId, ClaimId), Gate>,
 }
 
-/// The gate of a gang whose tasks begin at once.
+/// The start barrier of a gang.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
     ready: u32,
@@ -96,7 +95,7 @@ impl Gate {
     }
 }
 
-/// Where a task is that begins together with others.
+/// A task's position relative to its start barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// It waits at the gate.
@@ -108,7 +107,7 @@ pub(crate) enum Stage {
 impl Stage {
     /// `None` for a run that is not that far, or over, or begins by itself.
     pub(crate) fn of(run: &Run) -> Option<Self> {
-        // One that is to end may be out of reach for long: it opens no gate for the next attempt.
+        // A killed run may stay unreachable for long, and must not open the next attempt's gate.
         let has_left = run.phase.is_terminal() || run.kill.is_some();
         if !run.terms.barrier || run.claim.is_none() || has_left {
             None
@@ -164,7 +163,7 @@ impl Ledger {
         self.roles.get(path)
     }
 
-    /// Says whether any run is charged to exactly this role.
+    /// Whether any run is charged to exactly this role.
     pub(crate) fn is_charged(&self, path: &RolePath) -> bool {
         let mut frameworks = self.frameworks.values();
         frameworks.any(|roles| roles.contains_key(path))
@@ -260,7 +259,7 @@ impl Ledger {
         }
     }
 
-    /// The run is told to end: its gang has one less to go on with, or to start with.
+    /// Removes a killed run from its gang's member count.
     pub(crate) fn leave(&mut self, run: &Run) {
         if run.terms.is_gang() {
             self.count_out(run);

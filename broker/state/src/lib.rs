@@ -1,17 +1,20 @@
-//! The replicated truth of a cluster.
+//! The replicated state machine of a mete cluster.
 //!
-//! A [`Command`] goes in, the [`State`] changes, effects come out. Every replica applies the same
-//! commands in the same order and stays equal to the letter. There is no clock here, no randomness,
-//! no I/O, no logging, no floating point; offers are not known, nor streams, nor how anything is
-//! stored.
+//! [`State::apply`] turns a committed [`Command`] into a verdict and effects, or a rejection. Every
+//! replica applies the same commands in the same order and stays identical. The crate is pure: no
+//! clock, randomness, I/O, logging or floating point. It knows nothing of offers, connections or
+//! storage.
 //!
-//! The leader asks [`State::check`] before it logs a command, every replica calls [`State::apply`]
-//! with what was committed. Effects may be lost: [`State::owed_to_agent`] and
-//! [`State::owed_to_framework`] say what they were. What time alone makes necessary is in
-//! [`State::due`]. A copy of the state takes a moment, and
-//! stays as it is while commands go on: whoever reads much reads a copy. Snapshots go through
-//! [`State::to_parts`] and [`State::from_parts`]; replicas compare [`State::digest`]. What must
-//! always hold is listed and checked in [`invariants`].
+//! - The leader calls [`State::check`] before it logs a command.
+//! - Effects may be lost. [`State::owed_to_agent`] and [`State::owed_to_framework`] recompute them.
+//! - [`State::due`] returns the commands that timers require.
+//! - Cloning a state is cheap (copy-on-write), so long reads use a clone.
+//! - Snapshots use [`State::to_parts`] and [`State::from_parts`], and tests compare
+//!   [`State::digest`].
+//! - [`invariants`] lists and checks what must always hold.
+//!
+//! Texts in verdicts, statuses, kills and tickets are part of the replicated state, so rewording
+//! one needs a new [`LEVEL`]. The text of a [`Rejection`] is not stored.
 
 #![deny(clippy::arithmetic_side_effects, clippy::float_arithmetic)]
 #![forbid(unsafe_code)]
@@ -43,8 +46,8 @@ pub mod texts;
 pub mod ticket;
 mod tickets;
 
-/// The highest level that this release knows. A behaviour that differs from an earlier release's is
-/// keyed to a level above that release's, so that two releases never apply one command differently.
+/// The highest feature level that this release supports. Any change in behaviour is gated on a new
+/// level, so that two releases never apply a command differently.
 pub const LEVEL: u32 = 2;
 
 /// The level that roles need for `insist` and percentages.

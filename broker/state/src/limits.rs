@@ -1,4 +1,5 @@
-//! How much of anything there may be. Fixed: two replicas with different limits would differ.
+//! The state's size limits. They are constants, because replicas with different limits would
+//! diverge.
 
 use mete_model::Span;
 
@@ -56,7 +57,7 @@ pub const ITEMS_OF_A_CALL: usize = 10_000;
 /// Runs of one framework that are live, or over and not acknowledged.
 pub const RUNS_OF_A_FRAMEWORK: usize = 2_000_000;
 
-/// Calls of one framework that were answered and not said to be.
+/// Calls of one framework whose answers it has not confirmed.
 pub const UNANSWERED_CALLS: u64 = 1_024;
 /// Items of the verdicts kept for those calls.
 pub const UNANSWERED_ITEMS: usize = 100_000;
@@ -78,7 +79,7 @@ pub const HISTORY_OF_A_FRAMEWORK: usize = 1_000;
 pub const HISTORY_IN_ALL: usize = 100_000;
 /// How long an ended run is kept whole.
 pub const HISTORY_AGE: Span = Span::days(7);
-/// Ended runs of which the name is kept after that.
+/// Ended runs whose ids are kept after their full records are dropped.
 pub const ENDED_IN_ALL: usize = 200_000;
 /// How long the name of an ended run is kept: a second launch of it is refused as long, unless
 /// [`ENDED_IN_ALL`] others have ended since.
@@ -91,15 +92,15 @@ pub const TOMBSTONE_AGE: Span = Span::days(14);
 pub const NEVER: Span = Span::days(3_653);
 /// Reclaim tickets that are open at a time.
 pub const TICKETS: usize = 10_000;
-/// Tickets kept that are over.
+/// Closed tickets kept in history.
 pub const TICKETS_IN_HISTORY: usize = 1_000;
-/// Runs that those name, together.
+/// Total victims of those tickets.
 pub const VICTIMS_IN_HISTORY: usize = 100_000;
 /// Changes of the role tree that are kept, a change of several roles once for each.
 pub const ROLE_EDITS: usize = 1_000;
 /// Amounts that those name, together.
 pub const KINDS_IN_EDITS: usize = 50_000;
-/// How long what a ticket has set aside waits for its claim.
+/// How long a ticket holds freed capacity for its claim.
 pub const EARMARK: Span = Span::seconds(30);
 /// The longest time from SIGTERM to SIGKILL when a run is evicted.
 pub const EVICTION_GRACE: Span = Span::seconds(10);

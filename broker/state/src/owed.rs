@@ -1,7 +1,7 @@
-//! What is owed to agents and frameworks, worked out from the state alone.
+//! Recomputes the undelivered effects for an agent or framework from the state.
 //!
-//! Every effect may be lost: a new leader, a returned agent, a framework that subscribes again get
-//! theirs from here. All receivers are idempotent, so owing twice is harmless.
+//! Any effect may be lost, so failover and reconnection resend from here. All receivers are
+//! idempotent.
 
 use mete_model::{AgentId, FrameworkId, TaskPhase};
 
@@ -11,17 +11,15 @@ use crate::record::Run;
 use crate::state::State;
 
 impl State {
-    /// Starts of runs that the agent has never reported, gates of those that are ready, and kills
-    /// and resizes that are not done.
+    /// The agent's pending starts, gate openings, kills and resizes.
     #[must_use]
     pub fn owed_to_agent(&self, agent: AgentId) -> Vec<Effect> {
         let owed = |run: &Run| owed_of_run(run).or_else(|| self.owed_gate(run));
         self.runs_on(agent).filter_map(owed).collect()
     }
 
-    /// Statuses that the framework has not acknowledged, in order per run, then agents with runs
-    /// of it that are not ready, then runs that may be replaced and were not,
-    /// then tickets for which runs are to make room.
+    /// The framework's pending notifications, in this order: unacknowledged statuses, agents that
+    /// are not ready, replaceable runs and preemption notices.
     #[must_use]
     pub fn owed_to_framework(&self, framework: FrameworkId) -> Vec<Effect> {
         let mut owed = Vec::new();
@@ -49,7 +47,7 @@ impl State {
         owed
     }
 
-    /// That the run may be replaced, if it may.
+    /// The `TellReplaceable` effect, if the run is replaceable.
     #[must_use]
     pub fn owed_leave(&self, run: &Run) -> Option<Effect> {
         self.is_replaceable(run).then(|| Effect::TellReplaceable {

@@ -1,7 +1,7 @@
-//! The records the state is made of. They are what a snapshot holds, one by one; everything else
-//! (what is free, sums by role, indexes) is worked out from them.
+//! The records that make up the state and its snapshots. Everything else, such as free resources,
+//! sums and indexes, is derived from them.
 //!
-//! Every record carries the `revision` (log index) of its last change.
+//! A record's `revision` is the log index of its last change.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::effect::Verdict;
 use crate::texts::Texts;
 use crate::ticket::Reclaimed;
 
-/// What belongs to no object: where the log is, the clock, the counters.
+/// Cluster-wide values: the log position, the clock and id counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// Log index of the last command that was applied.
@@ -31,9 +31,9 @@ pub struct Meta {
     pub last_grant: GrantId,
     /// The highest node id any master ever had; none is given twice.
     pub last_master: u64,
-    /// Which behaviour the commands have: raised when every master has a release that knows it.
+    /// The feature level, raised once every master supports it.
     pub level: u32,
-    /// The backup that this cluster began with; `None` = it began empty.
+    /// The backup from which this cluster was restored, if any.
     pub restored: Option<Restored>,
     /// The last reclaim ticket that was opened.
     pub last_ticket: TicketId,
@@ -45,7 +45,7 @@ pub struct Meta {
     pub tree_changed: u64,
 }
 
-/// The backup that a cluster began with.
+/// The backup from which a cluster was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Restored {
     /// The id of the cluster that it was taken from. Its masters are no members of this one.
@@ -84,24 +84,23 @@ impl Hash for Meta {
     }
 }
 
-/// One of the masters: where it listens, and what its seat shall be. The seat it has at the moment
-/// is the replica's knowledge, not the state's.
+/// A master's address and desired Raft membership. Only the Raft layer knows its actual membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Master {
     /// Its node id, never used again after it has left.
     pub node: u64,
     /// Where the others and clients dial it, `host:port`.
     pub address: String,
-    /// What its seat shall be.
+    /// Its desired Raft membership.
     pub seat: Seat,
-    /// A master that leaves in the very step that gives this one its vote; 0 = none.
+    /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// When it was first named.
     pub added: Timestamp,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
-    /// Of the store with which it has votes or a part of the log: nobody with another one has its
-    /// seat. 0 = not known yet.
+    /// The identity of the store that holds its votes and log. A process with another store cannot
+    /// act as this member. 0 = not known yet.
     pub birth: u64,
 }
 
@@ -117,7 +116,7 @@ impl Hash for Master {
     }
 }
 
-/// What a master's seat shall be.
+/// A master's desired Raft membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Seat {
     /// Receives the log and has no vote.
@@ -149,7 +148,7 @@ pub struct Agent {
     pub activity: Activity,
     /// Whether work is moved away from it.
     pub draining: Draining,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
@@ -162,7 +161,7 @@ pub struct Framework {
     pub principal: String,
     /// With the principal its identity.
     pub name: String,
-    /// Of the process that counts.
+    /// The incarnation of its current process.
     pub incarnation: u64,
     /// Roles, suppressed roles and the rest.
     pub settings: FrameworkSettings,
@@ -174,7 +173,7 @@ pub struct Framework {
     pub demand_version: u64,
     /// All calls of this incarnation up to here have been answered.
     pub answered: u64,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
@@ -189,14 +188,14 @@ pub struct Role {
     pub extras: RoleExtras,
     /// When it was made.
     pub created: Timestamp,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
 /// A claim and how much of it is launched.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClaimRecord {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
     /// As declared.
     pub claim: Claim,
@@ -206,7 +205,7 @@ pub struct ClaimRecord {
     pub submitted: Timestamp,
     /// Log index at which it was first declared; launches before it do not count against it.
     pub declared: u64,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
@@ -221,11 +220,11 @@ impl ClaimRecord {
 /// One launch of a task: live, or over and not yet acknowledged, or in history.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Run {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
     /// Never used twice in its framework; a second use is refused as long as the first is known.
     pub id: RunId,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
     /// Who is charged.
     pub role: RolePath,
@@ -235,15 +234,15 @@ pub struct Run {
     pub grant: GrantId,
     /// What it holds, until its phase is terminal.
     pub resources: Resources,
-    /// Those of its claim when it was launched.
+    /// Its claim's terms at launch.
     pub terms: Terms,
     /// How it runs; one copy for all runs that are the same.
     pub spec: Arc<TaskSpec>,
-    /// Over the spec's environment.
+    /// Overrides the spec's environment.
     pub environment: Texts,
-    /// Over the spec's labels.
+    /// Overrides the spec's labels.
     pub labels: Texts,
-    /// Where it is in its life.
+    /// Its current phase.
     pub phase: TaskPhase,
     /// When its launch was committed.
     pub launched: Timestamp,
@@ -260,13 +259,13 @@ pub struct Run {
     /// In order: all that are not acknowledged, and of the others those with a reason and the
     /// one that ended it.
     pub statuses: Vec<Status>,
-    /// Somebody wants it ended.
+    /// The pending kill request.
     pub kill: Option<Box<Kill>>,
-    /// Whose place it took, and who took its.
+    /// Its links to the run that it replaced and the run that replaced it.
     pub replacement: Replacement,
     /// A size that is not in force yet; until it is, `resources` hold the old one too.
     pub resizing: Resizing,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
@@ -308,19 +307,19 @@ impl Run {
     }
 }
 
-/// What stands of a run's replacement: nothing for nearly all runs, which then takes no room and,
-/// so that a snapshot of an earlier release keeps its digest, no part in a hash.
+/// A run's replacement links, if any. The empty value does not affect hashes, so snapshots from
+/// older releases keep their digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replacement(Option<Box<Places>>);
 
-/// Whose place a run took, and who took its.
+/// The replacement links of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Places {
-    /// Since when another run may take its place: its agent is unreachable for too long.
+    /// Since when it may be replaced.
     pub replaceable: Option<Timestamp>,
-    /// The run whose place it took.
+    /// The run that it replaced.
     pub replaces: Option<RunId>,
-    /// The run that took its place last.
+    /// The latest run that replaced it.
     pub replaced_by: Option<RunId>,
 }
 
@@ -348,7 +347,7 @@ impl From<Places> for Replacement {
 }
 
 impl Replacement {
-    /// What stands.
+    /// The links.
     #[must_use]
     pub fn places(&self) -> &Places {
         self.0.as_deref().unwrap_or(&Places::NONE)
@@ -379,10 +378,10 @@ impl Resizing {
     }
 }
 
-/// The persisted wish that a run ends.
+/// A stored kill request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Kill {
-    /// When it was first wished.
+    /// When it was first requested.
     pub since: Timestamp,
     /// SIGTERM to SIGKILL; `None` = the spec's.
     pub grace: Option<Span>,
@@ -390,18 +389,18 @@ pub struct Kill {
     pub by: Code,
     /// The operator, when one did.
     pub actor: String,
-    /// For people.
+    /// A human-readable reason.
     pub reason: String,
-    /// The ticket that it makes room for.
+    /// The ticket that preempts the run.
     pub reclaimed: Option<Reclaimed>,
 }
 
 /// What is remembered of a run that history has dropped: enough to refuse a second launch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct EndedRun {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The run.
     pub run: RunId,
     /// Where it was.
     pub agent: AgentId,
@@ -416,7 +415,7 @@ pub struct EndedRun {
 /// One record of a framework's store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoreRecord {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
     /// 1 to 512 bytes.
     pub key: Vec<u8>,
@@ -429,7 +428,7 @@ pub struct StoreRecord {
 /// The first answer to a call, kept until the framework says that it has it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredVerdict {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
     /// The call, in the framework's present incarnation.
     pub call: u64,
@@ -458,6 +457,6 @@ pub struct Tombstone {
     pub torn_down: Timestamp,
     /// When its last run was confirmed ended; `None` = some are still being killed.
     pub settled: Option<Timestamp>,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }

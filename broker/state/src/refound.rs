@@ -1,10 +1,9 @@
-//! A state taken from a backup, as the beginning of a cluster that follows the one it is from.
+//! Turns a backup's state into the initial state of a new cluster.
 //!
-//! The old cluster has gone on after the backup, and nobody knows how far. So every counter whose
-//! values others may hold jumps over all that the old cluster can have given out: what is newer is
-//! told from what is older by comparing numbers, as ever. What a process of a framework remembers
-//! may be ahead of this state, so all processes of before are fenced; what agents run is compared
-//! with the runs as on any return.
+//! The old cluster kept running after the backup, for an unknown time. Every counter that clients
+//! may hold therefore jumps past anything the old cluster can have issued, so numeric comparisons
+//! stay valid. All existing framework processes are fenced, since their state may be ahead. Agents'
+//! runs are reconciled as on any reconnection.
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, GrantId, Timestamp};
@@ -15,14 +14,13 @@ use crate::effect::Change;
 use crate::record::{Agent, Restored};
 use crate::state::State;
 
-/// How far revisions and grants jump: more than a cluster of any speed commits between two backups
-/// that anybody would restore (a year and a half of 20 000 each second).
+/// How far revisions and grant ids jump: a year and a half of 20,000 commits per second.
 pub const RESTORE_REVISIONS: u64 = 1_000_000_000_000;
 
-/// Incarnations go on at the next multiple: a framework subscribes far less often between backups.
+/// Incarnations jump to the next multiple of this.
 pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
 
-/// What a backup's records do not say.
+/// The parameters of a restore that the backup's records do not contain.
 #[derive(Clone, Copy, Debug)]
 pub struct Refounding {
     /// The id of the cluster that the backup is from.
@@ -34,8 +32,8 @@ pub struct Refounding {
 }
 
 impl State {
-    /// The state of the cluster that begins with this one, which is a backup's. It has no masters
-    /// yet: the first one's node id lies above [`State::last_master`], and it names itself.
+    /// Converts a backup's state into a new cluster's. The result has no masters: the first one
+    /// registers itself with a node id above [`State::last_master`].
     #[must_use]
     pub fn refounded(mut self, refounding: &Refounding) -> Self {
         let meta = &mut self.meta;
@@ -50,11 +48,11 @@ impl State {
             revision: meta.revision,
             at: refounding.at,
         });
-        // None of the old ones is in this cluster.
+        // The old masters are not members of this cluster.
         self.masters.clear();
-        // Of processes that are fenced.
+        // These verdicts belong to fenced processes.
         self.calls.clear();
-        // Of a plan that may have been carried out long ago.
+        // These plans may have been carried out long ago.
         self.tickets.forget_open();
         let last = self.meta.last_ticket.0;
         if last > 0 {
@@ -68,8 +66,7 @@ impl State {
             .map(|agent| agent.id)
             .collect();
         for id in unheard {
-            // It may have come back after the backup: how long it was not heard begins now, and
-            // with that the time after which what it runs may be replaced.
+            // The agent may have returned after the backup, so restart its replacement timeout.
             if let Some(agent) = self.agents.get_mut(&id) {
                 (agent.since, agent.revision) = (clock, revision);
             }
@@ -82,13 +79,12 @@ impl State {
             let epoch = (framework.incarnation / RESTORE_INCARNATIONS).saturating_add(1);
             framework.incarnation = epoch.saturating_mul(RESTORE_INCARNATIONS);
             framework.answered = 0;
-            // As if it were here: the first leader waits for it as any new leader does, and only
-            // then does its time away begin. An old deadline says nothing about a framework that
-            // came back after the backup, and a short one may pass before a master is started.
+            // Treat it as connected, so the first leader restarts its failover timeout. The old
+            // deadline may pass before a master starts, and the framework may have returned since.
             framework.away = None;
             framework.revision = revision;
         }
-        // A drain goes on, with tickets of its own. What they owe the first leader finds.
+        // Drains continue with new tickets. The first leader recomputes their effects.
         let mut turn = Turn::new(revision, clock);
         let drained = self.agents().filter(|agent| agent.drain().is_some());
         for agent in drained {

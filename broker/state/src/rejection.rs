@@ -1,4 +1,4 @@
-//! The deterministic no: a command of which nothing was done, on every replica alike.
+//! The error for a command that was rejected whole. Every replica rejects it alike.
 
 use std::fmt;
 

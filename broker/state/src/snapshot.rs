@@ -1,7 +1,7 @@
-//! The state taken apart into records and put together again.
+//! Splits the state into a stream of records for a snapshot, and rebuilds it from them.
 //!
-//! The broker's format room encodes the parts one by one, so that a snapshot is written and read
-//! in slices. What is derived (free resources, sums, indexes) is not written but worked out.
+//! The broker's `format` module encodes the parts one by one, so snapshots are written and read
+//! incrementally. Derived data is recomputed instead of stored.
 
 use std::fmt;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub enum Part {
     RoleEdit(Box<RoleEdit>),
 }
 
-/// Why parts do not make a state: the snapshot is damaged or not ours.
+/// Why a sequence of parts is not a valid state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BadParts {
     /// There is no [`Part::Meta`] at the front.

@@ -1,6 +1,4 @@
-//! One copy of each distinct task spec, however many launches brought it.
-//!
-//! Not part of the truth: it changes no answer and no digest, only how much memory runs take.
+//! Interns task specs, so that equal specs share memory. This affects no verdict or digest.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -18,7 +16,7 @@ pub(crate) struct Specs {
 }
 
 impl Clone for Specs {
-    /// A copy of the state begins to collect anew: it takes a moment, and nothing depends on it.
+    /// A clone starts empty, which keeps cloning cheap.
     fn clone(&self) -> Self {
         Self::default()
     }

@@ -1,7 +1,5 @@
-//! The state: private fields, one way to change it, one way to ask whether a change would pass,
-//! and reads in a stable order. `apply` and `check` are one match each; the rules live in
-//! `apply/*`, each in a half that only reads and may refuse, and a half that only writes and
-//! cannot fail.
+//! The [`State`] type: applying and checking commands, and read accessors with a stable order. The
+//! rules of each command are in `apply/`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +63,7 @@ pub(crate) struct Store {
     pub(crate) bytes: u64,
 }
 
-/// The replicated truth of a cluster. A clone takes a moment: it shares all that neither changes.
+/// The replicated state of a cluster. Clones are cheap and copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(crate) meta: Meta,
@@ -93,7 +91,7 @@ pub struct State {
     pub(crate) specs: Specs,
 }
 
-/// The one match: from each command to the room that has its rules. `$then` gets the plan.
+/// Dispatches a command to its validation function, and evaluates `$then` with the plan.
 macro_rules! plan {
     ($state:expr, $at:expr, $command:expr, $plan:ident => $then:expr) => {
         match $command {
@@ -369,9 +367,8 @@ impl State {
         Ok(plan!(self, at, command, plan => plan.preview()))
     }
 
-    /// A copy of what concerns one framework: its record, its runs and claims, and all agents. The
-    /// copy shares its records with this state, so it is taken in a moment, and stays as it is
-    /// while commands go on. It knows of nothing else; no command may be applied to it.
+    /// A cheap read-only copy with one framework's record, runs and claims, and all agents. No
+    /// command may be applied to it.
     #[must_use]
     pub fn part_of(&self, framework: FrameworkId) -> Self {
         let mut part = Self {
@@ -405,7 +402,8 @@ impl State {
 
     // Masters.
 
-    /// The state of a new cluster whose founders are known by address: the same on all of them.
+    /// The initial state of a cluster bootstrapped with these masters. It is the same on all of
+    /// them.
     #[must_use]
     pub fn founded(founders: &BTreeMap<u64, String>) -> Self {
         let mut state = Self::default();
@@ -444,8 +442,8 @@ impl State {
         node <= self.meta.last_master && !self.masters.contains_key(&node)
     }
 
-    /// A master of this node id has its seat with another store: whoever says this birth is not
-    /// that one, and has forgotten what that one promised.
+    /// Whether `birth` differs from the store identity recorded for this node id. Such a process
+    /// has lost that member's Raft votes and log.
     #[must_use]
     pub fn is_another_life(&self, node: u64, birth: u64) -> bool {
         let known = self.masters.get(&node).map_or(0, |master| master.birth);
@@ -458,13 +456,13 @@ impl State {
         self.meta.last_master
     }
 
-    /// The backup that this cluster began with.
+    /// The backup from which this cluster was restored, if any.
     #[must_use]
     pub fn restored(&self) -> Option<&Restored> {
         self.meta.restored.as_ref()
     }
 
-    /// Which behaviour the commands have.
+    /// The cluster's feature level.
     #[must_use]
     pub fn level(&self) -> u32 {
         self.meta.level
@@ -507,8 +505,7 @@ impl State {
         Some(&self.ledger.holdings(agent)?.free)
     }
 
-    /// Where the live tasks of a claim are, by agent; nothing for a claim whose tasks do not mind
-    /// one another's places.
+    /// A claim's live tasks per agent. `None` unless it has gang, affinity or spread terms.
     #[must_use]
     pub fn places_of(
         &self,
@@ -525,8 +522,7 @@ impl State {
         places.fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
-    /// How many tasks of a claim have to start together now, with those of its gang that live: 0
-    /// where each starts alone.
+    /// How many more tasks must start together to bring a gang to its minimum; 0 for other claims.
     #[must_use]
     pub fn start_together(&self, record: &ClaimRecord) -> u32 {
         let terms = &record.claim.terms;
@@ -549,7 +545,7 @@ impl State {
         names.filter_map(|(framework, run)| self.run(*framework, run))
     }
 
-    /// The names of the same, which cost no look at each.
+    /// The ids of an agent's live runs, without looking up each record.
     pub fn names_on(&self, agent: AgentId) -> impl Iterator<Item = &(FrameworkId, RunId)> {
         let names = self.ledger.holdings(agent).map(|holdings| &holdings.runs);
         names.into_iter().flatten()
@@ -641,7 +637,7 @@ impl State {
         self.ledger.framework(id).into_iter().flatten()
     }
 
-    /// Says whether anything runs that is less urgent.
+    /// Whether any run is in a band below `band`.
     #[must_use]
     pub fn runs_below(&self, band: Band) -> bool {
         self.ledger

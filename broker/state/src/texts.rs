@@ -1,4 +1,4 @@
-//! Sorted pairs of texts in as little memory as they need: most runs have none or one.
+//! A compact, immutable string map for a run's labels and environment, which are usually tiny.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ impl Texts {
         self.0.get(at).map(|pair| &*pair.1)
     }
 
-    /// Says whether there are none.
+    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

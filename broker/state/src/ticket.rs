@@ -1,8 +1,8 @@
-//! Reclaim tickets: capacity that is taken back, for whom, from whom, by when and how it went.
+//! Tickets: the replicated records of preemptions.
 //!
-//! A ticket is opened with a plan: on which agents its claim will run, and which runs make room
-//! there. Their frameworks are told, may answer, and have until the deadline. What frees belongs to
-//! the ticket until its claim has taken it, or did not want it in time.
+//! A ticket opens with a plan that names the agents where its claim will run and the victims there.
+//! The victims' frameworks are notified and may answer until the deadline. Freed capacity is held
+//! for the claim until it launches or the hold expires.
 
 use std::hash::{Hash, Hasher};
 
@@ -11,7 +11,7 @@ use mete_model::{
     AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, RunId, Span, Timestamp,
 };
 
-/// One reclaim, from its plan to its end.
+/// One preemption, from its plan to its end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Ticket {
     /// Counted by the state.
@@ -26,7 +26,7 @@ pub struct Ticket {
     pub places: Vec<Place>,
     /// Kinds in which its victims must leave even if there is room without them.
     pub frees_quota: QuotaKinds,
-    /// Where it is in its life.
+    /// Its current phase.
     pub phase: TicketPhase,
     /// When it was opened.
     pub opened: Timestamp,
@@ -36,19 +36,19 @@ pub struct Ticket {
     pub kill_grace: Span,
     /// When the rest was evicted; that happens once.
     pub evicted: Option<Timestamp>,
-    /// When what is set aside goes back to everybody; set with the phase `Earmarked`.
+    /// When the held capacity is released. Set in phase `Earmarked`.
     pub kept_until: Option<Timestamp>,
     /// When it was over.
     pub ended: Option<Timestamp>,
     /// Tasks of the claim that were launched while it was open.
     pub launched: u32,
-    /// Of the targets by which it was found legal.
+    /// Identifies the fair-share targets that justified it.
     pub targets: u64,
-    /// What the frameworks said, each at most once: the last word counts.
+    /// Each framework's latest answer.
     pub answers: Vec<Answer>,
     /// Why it is over, for people; empty where the phase says all.
     pub reason: String,
-    /// Of the last change.
+    /// The log index of the last change.
     pub revision: u64,
 }
 
@@ -77,37 +77,37 @@ impl Hash for QuotaKinds {
 /// Whom a ticket's capacity is for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claimant {
-    /// Whose claim.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The claim.
     pub claim: ClaimId,
 }
 
-/// What a ticket wants of one agent.
+/// A ticket's slots and victims on one agent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
-    /// Which.
+    /// The agent.
     pub agent: AgentId,
     /// What each task of the claim will take here, by amount and name.
     pub slots: Vec<Resources>,
-    /// Runs that make room.
+    /// The runs to preempt.
     pub victims: Vec<Victim>,
-    /// What those gave back that have ended.
+    /// What the ended victims have freed.
     pub freed: Resources,
 }
 
-/// A run that makes room.
+/// A run that a ticket preempts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Victim {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The run.
     pub run: RunId,
     /// What has become of it.
     pub end: VictimEnd,
 }
 
-/// What has become of a run that was to make room.
+/// A victim's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum VictimEnd {
     /// Nothing yet.
@@ -122,14 +122,14 @@ pub enum VictimEnd {
     Spared,
 }
 
-/// Where a ticket is in its life. Only forward.
+/// A ticket's phase. Phases only advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TicketPhase {
-    /// Written; none of the frameworks was there to be told yet.
+    /// Committed, but none of the victims' frameworks is connected.
     Planned,
     /// Frameworks were told.
     Notified,
-    /// Everything that has to end is on its way to.
+    /// All victims are stopping.
     Releasing,
     /// All of it is free and set aside for the claim.
     Earmarked,
@@ -141,10 +141,10 @@ pub enum TicketPhase {
     Expired,
 }
 
-/// What one framework said to a ticket.
+/// One framework's answer to a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Answer {
-    /// Who.
+    /// The framework.
     pub framework: FrameworkId,
     /// When.
     pub at: Timestamp,
@@ -152,14 +152,14 @@ pub struct Answer {
     pub said: Said,
 }
 
-/// An answer to a ticket.
+/// The content of an answer to a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Said {
-    /// These runs of its own will have ended by the deadline; none named: those suggested.
+    /// The framework will stop these runs by the deadline; empty = the suggested victims.
     Accept(Vec<RunId>),
-    /// It would rather give back capacity on these agents.
+    /// The framework prefers to free capacity on these agents.
     Counter(Vec<AgentId>),
-    /// It would rather not; the deadline stands.
+    /// The framework objects. The deadline stands.
     Decline(String),
 }
 
@@ -184,7 +184,7 @@ impl TicketPhase {
         Self::Expired,
     ];
 
-    /// Says whether nothing comes after it.
+    /// Whether nothing comes after it.
     #[must_use]
     pub fn is_over(self) -> bool {
         matches!(self, Self::Consumed | Self::Cancelled | Self::Expired)
@@ -245,7 +245,7 @@ impl Place {
         need
     }
 
-    /// Runs that have not ended and are still to make room.
+    /// The victims that are still live.
     pub fn live(&self) -> impl Iterator<Item = &Victim> {
         let live = |victim: &&Victim| victim.end == VictimEnd::Live;
         self.victims.iter().filter(live)
@@ -253,13 +253,13 @@ impl Place {
 }
 
 impl Ticket {
-    /// Every run that was to make room, by agent.
+    /// All victims, with their agents.
     pub fn victims(&self) -> impl Iterator<Item = (AgentId, &Victim)> {
         let places = self.places.iter();
         places.flat_map(|place| place.victims.iter().map(|victim| (place.agent, victim)))
     }
 
-    /// Those that have not ended and are still to make room.
+    /// The victims that are still live, with their agents.
     pub fn live(&self) -> impl Iterator<Item = (AgentId, &Victim)> {
         self.victims()
             .filter(|(_, victim)| victim.end == VictimEnd::Live)
@@ -278,10 +278,12 @@ impl Ticket {
         victims.filter(|(_, it)| it.end.is_reclaimed()).count()
     }
 
-    /// Idle capacity is kept from the first moment where one agent is to serve the claim, and for
-    /// an owner, who is promised to wait no longer than the grace. For others who need several
-    /// agents it is kept only from `Releasing` on, so that nothing idles while runs wind down, or
-    /// from the first run on that was taken back: it shall not have ended in vain.
+    /// Whether the ticket holds idle capacity as well as what its victims freed.
+    ///
+    /// It does so from the start if it needs one agent, frees quota or reclaims a guarantee, which
+    /// must return within the grace. Other tickets wait until `Releasing`, so that nothing idles
+    /// while victims wind down, or until the first victim has ended, so that it did not end in
+    /// vain.
     pub(crate) fn keeps_idle(&self) -> bool {
         let wanted = self.places.iter().filter(|place| !place.slots.is_empty());
         let is_owed = matches!(self.cause, Cause::R1 | Cause::R1L) || !self.frees_quota.is_empty();
@@ -301,7 +303,7 @@ impl Ticket {
         }
     }
 
-    /// Why a run that makes room ends, in the words of its status.
+    /// The reason given in a victim's status.
     #[must_use]
     pub fn because(&self) -> String {
         let whom = match (&self.claimant, &self.role, self.cause) {
@@ -313,11 +315,11 @@ impl Ticket {
         format!("{} ({}): {whom}", self.id, self.cause)
     }
 
-    /// Why a ticket that was checked again is refused.
+    /// The code for rejecting a stale plan.
     pub(crate) const REFUSED: Code = Code::Conflict;
 }
 
-/// `a` as far as it is in `b`.
+/// The intersection of `a` and `b`.
 pub(crate) fn common(a: &Resources, b: &Resources) -> Resources {
     let mut beyond = a.clone();
     beyond.saturating_subtract(b);

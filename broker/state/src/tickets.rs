@@ -1,4 +1,5 @@
-//! All tickets: the open ones by what they touch, and the last that are over.
+//! The ticket table: open tickets indexed by agent, claim and victim, and a bounded history of
+//! closed ones. It also computes the capacity that open tickets hold.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -134,7 +135,7 @@ impl State {
         open.or_else(closed).map(|ticket| &**ticket)
     }
 
-    /// The open ticket that a run is to make room for.
+    /// The open ticket of which a run is a victim.
     #[must_use]
     pub fn ticket_of_run(&self, framework: FrameworkId, run: &RunId) -> Option<&Ticket> {
         // A key of both parts has to be built; most clusters have no ticket at all.
@@ -170,14 +171,14 @@ impl State {
             .filter_map(|id| open.get(id).map(|ticket| &**ticket))
     }
 
-    /// Runs that are being ended on an agent, and not to make room for a ticket.
+    /// Runs on an agent that are being killed outside any ticket.
     pub fn stopping_on(&self, agent: AgentId) -> impl Iterator<Item = &Run> {
         self.runs_on(agent).filter(|run| {
             run.kill.is_some() && self.ticket_of_run(run.framework, &run.id).is_none()
         })
     }
 
-    /// Open tickets for which runs of a framework are to make room.
+    /// Open tickets with live victims of a framework.
     #[must_use]
     pub fn tickets_against(&self, framework: FrameworkId) -> BTreeSet<TicketId> {
         let runs = self.tickets.index.by_run.iter();
@@ -229,8 +230,8 @@ impl State {
         Some(free)
     }
 
-    /// What of an agent's free resources a ticket wants to keep: its need, less what the runs hold
-    /// that are still to make room.
+    /// What a ticket tries to hold of an agent's free resources: its need, less what its live
+    /// victims will free.
     fn wish_of(&self, ticket: &Ticket, place: &Place) -> Resources {
         let mut wish = place.need();
         if ticket.keeps_idle() {
@@ -240,7 +241,7 @@ impl State {
         common(&wish, &place.freed)
     }
 
-    /// What the runs hold together that are still to make room in a place.
+    /// What a place's live victims hold.
     pub(crate) fn held_by_live(&self, place: &Place) -> Resources {
         let mut held = Resources::default();
         for victim in place.live() {
@@ -251,9 +252,8 @@ impl State {
         held
     }
 
-    /// Places of a ticket where everything is free that its claim needs, with what each task may
-    /// take there. Empty as long as the claim's tasks start only together and some place is not
-    /// ready.
+    /// The ticket's places whose capacity is entirely free, with their slots. Empty for a gang
+    /// until all places are free.
     #[must_use]
     pub fn earmarks(&self, ticket: &Ticket) -> Vec<(AgentId, Vec<Resources>)> {
         if ticket.claimant.is_none() || ticket.phase.is_over() || ticket.awaits_quota() {
@@ -285,8 +285,8 @@ impl State {
             .collect()
     }
 
-    /// With room for fewer tasks a ticket is of no use: so many are missing until its claim's tasks
-    /// can start together, beside those that run and those that older tickets make room for.
+    /// The fewest slots with which a ticket is still useful: what its gang lacks, less the slots of
+    /// older tickets.
     pub(crate) fn least_slots(&self, ticket: &Ticket) -> usize {
         let Some(Claimant { framework, claim }) = &ticket.claimant else {
             return 0;

@@ -229,7 +229,7 @@ impl Group {
         }
     }
 
-    /// Says whether the run is one of this kind.
+    /// Whether the run is one of this kind.
     pub(super) fn heard(
         &mut self,
         run: &RunId,

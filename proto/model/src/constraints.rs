@@ -66,7 +66,7 @@ pub struct Predicate {
 }
 
 impl Predicate {
-    /// Says whether it holds for these labels.
+    /// Whether it holds for these labels.
     #[must_use]
     pub fn holds(&self, labels: &BTreeMap<String, String>) -> bool {
         self.test.holds(labels.get(&self.label).map(String::as_str))
@@ -195,7 +195,7 @@ pub struct Toleration {
 }
 
 impl Toleration {
-    /// Says whether it covers a taint.
+    /// Whether it covers a taint.
     #[must_use]
     pub fn covers(&self, taint: &str, value: &str) -> bool {
         (self.taint == "*" || self.taint == taint)
@@ -401,7 +401,7 @@ impl Constraints {
         self.nodes.iter().all(|test| test.holds(labels)) && self.endures(labels)
     }
 
-    /// Says whether every taint of a node is tolerated.
+    /// Whether every taint of a node is tolerated.
     #[must_use]
     pub fn endures(&self, labels: &BTreeMap<String, String>) -> bool {
         let after = labels.range(TAINT.to_owned()..);

@@ -97,7 +97,7 @@ impl Counters {
         Self(is_drawn_on.then(|| Arc::new(pool)))
     }
 
-    /// Says whether no device draws on anything.
+    /// Whether no device draws on anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()

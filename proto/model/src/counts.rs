@@ -49,7 +49,7 @@ impl<K> Amounts<K> {
         Self((!amounts.is_empty()).then(|| Arc::new(amounts)))
     }
 
-    /// Says whether there is none of anything.
+    /// Whether there is none of anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()

@@ -39,7 +39,7 @@ impl CpuSet {
         true
     }
 
-    /// Says whether the CPU is in the set.
+    /// Whether the CPU is in the set.
     #[must_use]
     pub fn contains(&self, cpu: u32) -> bool {
         let (word, bit) = position(cpu);
@@ -55,7 +55,7 @@ impl CpuSet {
             .fold(0, u32::saturating_add)
     }
 
-    /// Says whether there are none.
+    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.words.is_empty()
@@ -88,7 +88,7 @@ impl CpuSet {
         self.zip(other, |a, b| a & !b)
     }
 
-    /// Says whether all of `other` is in this set.
+    /// Whether all of `other` is in this set.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.difference(self).is_empty()

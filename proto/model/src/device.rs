@@ -65,7 +65,7 @@ impl ClassPath {
         &self.0
     }
 
-    /// Says whether this class is `other` or lies below it.
+    /// Whether this class is `other` or lies below it.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
         self.0

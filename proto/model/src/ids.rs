@@ -135,7 +135,7 @@ impl RolePath {
             .chain(std::iter::once(text))
     }
 
-    /// Says whether this role is `other` or lies below it.
+    /// Whether this role is `other` or lies below it.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
         let rest = self.as_str().strip_prefix(other.as_str());

@@ -194,7 +194,7 @@ impl Resources {
         })
     }
 
-    /// Says whether all of `wanted` is in here.
+    /// Whether all of `wanted` is in here.
     #[must_use]
     pub fn contains(&self, wanted: &Self) -> bool {
         self.shortage(wanted).is_none()

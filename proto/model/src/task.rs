@@ -49,7 +49,7 @@ impl TaskPhase {
         Self::Refused,
     ];
 
-    /// Says whether nothing comes after it.
+    /// Whether nothing comes after it.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         match self {
@@ -58,7 +58,7 @@ impl TaskPhase {
         }
     }
 
-    /// Says whether a run in this phase may move to `next`.
+    /// Whether a run in this phase may move to `next`.
     #[must_use]
     pub fn may_become(self, next: Self) -> bool {
         !self.is_terminal() && (next.is_terminal() || next > self)

@@ -94,7 +94,7 @@ impl ClaimTerms {
         self.min > 1 || self.sets.is_some()
     }
 
-    /// Says whether the place of one task depends on those of the others.
+    /// Whether the place of one task depends on those of the others.
     #[must_use]
     pub fn mind_others(&self) -> bool {
         self.is_gang() || self.constraints.mind_others()

@@ -35,7 +35,7 @@ impl std::fmt::Display for BadText {
 
 impl std::error::Error for BadText {}
 
-/// Says whether `text` is 1 to `longest` bytes of printable characters without white space.
+/// Whether `text` is 1 to `longest` bytes of printable characters without white space.
 #[must_use]
 pub fn is_printable(text: &str, longest: usize) -> bool {
     !text.is_empty()
@@ -58,7 +58,7 @@ pub fn check_node_name(name: &str) -> Result<(), BadText> {
     Err(BadText::new("node name", name, rule))
 }
 
-/// Says whether `text` is 1 to `longest` of letters, digits, `-`, `_` and `.`.
+/// Whether `text` is 1 to `longest` of letters, digits, `-`, `_` and `.`.
 #[must_use]
 pub fn is_word(text: &str, longest: usize) -> bool {
     !text.is_empty()

@@ -40,7 +40,7 @@ impl Faults {
         }
     }
 
-    /// Says whether nothing is wrong.
+    /// Whether nothing is wrong.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()

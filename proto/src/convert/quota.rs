@@ -18,7 +18,7 @@ const MOST_KINDS: usize = 256;
 /// One role of a change, as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleChange {
-    /// Which.
+    /// The role.
     pub path: RolePath,
     /// What changes; `None` = it is removed.
     pub patch: Option<RolePatch>,

@@ -13,7 +13,7 @@ use crate::view::{Asker, ClaimView, Place, View};
 /// Claims that are put in order at one time.
 const WINDOW: usize = 256;
 
-/// The first claim of a contender that waits for room which it asked to be kept, and how long.
+/// The contender's first claim with a requested reservation, and the time until that starts.
 pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(Place, Span)> {
     let own = view.shadows_of(&contender.queue.path);
     let own = own.filter(|(framework, _)| *framework == contender.framework);
@@ -55,7 +55,7 @@ impl<'a> Contender<'a> {
 }
 
 impl Fill<'_> {
-    /// Claims that got room which is kept for others later on, and for how long they may have it.
+    /// The backfill window of each claim that was placed on reserved capacity.
     pub(crate) fn holes(&self) -> BTreeMap<(FrameworkId, ClaimId), Span> {
         let mut holes = BTreeMap::new();
         let drafts = self
@@ -107,8 +107,8 @@ impl Fill<'_> {
         }
     }
 
-    /// Says whether a claim would pass one that has become the first in this very round, and has no
-    /// room kept yet. It comes again when the offers of this round are answered.
+    /// Whether a claim would overtake one that reached the front in this round and has no
+    /// reservation yet. It is retried once this round's offers are answered.
     pub(super) fn would_jump(&self, contender: &Contender<'_>) -> bool {
         let between = contender.front.zip(contender.head.map(|head| head.place));
         let Some((front, own)) = between.filter(|(front, own)| front < own) else {
@@ -124,7 +124,7 @@ impl Fill<'_> {
         })
     }
 
-    /// Says whether a claim brings a gang that runs back to its minimum.
+    /// Whether a claim brings a gang that runs back to its minimum.
     pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &Place) -> bool {
         let Some(members) = view.members(contender.framework, &place.claim) else {
             return false;

@@ -1,4 +1,4 @@
-//! Where the tasks of a claim go, and what they count.
+//! Places a claim's tasks on agents during a turn, and charges them to the role and framework.
 
 use super::{Fill, Looked};
 use crate::contend::{Domain, Stay, add_times};
@@ -88,7 +88,7 @@ impl Fill<'_> {
                 scratch.search_among(dirty, shape, hidden)
             }
         };
-        // Who may stand in the way of others goes around them where he can.
+        // Avoid reserved capacity if possible, even where the claim may use it.
         let undue = hidden.asker.and_then(Asker::undue);
         let around = undue.map(|asker| Hidden {
             asker: Some(asker),
@@ -185,8 +185,7 @@ impl Fill<'_> {
         }
     }
 
-    /// Places all that a claim may get now, if its tasks mind one another's places: one turn is all
-    /// that such a claim has in a round.
+    /// Places a claim with gang, affinity or spread terms. It gets a single turn per round.
     pub(super) fn place_together(&mut self, number: usize, head: usize, part: Part) {
         let due = self.due(number, head);
         let due = self.beside_first(number, head, due);

@@ -1,7 +1,7 @@
-//! The passes of a round: what is owned first, then what is due, then what nobody else is due.
+//! Runs the three passes of a round: guarantees, fair-share targets, then spill.
 //!
-//! A framework that has as much out as it may gets no more in this round, but what its role is due
-//! is not given away meanwhile: an owner would have to take it back.
+//! A framework at its offer cap gets nothing more, but what its role is due is withheld from later
+//! passes. Lending it would force a preemption.
 
 use mete_model::FrameworkId;
 
@@ -45,7 +45,7 @@ impl<'a> Fill<'a> {
         self.take_turns();
     }
 
-    /// Says whether a contender wants something that is due to its role in this pass.
+    /// Whether a contender wants something that is due to its role in this pass.
     fn is_due_any(&self, number: usize) -> bool {
         let Some(contender) = self.contenders.get(number) else {
             return false;
@@ -64,8 +64,8 @@ impl<'a> Fill<'a> {
         })
     }
 
-    /// Keeps from later passes what is due in this one to frameworks that have to answer first. Who
-    /// let offers expire has nothing kept.
+    /// Withholds from later passes what this one owes to frameworks at their offer cap. Nothing is
+    /// withheld for a framework that lets offers expire.
     fn keep_due(&mut self, pass: Pass) {
         let view = self.view;
         for (id, framework) in &view.frameworks {

@@ -1,4 +1,4 @@
-//! Super-gangs: enough of their sets get their minimum in one turn, or none gets anything.
+//! Places super-gangs: enough of their sets get their minimum in one turn, or all are rolled back.
 
 use super::Fill;
 use super::booking::Part;
@@ -8,7 +8,7 @@ use crate::round::Pass;
 use crate::view::Place;
 
 impl Fill<'_> {
-    /// Places a claim whose tasks mind one another, with the other sets that it needs to start.
+    /// Places a gang together with the other sets that it needs to start.
     pub(super) fn place_sets(&mut self, number: usize, head: usize) {
         let looked = self.looked.get(head);
         let missing = looked.map_or(0, |it| self.view.missing_sets(it.framework, it.id));

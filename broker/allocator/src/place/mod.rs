@@ -1,10 +1,8 @@
-//! Places for tasks that mind one another: a gang whole or not at all, tasks in one rack, tasks
-//! spread over zones.
+//! Topology-aware placement for gangs and claims with affinity or spread constraints.
 //!
-//! A domain is all agents where a label has one value. Levels of domains are tried from the
-//! tightest to the widest; among those of one level the tightest that holds all that is wanted is
-//! taken, so that the largest hole stays. What is chosen comes in the order of places, so that
-//! consecutive ranks are neighbours.
+//! A domain is the set of agents that share a label's value. Levels are tried from narrowest to
+//! widest, and within a level the tightest domain that fits wins, which preserves the largest free
+//! one. The chosen agents are sorted by zone, rack and node, so consecutive ranks are neighbours.
 
 mod pack;
 
@@ -43,7 +41,7 @@ pub(crate) struct Asked<'a> {
     pub(crate) most: u32,
 }
 
-/// So many tasks have to start together, and so many find room together.
+/// How many tasks or sets must start together, and how many fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Apart {
     /// What is counted: tasks, or sets of them.
@@ -173,7 +171,7 @@ pub(crate) fn of_rooms(
     )
 }
 
-/// Says whether the minimum of a claim could start if nothing else ran.
+/// Whether the minimum of a claim could start if nothing else ran.
 pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(), Apart> {
     let least = shape.want.terms.min;
     let asked = Asked {

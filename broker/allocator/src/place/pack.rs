@@ -1,4 +1,4 @@
-//! Tasks onto the agents of one domain: few agents, or spread.
+//! Distributes tasks over the agents of one domain, either packed onto few agents or spread.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,7 @@
-//! Which devices a task gets that takes any of a class: those of the narrower class of which most
-//! is neither used nor owned. So nobody finds used up by the undemanding what he owns by name.
+//! Chooses the device subclass for a task that accepts any device of a class.
+//!
+//! It takes the subclass with the most capacity that is neither used nor guaranteed, so generic
+//! requests do not exhaust a model that another role owns.
 
 use std::cmp::Reverse;
 

@@ -1,7 +1,7 @@
-//! One amount of one kind, divided among the roles of one level: exact whole numbers.
+//! Weighted max-min fair division (water-filling) of one resource kind among sibling roles.
 //!
-//! What each role owns and asks for comes first, then the rest by weight. Nothing here knows trees,
-//! agents or claims; kinds never influence one another.
+//! Guarantees come first, up to demand, and the rest is shared by tier and weight. The arithmetic
+//! is exact, and kinds are independent of each other.
 
 use std::cmp::Ordering;
 
@@ -109,7 +109,7 @@ pub(crate) fn divide(amount: u64, members: &[Member]) -> Vec<Part> {
 /// Steps of a division before it sorts.
 const STEPS: usize = 8;
 
-/// Something to be filled.
+/// One role's remaining demand in the water-filling.
 #[derive(Clone, Copy, Debug)]
 struct Cup {
     /// Decides ties.
@@ -133,8 +133,8 @@ fn pour(amount: u64, mut cups: Vec<Cup>, mut give: impl FnMut(usize, u64)) -> u6
     level(&mut cups);
     let mut weight: u64 = cups.iter().map(|cup| cup.weight).sum();
     let mut rest = amount;
-    // Who gets full at the present pace gets full for certain. That settles nearly all in a few
-    // steps; what remains after these is sorted.
+    // A cup that fills at the current rate is certain to fill. A few such steps settle nearly all,
+    // and the rest are sorted.
     let mut is_settled = false;
     for _ in 0..STEPS {
         let (before, pace) = (cups.len(), (rest, weight));

@@ -1,4 +1,5 @@
-//! What a role may still get in each pass of a round, and where it stands in the order of the pass.
+//! Bounds how many tasks a role may get in each pass of a round, and orders the roles within a
+//! pass.
 
 use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
@@ -13,7 +14,7 @@ use crate::view::{Asker, Kept, View};
 /// One turn gives a role so small a part of what is due to it, if a task is not more.
 const PARTS: u64 = 8;
 
-/// A bound that one more task of a claim would pass.
+/// The bound that one more task of a claim would exceed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tight {
     place: usize,
@@ -46,15 +47,15 @@ impl Room {
     };
 }
 
-/// A role's place in the order of a pass; the smallest goes first. Who comes last by principle, the
-/// share, and the age of the claim.
+/// A role's sort key in a pass, smallest first: whether it must go last, its share, and the claim's
+/// age.
 pub(crate) type Turn = (bool, Share, u64);
 
 /// The view's number of a role, and what one task takes by kind.
 pub(crate) type Ask<'a> = (usize, &'a [(usize, u64)]);
 
 impl Standing {
-    /// Says whether a kind has a say in a pass.
+    /// Whether a pass bounds this kind.
     pub(crate) fn counts(&self, kind: usize, pass: Pass) -> bool {
         match pass {
             Pass::Owned => self.is_guaranteed(kind),
@@ -150,8 +151,8 @@ impl Standing {
         brings(rank(lead), rank(other)) && is_in_proportion(part(lead), part(other))
     }
 
-    /// Tasks that somebody who asks may still get beside what is kept in the role, and under the
-    /// limits on its path, for claims that go before him; those in `served` left out.
+    /// How many tasks a requester may get within its role's target and limits, after the
+    /// reservations that go before it. Those in `served` are ignored.
     pub(crate) fn beside_first(
         &self,
         view: &View,
@@ -256,8 +257,8 @@ impl Standing {
         })
     }
 
-    /// Says whether others have a part of what a role asks for. If not, its target is all that
-    /// there is, and the cluster is too small for it.
+    /// Whether other roles have a share of what this one asks for. If not, the cluster is simply
+    /// too small.
     pub(crate) fn is_shared(&self, role: usize, task: &[(usize, u64)]) -> bool {
         self.place(role).is_some_and(|place| {
             let mut kinds = task.iter().map(|(kind, _)| *kind);
@@ -340,8 +341,8 @@ impl Standing {
         }
     }
 
-    /// Notes tasks that will come to a role later in place of now; they count as held until
-    /// [`Self::keep_all`], so that nothing is kept twice.
+    /// Withholds tasks that a role will get later. They count as held until [`Self::keep_all`], so
+    /// nothing is withheld twice.
     pub(crate) fn keep(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
         if times > 0 {
             self.hold(role, task, times);

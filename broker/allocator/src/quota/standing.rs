@@ -1,8 +1,8 @@
-//! The role tree in numbers: what each role holds, wants and is promised, and what follows.
+//! The role tree as a table of usage, demand, guarantees and targets.
 //!
-//! Roles stand in the order of their paths, so that those above come before those below. Amounts
-//! are rows of a table, one for each role, with a column for each kind. Work that is charged to a
-//! role with children has a place of its own: a child without guarantee or limit.
+//! Each role has a row (its *place*) and each resource kind a column. Rows are in path order, so
+//! parents precede their children. Work charged directly to a role with children gets its own row,
+//! as a child without guarantee or limit.
 
 use std::collections::BTreeMap;
 
@@ -96,7 +96,7 @@ struct Node {
 /// A role's number, what one task takes by kind, and how many tasks come later.
 type Waits = (usize, Vec<(usize, u64)>, u32);
 
-/// The tree at one moment.
+/// The role tree's figures at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Standing {
     nodes: Vec<Node>,
@@ -280,7 +280,7 @@ impl Standing {
         std::iter::successors(Some(place), |place| self.above(*place))
     }
 
-    /// Says whether there is no role below.
+    /// Whether there is no role below.
     pub(crate) fn is_leaf(&self, place: usize) -> bool {
         let node = self.nodes.get(place);
         node.is_some_and(|node| node.first_below.is_none())
@@ -295,12 +295,12 @@ impl Standing {
         std::iter::successors(first, |place| self.nodes.get(*place)?.next)
     }
 
-    /// Says whether some role is guaranteed something of a kind.
+    /// Whether some role is guaranteed something of a kind.
     pub(crate) fn is_guaranteed(&self, kind: usize) -> bool {
         self.guaranteed.get(kind).copied().unwrap_or(false)
     }
 
-    /// Says whether some role is guaranteed something of a kind, or limited in it.
+    /// Whether some role is guaranteed something of a kind, or limited in it.
     pub(crate) fn is_managed(&self, kind: usize) -> bool {
         self.managed.get(kind).copied().unwrap_or(false)
     }
@@ -405,7 +405,7 @@ impl Standing {
         }
     }
 
-    /// Says whether what starts together is alone more than a role on the path may ever hold.
+    /// Whether what starts together is alone more than a role on the path may ever hold.
     fn is_above_limits(&self, place: usize, (task, least): (&[(usize, u64)], u32)) -> bool {
         let least = u64::from(least);
         self.path(place).any(|place| {
@@ -544,9 +544,8 @@ fn runnable(view: &View) -> Vec<bool> {
     (0..view.shapes.end()).map(is_runnable).collect()
 }
 
-/// Tasks that count of those that wait for a framework of which so many things are doubted. What
-/// starts together always does: who has a single large task could never take anything again, and so
-/// never be believed.
+/// The waiting tasks that count as demand, halved once per penalty. One task or gang always counts,
+/// or a framework with a single large task could never recover.
 fn believed(waiting: u64, least: u64, doubts: u32) -> u64 {
     let rest = waiting.checked_shr(doubts).unwrap_or(0);
     rest.max(least.max(1)).min(waiting)

@@ -1,16 +1,16 @@
-//! What the planner answers.
+//! The results of the preemption planner: a plan, or the reason why there is none.
 
 use mete_model::Resources;
 use mete_model::fit::Miss;
 use mete_model::quota::{Cause, Kind};
 
-/// How a claim gets its place.
+/// The agents and victims for a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The rule behind the victims; `None` when there are none: the claim fits what is free or,
     /// after `ready`, what ends by itself, and no ticket is needed.
     pub rule: Option<Cause>,
-    /// Places of the units to take, in order.
+    /// The victims' indexes, in order.
     pub victims: Vec<usize>,
     /// Kinds in which the victims must leave even if there is room without them: for a limit, or to
     /// keep a reserve idle.
@@ -28,7 +28,7 @@ pub struct Plan {
 /// What a plan wants of one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// Place of the agent.
+    /// Index of the agent.
     pub agent: usize,
     /// Tasks there.
     pub tasks: u32,
@@ -48,11 +48,10 @@ pub enum NoPlan {
     NotEntitled(Bound),
     /// Only kinds are short that nobody has a guarantee for (`NO_CAPACITY`).
     Unmanaged(Kind),
-    /// Its role lacks a fair part and may take it, but not so much in so short a time
-    /// (`FAIR_WAIT`).
+    /// The role is entitled by fair share, but the rate limit defers the preemption (`FAIR_WAIT`).
     Later,
-    /// Units would do, but owners would lose more of their guarantee than the claim gains
-    /// (`LUMP_BLOCKED`).
+    /// The only victims are indivisible, and their roles would lose more guarantee than the claim
+    /// gains (`LUMP_BLOCKED`).
     Lump(Lump),
     /// No legal choice makes room for the shape (`NO_SHAPE`).
     NoShape {
@@ -66,10 +65,10 @@ pub enum NoPlan {
     },
 }
 
-/// A number that a claim would pass.
+/// A quota bound that a claim would exceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bound {
-    /// Place of the role whose number it is.
+    /// Index of the role whose number it is.
     pub role: usize,
     /// The kind.
     pub kind: Kind,
@@ -77,11 +76,11 @@ pub struct Bound {
     pub want: u64,
     /// What it uses now.
     pub used: u64,
-    /// The number.
+    /// The bound.
     pub bound: u64,
 }
 
-/// A loss that is too high.
+/// The guarantee that indivisible victims would lose, compared with the claim's gain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lump {
     /// The kind.
@@ -90,6 +89,6 @@ pub struct Lump {
     pub loss: u64,
     /// What the claim gains: the most that they may lose.
     pub gain: u64,
-    /// Place of a `strict_owner` that would lose something, if that is the reason.
+    /// Index of a `strict_owner` that would lose something, if that is the reason.
     pub strict_owner: Option<usize>,
 }

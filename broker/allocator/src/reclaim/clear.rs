@@ -1,7 +1,7 @@
-//! Chooses the victims for tasks that have their agents: depth first, the cheapest unit first.
+//! Chooses victims for tasks whose agents are fixed, by a depth-first branch-and-bound search.
 //!
-//! The first descent is the greedy choice. The search backtracks if that fails or frees more than
-//! is missing, as long as its budget lasts.
+//! The first descent is greedy, in the order of [`dearness`]. The search backtracks if that fails
+//! or frees more than is missing, until its budget runs out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What a set of victims costs.
+//! The cost of a set of victims, by which the planner ranks alternatives.
 
 use std::cmp::Reverse;
 

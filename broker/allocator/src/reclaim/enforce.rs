@@ -1,4 +1,4 @@
-//! What leaves without a claim, for a lowered limit.
+//! Chooses the victims that bring a role back under a lowered limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use mete_model::quota::{Amounts, Charge, Kind};
 
 use super::problem::Cluster;
 
-/// Places of the units that a role, or one below it, must give up to be within its limit again.
+/// Indexes of the units that a role, or one below it, must give up to be within its limit again.
 ///
 /// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what the framework prefers to give up, then the
 /// youngest. A gang that would fall below its minimum goes whole; what is then not needed any more
@@ -28,7 +28,7 @@ pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
     cut.keep_what_is_not_needed(picks)
 }
 
-/// A role on its way back below its limit.
+/// The state of the search for one role's victims.
 #[derive(Debug)]
 struct Cut<'a> {
     cluster: &'a Cluster<'a>,
@@ -177,13 +177,13 @@ fn is_within(used: &Charge, limit: &Amounts) -> bool {
     limit.iter().all(|(kind, most)| used.get(kind) <= *most)
 }
 
-/// Says whether so many units are no more than a gang needs.
+/// Whether so many units are no more than a gang needs.
 fn is_least(cluster: &Cluster<'_>, gang: Option<usize>, units: usize) -> bool {
     let min = gang.and_then(|gang| cluster.gangs.get(gang));
     min.is_some_and(|min| u32::try_from(units).is_ok_and(|units| units <= *min))
 }
 
-/// Says whether `role` is `top` or below it.
+/// Whether `role` is `top` or below it.
 fn is_below(cluster: &Cluster<'_>, role: usize, top: usize) -> bool {
     let mut next = Some(role);
     while let Some(role) = next.filter(|role| *role >= top) {

@@ -27,7 +27,7 @@ pub(super) enum Stake {
     Lead,
 }
 
-/// What some tasks of the claim preempt for, and by which right.
+/// The rule under which some tasks preempt, and the kinds that they contest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Contest {
     pub(super) rule: Cause,
@@ -43,7 +43,7 @@ pub(super) fn is_by_right(rule: Cause) -> bool {
 }
 
 impl Judge<'_> {
-    /// Says whether a kind has a say in a rule: everybody has a fair part of every kind.
+    /// Whether a kind has a say in a rule: everybody has a fair part of every kind.
     pub(super) fn counts(&self, rule: Cause, kind: usize) -> bool {
         self.managed[kind] || rule.is_fair()
     }
@@ -178,7 +178,7 @@ impl Judge<'_> {
         unmanaged.filter(|_| !is_entitled).map_or(Ok(()), Err)
     }
 
-    /// Says whether so much is more than fair share gives a role.
+    /// Whether so much is more than fair share gives a role.
     fn passes_target(&self, rule: Cause, role: usize, kind: usize, want: u64) -> bool {
         let target = self.target.at(role, kind);
         // A lump may pass the target of a role that is below it.
@@ -186,7 +186,7 @@ impl Judge<'_> {
         want > target && !is_lump
     }
 
-    /// Fairness does not move units for a trifle.
+    /// Whether the role is far enough below its target to preempt for fair share.
     fn lacks_enough(&self, kind: usize) -> bool {
         let target = self.target.at(self.claim.role, kind);
         let lacks = target.saturating_sub(self.used.at(self.claim.role, kind));
@@ -223,7 +223,7 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Says whether one more task lies within the limits and the targets on the claimant's path.
+    /// Whether one more task lies within the limits and the targets on the claimant's path.
     pub(super) fn is_due(&self) -> bool {
         let is_due = |role: usize, kind: usize| {
             self.used.at(role, kind).saturating_add(self.shape[kind]) <= self.target.at(role, kind)
@@ -248,8 +248,8 @@ impl Judge<'_> {
         shares.max().unwrap_or(Fraction::ZERO)
     }
 
-    /// Says whether production has no less in all than before. Fairness is for what is equally
-    /// urgent: what it took from production a band would take back, and so in turns.
+    /// Whether production work does not shrink in total. Otherwise the band rule would take it
+    /// back, and the two rules would alternate.
     fn keeps_band(&self, trial: &Trial) -> bool {
         let urgent = |unit: &&usize| self.planner.unit(**unit).band >= Band::Production;
         self.judged(&trial.contest).all(|kind| {
@@ -259,8 +259,8 @@ impl Judge<'_> {
         })
     }
 
-    /// Fairness: of the roles that give and the one that gets, the worst off must be better off
-    /// afterwards; if it is not, the next.
+    /// Whether the trial improves the shares of the claimant and the victims' roles in max-min
+    /// order: the worst off first, then the next.
     pub(super) fn is_fairer(&self, trial: &Trial) -> bool {
         if !trial.contest.rule.is_fair() {
             return true;

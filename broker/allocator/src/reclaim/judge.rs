@@ -1,7 +1,7 @@
-//! The numbers that the rules need for one claim: every role, in the kinds that concern the claim.
+//! The per-claim context of the preemption rules: every role's usage, guarantee, target, limit and
+//! reserves, in the kinds that concern the claim.
 //!
-//! [`super::entitlement`] has the rules for the claimant and [`super::victims`] those for its
-//! victims.
+//! [`super::entitlement`] has the rules for the claimant and [`super::victims`] those for victims.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ pub(super) struct Loss {
     pub(super) strict: Option<usize>,
 }
 
-/// A claim, and all roles in the kinds that concern it.
+/// Evaluates the preemption rules for one claim.
 #[derive(Debug)]
 pub(super) struct Judge<'a> {
     pub(super) planner: &'a Planner<'a>,
@@ -332,7 +332,7 @@ impl<'a> Judge<'a> {
         tasks.map_or(u32::MAX, |tasks| u32::try_from(tasks).unwrap_or(u32::MAX))
     }
 
-    /// Says whether agents have a kind. Of others it does not matter where they are used.
+    /// Whether agents have a kind. Of others it does not matter where they are used.
     pub(super) fn is_on_agents(&self, kind: usize) -> bool {
         !matches!(self.kinds[kind], Kind::Counted(_))
     }

@@ -1,23 +1,23 @@
-//! Whom to take units from, so that one claim gets the place it may have.
+//! The preemption planner: chooses agents and victims so that one claim can start.
 //!
-//! Pure: the same [`Problem`] gives the same [`Plan`]. The rules are those of
-//! [`Cause`], tried in this order; a plan follows one:
+//! A *unit* is a live run, and a *lump* is an indivisible victim: a task or gang that only partly
+//! borrows. The same [`Problem`] always gives the same [`Plan`]. A plan follows one rule of
+//! [`Cause`], tried in this order:
 //!
-//! - `R1` a role inside its own or an ancestor's guarantee takes from roles above theirs;
-//! - `R0` a claim takes from lower bands, for a gang's minimum only;
-//! - `R1L` a lump may push owners below their guarantee, by no more than the claim gains;
-//! - `R2` a role inside its target takes from those above their guarantee, if the worst off of them
-//!   is better off afterwards; `R2L` the same for a lump that passes the target. Only if
-//!   [`Rules`] say so, and no faster than the [`Pace`].
+//! - `R1`: a role within its own or an ancestor's guarantee preempts roles above theirs.
+//! - `R0`: a claim preempts lower bands, only up to a gang's minimum.
+//! - `R1L`: like `R1`, but a lump may take its role below its guarantee, by no more than the claim
+//!   gains.
+//! - `R2`: a role within its target preempts roles above their guarantee, if the worst off ends up
+//!   better. `R2L` also lets a large claim exceed its target. Both need [`Rules`] to allow them and
+//!   are limited by the [`Pace`].
 //!
-//! Only kinds that are short are judged, on the chosen agents or under a limit. `entitlement` has
-//! the rules for the claimant and `victims` those for the other side. Every set of victims is judged
-//! by them while it grows, and once more when what is not needed was put back.
+//! Only kinds that are short, on the chosen agents or under a limit, are considered. `search`
+//! chooses agents, `clear` chooses victims and `cost` ranks them. `entitlement` and `victims` hold
+//! the rules, which are checked as a victim set grows and again after it is trimmed.
 //!
-//! Where what is idle would do, but not on one agent, [`Planner::move_for`] finds units that may
-//! begin again elsewhere.
-//!
-//! A [`Planner`] is made once for a round. [`plan`] is for a single claim.
+//! If enough is idle but fragmented, [`Planner::move_for`] finds units that can restart elsewhere.
+//! Build one [`Planner`] per round, or call [`plan`] for a single claim.
 
 mod answer;
 mod clear;
@@ -68,7 +68,7 @@ pub fn plan(problem: Problem<'_>) -> Result<Plan, NoPlan> {
     planner.plan(problem.claim, Rules::Guarantee)
 }
 
-/// Says whether [`plan`] could find a victim at all; never wrongly false.
+/// Whether [`plan`] could find a victim at all; never wrongly false.
 #[must_use]
 pub fn may_reclaim(problem: Problem<'_>) -> bool {
     let planner = Planner::new(problem.cluster.clone());

@@ -1,5 +1,5 @@
-//! Room by moving: what is idle would do in sum, but no agent has it alone. Units that may begin
-//! again elsewhere leave for a claim, if together they are no larger than what it wants.
+//! Defragmentation (rule `MOVE`): when enough is idle in total but on no single agent, preempts
+//! movable units that fit elsewhere and together are no larger than the claim's task.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -106,7 +106,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Says whether each of the units finds a place on what is idle on other agents.
+    /// Whether each of the units finds a place on what is idle on other agents.
     fn have_places(&self, moved: &[usize], from: usize, looks: &mut u32) -> bool {
         let mut taken: BTreeMap<usize, Resources> = BTreeMap::new();
         let agents = &self.cluster().agents;

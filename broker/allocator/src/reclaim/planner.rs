@@ -1,4 +1,4 @@
-//! What all claims of a round are planned with, worked out once.
+//! The [`Planner`]: indexes that all plans of a round share, and the booking of finished plans.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -12,10 +12,10 @@ use mete_model::{Resources, Shape};
 use super::answer::{NoPlan, Plan};
 use super::problem::{Claimant, Cluster, Pace, Role, Unit};
 
-/// Plans claims one after another on one cluster.
+/// Plans preemptions for successive claims on one cluster.
 ///
-/// Making one costs a glance at each unit; a plan then costs as much as the agents and units that
-/// it looks at. What a plan takes is booked, so that the next one does not count on it.
+/// Building it visits every unit once. A plan then costs only the agents and units that it
+/// examines. Book each plan, so that the next one does not count on the same victims.
 #[derive(Debug, Default)]
 pub struct Planner<'a> {
     cluster: Cluster<'a>,
@@ -37,11 +37,11 @@ pub struct Planner<'a> {
     /// By role: room under its limit that tickets free beyond their need, and only at their deadline.
     deferred: BTreeMap<usize, Charge>,
     has_reserves: bool,
-    /// Place of the role above all, where there is one.
+    /// Index of the role above all, where there is one.
     root: Option<usize>,
 }
 
-/// Place of a unit in its role: what stands first is owned first.
+/// Index of a unit in its role: what stands first is owned first.
 type Rank = (Reverse<(bool, Band, i32, u64)>, usize);
 
 /// By kind: the first unit of a role beyond its guarantee, and the first beyond its target.
@@ -168,7 +168,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// What was taken for the sake of fairness is not taken once more within the same time.
+    /// Charges fair-share victims to the rate limit.
     fn slow_down(&mut self, victims: &[usize]) {
         let Some(mut pace) = self.cluster.pace.take() else {
             return;
@@ -179,8 +179,8 @@ impl<'a> Planner<'a> {
         self.cluster.pace = Some(pace);
     }
 
-    /// Takes nothing more for the sake of fairness: what there is to take is kept for a claim that
-    /// needs more at once, or small ones would pass it for ever.
+    /// Stops fair-share preemption for this round. This saves the budget for a large claim, which
+    /// small ones would otherwise overtake forever.
     pub fn stop_fairness(&mut self) {
         self.cluster.pace = Some(Pace::default());
     }
@@ -211,7 +211,7 @@ impl<'a> Planner<'a> {
         Some(self.totals[agent].get_or_init(|| Charge::of(total)))
     }
 
-    /// Says whether a role is the one above all: it is entitled to everything.
+    /// Whether a role is the one above all: it is entitled to everything.
     pub(super) fn is_root(&self, role: usize) -> bool {
         self.root == Some(role)
     }
@@ -308,7 +308,7 @@ impl<'a> Planner<'a> {
             .collect()
     }
 
-    /// Says whether a plan could find a victim at all; a glance at the roles, never wrongly false.
+    /// Whether a plan could find a victim at all; a glance at the roles, never wrongly false.
     #[must_use]
     pub fn may_reclaim(&self, claim: &Claimant) -> bool {
         let shape = Charge::of_shape(&claim.shape);

@@ -1,5 +1,5 @@
-//! What the planner is told: roles, agents, units and one claim. Places in lists and whole numbers;
-//! no clock, no ids of records.
+//! The preemption planner's input: roles, agents, live runs (*units*) and one claim. They refer to
+//! each other by index (*place*), and there is no clock.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,22 +27,22 @@ pub struct Cluster<'a> {
     pub units: Vec<Unit<'a>>,
     /// Minimum of each gang that units name; fewer of it do not run.
     pub gangs: Vec<u32>,
-    /// Places of units that are not taken for the sake of fairness alone: they started a moment
-    /// ago, or units like them were taken again and again.
+    /// Indexes of units exempt from fair-share preemption, because they started recently or were
+    /// preempted repeatedly.
     pub settling: BTreeSet<usize>,
     /// How much may be taken for the sake of fairness alone at this moment; `None`: any amount.
     pub pace: Option<Pace>,
-    /// Places of roles that took from each other in turns, who asks and who gives: fairness rests
-    /// between them.
+    /// Pairs of (claimant, victim) roles that preempted each other in turn. Fair-share preemption
+    /// between them is paused.
     pub apart: BTreeSet<(usize, usize)>,
 }
 
-/// Fairness takes its time: a little in each minute.
+/// The rate limit on fair-share preemption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
     /// By kind, what may still be taken.
     pub left: Charge,
-    /// Nothing was taken for a while: one task, or one gang, is served whatever it takes.
+    /// Nothing was preempted recently, so one task or gang may exceed the budget.
     pub is_rested: bool,
 }
 
@@ -61,7 +61,7 @@ pub enum Rules {
 /// One role with its numbers of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// Place of the parent, which is before this one; anything else counts as none.
+    /// Index of the parent, which is before this one; anything else counts as none.
     pub parent: Option<usize>,
     /// Charge of the role and all below it: live units.
     /// Units that are `leaving` are in it; the planner takes them off.
@@ -108,15 +108,15 @@ pub struct Ending {
 /// One live run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unit<'a> {
-    /// Place of its role.
+    /// Index of its role.
     pub role: usize,
-    /// Place of its agent.
+    /// Index of its agent.
     pub agent: usize,
     /// What it was granted, by name.
     pub resources: Cow<'a, Resources>,
     /// How urgent it is.
     pub band: Band,
-    /// Place of its gang, if it has a minimum above one.
+    /// Index of its gang, if it has a minimum above one.
     pub gang: Option<usize>,
     /// Since its start, ms.
     pub age: u64,
@@ -140,7 +140,7 @@ pub struct Unit<'a> {
 /// and [`Band::Spill`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claimant {
-    /// Place of its role.
+    /// Index of its role.
     pub role: usize,
     /// How urgent it is.
     pub band: Band,
@@ -152,7 +152,7 @@ pub struct Claimant {
     pub min: u32,
     /// The grace `W` of its role, ms: ends that are certain within it are waited for.
     pub grace: u64,
-    /// Places of the agents that may serve it; `None`: all.
+    /// Indexes of the agents that may serve it; `None`: all.
     pub agents: Option<Vec<usize>>,
     /// How many tasks may share a node, a rack or another domain.
     pub spread: Option<Spread>,

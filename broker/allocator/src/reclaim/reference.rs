@@ -1,5 +1,5 @@
-//! A made-up cluster that one role has filled, and a planner written the plain way: what
-//! `mete bench reclaim` works on and compares with. The broker itself uses none of it.
+//! A synthetic full cluster and a brute-force preemption planner, for `mete bench reclaim`. The
+//! master uses neither.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

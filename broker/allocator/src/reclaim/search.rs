@@ -1,4 +1,5 @@
-//! Chooses the agents for a claim's tasks: one task after another, each where it costs least.
+//! Chooses the agents for a preempting claim: greedily, one task after another where its victims
+//! cost least.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};

@@ -1,4 +1,4 @@
-//! What cannot be had without victims: only these kinds are judged.
+//! Determines which resource kinds an agent lacks for a claim. Only these kinds justify preemption.
 
 use mete_model::Shape;
 use mete_model::quota::{Charge, Kind};

@@ -1,4 +1,4 @@
-//! A set of victims in the making.
+//! A tentative plan: the tasks placed and victims taken so far, with undo for backtracking.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,8 @@ use super::judge::Judge;
 #[derive(Clone, Debug)]
 pub(super) struct Trial {
     pub(super) contest: Contest,
-    /// Owners may lose no more than the claim gains. Without it only reasons are looked for.
+    /// Victims' roles may lose no more guarantee than the claim gains. Cleared only to diagnose a
+    /// failure.
     pub(super) is_net: bool,
     /// The claimant's ancestors may not grow beyond what the rule gives them.
     pub(super) bounds_ancestors: bool,
@@ -228,7 +229,7 @@ impl Trial {
             && (self.placed < judge.claim.least() || judge.is_fairer(self))
     }
 
-    /// Says whether what was placed on these agents has its room.
+    /// Whether what was placed on these agents has its room.
     pub(super) fn rooms_hold(
         &self,
         judge: &Judge<'_>,

@@ -29,7 +29,7 @@ impl Judge<'_> {
         branch.all(|role| self.committed(role, kind) > self.guarantee.at(role, kind))
     }
 
-    /// Says whether a role has anything that the rule may take.
+    /// Whether a role has anything that the rule may take.
     pub(super) fn gives(&self, role: usize, Contest { rule, scope, .. }: &Contest) -> bool {
         let gives = |kind: usize| !self.counts(*rule, kind) || self.borrows(role, kind);
         (*rule == Cause::R0 || self.meets[role] > *scope) && (0..self.shape.len()).any(gives)
@@ -56,7 +56,7 @@ impl Judge<'_> {
         unowned.chain(owned).max().unwrap_or_default()
     }
 
-    /// Says whether the rule may touch a unit at all.
+    /// Whether the rule may touch a unit at all.
     pub(super) fn is_open(&self, place: usize, contest: &Contest) -> bool {
         let (unit, rule) = (self.planner.unit(place), contest.rule);
         if unit.leaving || !self.is_borrowed(place, contest) {
@@ -172,8 +172,8 @@ impl Judge<'_> {
         total
     }
 
-    /// What stands against the losses of owners: all that the tasks take. Of an urgent claim only
-    /// what its role owns counts: they would have the rest back at once, and so in turns.
+    /// The gain that offsets the victims' lost guarantee. Under the band rule only guaranteed
+    /// capacity counts, since the victims would reclaim the rest at once.
     fn worth(&self, trial: &Trial, kind: usize) -> u64 {
         // A gang counts whole from its first member on: fewer are no plan.
         let gain = self.want(kind, trial.placed.max(self.claim.least()));
@@ -187,7 +187,7 @@ impl Judge<'_> {
         after.min(owned).saturating_sub(used.min(owned))
     }
 
-    /// Says whether no more is taken than the pace permits. After a rest that is one task or one
+    /// Whether no more is taken than the pace permits. After a rest that is one task or one
     /// gang at least, however large.
     fn keeps_pace(&self, trial: &Trial) -> bool {
         let cluster = self.planner.cluster();

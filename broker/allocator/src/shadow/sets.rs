@@ -1,4 +1,5 @@
-//! Room is kept for enough sets of a super-gang, until the same moment, or for none.
+//! Backfill reservations for super-gangs: enough sets get one with a common start time, or none
+//! does.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +11,7 @@ use crate::place;
 use crate::view::kinds::add;
 use crate::view::{View, place_in_role};
 
-/// A claim, or the sets of its super-gang in their order, and for how many of these room is kept
-/// or for none.
+/// The claim, or its super-gang's sets in order, and how many of them need a reservation.
 fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
     let missing = view.missing_sets(framework, &id);
     if missing == 0 {
@@ -33,8 +33,8 @@ fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
 }
 
 impl Caster<'_> {
-    /// Keeps room for a claim and the sets that it starts with, those aside that were `seen`; gives
-    /// the claims that have a shadow by that.
+    /// Reserves for a claim and the sets that start with it, except those `seen`. Returns the
+    /// claims that got a reservation.
     pub(super) fn keep(
         &mut self,
         view: &mut View,

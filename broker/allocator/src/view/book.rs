@@ -1,4 +1,4 @@
-//! The view itself: what it holds, and the questions a round asks it.
+//! The [`View`] type: its records, derived indexes and read accessors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -210,14 +210,14 @@ impl View {
             .map_or_else(Charge::default, |entry| self.charge(entry.sums()))
     }
 
-    /// Says whether offers may go to this framework in this role: connected, not suppressed.
+    /// Whether offers may go to this framework in this role: connected, not suppressed.
     #[must_use]
     pub fn is_served(&self, framework: FrameworkId, role: &RolePath) -> bool {
         self.framework(framework)
             .is_some_and(|view| view.connected && view.roles.get(role) == Some(&false))
     }
 
-    /// Says whether the agent, with so much free, is hidden from a claim of this shape (`None`:
+    /// Whether the agent, with so much free, is hidden from a claim of this shape (`None`:
     /// from plain offers) by what the framework refused there.
     #[must_use]
     pub fn is_refused(

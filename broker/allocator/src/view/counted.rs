@@ -1,4 +1,4 @@
-//! What no agent has, for example floating licences: how many there are, and how many are free.
+//! The view's totals and free amounts of cluster-wide counted resources, such as floating licences.
 
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, Counts, FrameworkId};
@@ -7,7 +7,7 @@ use super::book::View;
 use super::kinds::Sums;
 use super::queues::ShapeEntry;
 
-/// Pieces of the whole cluster.
+/// Cluster-wide counted resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CountedView {
     /// As set at the root of the role tree.
@@ -17,7 +17,7 @@ pub struct CountedView {
 }
 
 impl View {
-    /// What there is of kinds that no agent has.
+    /// The cluster-wide counted resources.
     #[must_use]
     pub fn counted(&self) -> &CountedView {
         &self.counted
@@ -43,7 +43,7 @@ impl View {
             .collect()
     }
 
-    /// Claims that want pieces of what no agent has: to be looked at when some have become free.
+    /// The claims that need counted resources, to re-examine when some become free.
     #[must_use]
     pub fn wanting_pieces(&self) -> Vec<(FrameworkId, ClaimId)> {
         let mut claims = Vec::new();

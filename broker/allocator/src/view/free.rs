@@ -1,7 +1,7 @@
-//! One agent's free resources in a few numbers, and what a shape needs in the same ones.
+//! A fixed-size summary of an agent's free resources or a shape's needs, for fast fit checks.
 //!
-//! Comparing them is the fast half of "does it fit". It is exact for everything but devices of
-//! several classes on one agent, where [`mete_model::fit`] has the last word.
+//! Comparing summaries is a necessary test. [`mete_model::fit`] has to confirm it where device
+//! classes, shared counters or topology matter.
 
 use mete_model::device::WHOLE;
 use mete_model::{Resources, Shape};
@@ -65,7 +65,7 @@ impl Free {
         need
     }
 
-    /// Says whether these numbers are all at least `need`.
+    /// Whether these numbers are all at least `need`.
     pub(crate) fn covers(&self, need: &Self) -> bool {
         self.cpu >= need.cpu
             && self.memory >= need.memory

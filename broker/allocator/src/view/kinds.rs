@@ -1,4 +1,4 @@
-//! Kinds of resources as small numbers, so that a round adds arrays and not maps.
+//! Interns resource kinds as small indexes, so that a round adds arrays instead of maps.
 
 use std::collections::BTreeMap;
 
@@ -175,7 +175,7 @@ impl Sums {
         (0..self.0.len()).map(|number| self.get(number)).collect()
     }
 
-    /// Says whether all are zero.
+    /// Whether all are zero.
     pub(crate) fn is_zero(&self) -> bool {
         self.0.iter().all(|sum| *sum == 0)
     }

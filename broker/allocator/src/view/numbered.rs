@@ -1,4 +1,5 @@
-//! Things that have a key and a small number, so that a round keeps its notes on them in arrays.
+//! A sorted map whose entries also have small indexes, so that a round can keep per-entry data in
+//! arrays.
 
 use std::collections::BTreeMap;
 

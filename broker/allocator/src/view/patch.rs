@@ -1,4 +1,4 @@
-//! Patches: each puts or removes one thing and keeps every index true.
+//! Applies patches to the view, keeping every derived index consistent.
 
 use std::collections::BTreeMap;
 

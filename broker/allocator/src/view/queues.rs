@@ -1,5 +1,5 @@
-//! Who contends: one queue for each framework and role with waiting claims, patched with every
-//! change, so that a round does not work out again what each of them holds and is first to want.
+//! The queues of waiting claims, one per framework and role, grouped by shape and sorted by
+//! urgency. Patches maintain them, so a round need not rebuild them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ pub(crate) fn urgency(claim: &ClaimView) -> (Reverse<Band>, i64) {
     (Reverse(claim.terms.band), submitted.saturating_sub(worth))
 }
 
-/// A claim's place in its framework's order.
+/// A claim's sort key in its framework's queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) urgency: (Reverse<Band>, i64),

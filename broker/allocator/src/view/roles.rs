@@ -1,5 +1,5 @@
-//! The role tree: every role that was put, or in which something is held or wanted, and all above
-//! them.
+//! The view's role tree: every role that is configured, holds resources or has claims, and all its
+//! ancestors.
 
 use mete_model::quota::{Amounts as Set, Kind, RoleQuota};
 use mete_model::{ClassPath, RolePath, Span};

@@ -1,7 +1,5 @@
-//! What is kept free for claims that have waited long enough: their shadows, which lie on agents.
-//!
-//! [`crate::shadow`] casts them; a round only sees to it that nobody stands in the way who would
-//! still be there when the claim could start.
+//! Stores backfill reservations, and checks whether a placement would delay one. [`crate::shadow`]
+//! computes them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,28 +14,27 @@ use super::kinds::{Amounts, add, amount, set};
 use super::{ClaimView, View, urgency};
 use crate::round::Pass;
 
-/// What is kept for one claim until its next tasks start.
+/// A claim's backfill reservation: the agents and time at which its next tasks will start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shadow {
     /// Who is charged.
     pub role: RolePath,
     /// Where they will start.
     pub places: BTreeMap<AgentId, Shade>,
-    /// When there is room for all of them, there and in what the role is due, by what those who run
-    /// have declared.
+    /// When the agents and the role's quota have room for all tasks, by declared run times.
     pub until: Timestamp,
-    /// The same, unless that waits for somebody who has declared nothing.
+    /// Like `until`, or `None` if that depends on a run without a declared end.
     pub start: Option<Timestamp>,
-    /// When there is room for them in what the role is due.
+    /// When the role's quota has room for the tasks.
     pub(crate) due: Timestamp,
-    /// What is kept of what the role is due, beside the place on the agents.
+    /// The role quota that is reserved in addition to the agents.
     pub(crate) in_role: Vec<InRole>,
-    /// The role owns what is asked for, and gets it back within so long: who is not due what he
-    /// takes and can stop within that time may use it meanwhile.
+    /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
+    /// backfill.
     pub back_within: Option<Span>,
 }
 
-/// What a claim keeps of what its role is due, of one kind.
+/// The role quota of one kind that a reservation holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InRole {
     /// The view's number of the kind.
@@ -48,7 +45,7 @@ pub(crate) struct InRole {
     pub(crate) ended: u64,
 }
 
-/// What is kept in a role for claims that go first.
+/// The quota that reservations hold in a role.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Kept {
     wanted: Amounts,
@@ -64,7 +61,7 @@ impl Kept {
         most.saturating_sub(taken)
     }
 
-    /// Says whether anything of a kind is kept.
+    /// Whether anything of a kind is kept.
     pub(crate) fn has(&self, kind: usize) -> bool {
         amount(&self.wanted, kind) > 0
     }
@@ -89,7 +86,7 @@ impl Kept {
     }
 }
 
-/// A shadow on one agent.
+/// A reservation's part on one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shade {
     /// Tasks that will start there.
@@ -101,7 +98,7 @@ pub struct Shade {
 /// A claim and its framework.
 type Key = (FrameworkId, ClaimId);
 
-/// All shadows.
+/// All reservations, with their indexes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shadows {
     by_claim: BTreeMap<Key, Shadow>,
@@ -114,7 +111,7 @@ pub(crate) struct Shadows {
     unsettled: BTreeSet<RolePath>,
 }
 
-/// Who asks for room on an agent, and in which pass.
+/// The framework, claim and pass on whose behalf a placement is checked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asker<'a> {
     pub(crate) framework: FrameworkId,
@@ -125,7 +122,7 @@ pub(crate) struct Asker<'a> {
 }
 
 impl Asker<'_> {
-    /// The same as one who is not due what he takes; `None` if he is not.
+    /// The same requester in the spill pass; `None` if it already is.
     pub(crate) fn undue(self) -> Option<Self> {
         (self.pass != Pass::Spill).then_some(Self {
             pass: Pass::Spill,
@@ -144,13 +141,13 @@ pub(crate) fn place_in_role<'a>(
 }
 
 impl View {
-    /// What is kept, and for whom.
+    /// All reservations, with their claims.
     pub fn shadows(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &Shadow)> {
         let shadows = self.shadows.by_claim.iter();
         shadows.map(|((framework, claim), shadow)| (*framework, claim, shadow))
     }
 
-    /// What is kept for one claim.
+    /// One claim's reservation.
     #[must_use]
     pub fn shadow(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Shadow> {
         if !self.has_shadows() {
@@ -163,7 +160,7 @@ impl View {
         !self.shadows.by_claim.is_empty()
     }
 
-    /// Says whether anything is kept on an agent.
+    /// Whether an agent has any reservation.
     pub(crate) fn is_shaded(&self, agent: AgentId) -> bool {
         self.has_shadows() && self.shadows.by_agent.contains_key(&agent)
     }
@@ -179,7 +176,7 @@ impl View {
         self.shadows.by_role.get(role).into_iter().flatten()
     }
 
-    /// Says whether a claim has waited for as long as it bears with.
+    /// Whether a claim has waited long enough for a reservation.
     pub(crate) fn is_due(&self, claim: &ClaimView) -> bool {
         if claim.remaining == 0 || self.now == Timestamp::default() {
             return false;
@@ -187,7 +184,7 @@ impl View {
         self.due_since(claim) <= self.now
     }
 
-    /// When a claim has waited for as long as it bears with.
+    /// When a claim becomes due for a reservation.
     fn due_since(&self, claim: &ClaimView) -> Timestamp {
         let bears = claim
             .terms
@@ -210,8 +207,7 @@ impl View {
         role.map_or_else(default_patience, |role| role.quota.starve_after)
     }
 
-    /// A claim's place among all for which room is kept: who waits longest beyond what it bears
-    /// with starts first, and the others beside it.
+    /// A claim's sort key among reservations: by band, then most overdue first.
     pub(crate) fn place_in_line<'a>(
         &self,
         (framework, id): &'a Key,
@@ -221,7 +217,7 @@ impl View {
         Some((Reverse(claim.terms.band), since, *framework, id))
     }
 
-    /// Says whether one claim is planned before another: in a role by that role's order.
+    /// Whether one claim is planned before another: in a role by that role's order.
     pub(crate) fn goes_before(&self, one: &Key, other: &Key) -> bool {
         match (self.claim(one.0, &one.1), self.claim(other.0, &other.1)) {
             (Some(first), Some(second)) if first.role == second.role => {
@@ -343,7 +339,7 @@ impl View {
         format!("shadows {shadows:?} at {now:?}\n")
     }
 
-    /// The claim that needs an agent on which only `left` would stay free.
+    /// The claim whose reservation would be delayed if only `left` stayed free on an agent.
     pub(crate) fn in_the_way_of(
         &self,
         asker: &Asker<'_>,
@@ -378,13 +374,13 @@ impl View {
         None
     }
 
-    /// Says whether somebody who asks would still be in the way of a claim when it could start.
+    /// Whether a requester would delay a claim's reservation.
     fn is_in_the_way(&self, asker: &Asker<'_>, key: &Key) -> bool {
         let shadow = self.shadows.by_claim.get(key);
         shadow.is_some_and(|shadow| !self.may_stand_in(asker, key, shadow))
     }
 
-    /// Says whether any role keeps something of its due.
+    /// Whether any role keeps something of its due.
     pub(crate) fn keeps_in_roles(&self) -> bool {
         !self.shadows.in_roles.is_empty()
     }
@@ -398,8 +394,8 @@ impl View {
         }
     }
 
-    /// What a role and those below it keep for claims that go before somebody who asks, those in
-    /// `served` left out.
+    /// The quota reserved in a role's subtree for claims that go before the requester, except those
+    /// in `served`.
     pub(crate) fn kept_in(
         &self,
         asker: &Asker<'_>,
@@ -425,7 +421,7 @@ impl View {
         kept
     }
 
-    /// The same for a claim, by name.
+    /// The quota that reservations ahead of a claim hold in its role.
     #[must_use]
     pub fn kept_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
         let claim = self.claim(framework, id);
@@ -442,8 +438,8 @@ impl View {
         self.charge_of(|kind| kept.beyond_ends(kind))
     }
 
-    /// How long somebody may stay on an agent on which only `left` stays free, if that is less than
-    /// he asks for: until the first claim starts that needs the place, or his role's due.
+    /// The requester's backfill window on an agent where only `left` stays free, if that is shorter
+    /// than its runtime: the time until a reservation needs the agent or the role's quota.
     pub(crate) fn hole(
         &self,
         asker: &Asker<'_>,
@@ -481,7 +477,7 @@ impl View {
         holes.filter(|hole| *hole >= shortest).min()
     }
 
-    /// Some claim that needs room for which somebody asks; one of his role, if there is one.
+    /// Some claim whose reservation the requester would delay, preferably in its own role.
     pub(crate) fn any_in_the_way_of(&self, asker: &Asker<'_>) -> Option<&(FrameworkId, ClaimId)> {
         let is_in_the_way = |key: &&Key| self.is_in_the_way(asker, key);
         let mut of_role = self.shadows_of(asker.role);
@@ -545,7 +541,7 @@ impl View {
         tasks == wanted
     }
 
-    /// Says whether a shadow does not concern somebody: he goes first anyway, or will be gone.
+    /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
     fn may_stand_in(&self, asker: &Asker<'_>, key: &Key, shadow: &Shadow) -> bool {
         let waits = |head: &&ClaimView| head.remaining > 0;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
@@ -577,7 +573,7 @@ impl View {
 }
 
 impl Asker<'_> {
-    /// The claim is his own, or a set of his super-gang.
+    /// Whether this is the requester's own claim or a set of its super-gang.
     fn is(&self, (framework, claim): &Key) -> bool {
         let is_own = self.claim.is_some_and(|(id, own)| {
             id == claim

@@ -1,5 +1,5 @@
-//! Where agents stand and what their devices are like: what constraints of claims look at. Patched
-//! apart from what is free, since it hardly ever changes.
+//! Each agent's labels, device attributes and topology (its *site*), and the constraint checks on
+//! them. Sites rarely change, so they are patched separately from free resources.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ impl Site {
         }
     }
 
-    /// Says whether it is still the site of a node, without building that anew.
+    /// Whether it is still the site of a node, without building that anew.
     #[must_use]
     pub fn is_of(&self, node: &str, inventory: &Inventory) -> bool {
         let is_name = |name: &str| name == NODE;
@@ -60,7 +60,7 @@ impl Site {
             })
     }
 
-    /// Says whether some of its CPUs are for exclusive use only.
+    /// Whether some of its CPUs are for exclusive use only.
     pub(super) fn has_isolated(&self) -> bool {
         let cores = self.topology.iter().flat_map(|topology| &topology.cores);
         cores.into_iter().any(|core| core.isolated)
@@ -155,17 +155,17 @@ members {members:?}
         })
     }
 
-    /// Says whether some agent has CPUs on which no shared task runs.
+    /// Whether some agent has CPUs on which no shared task runs.
     pub(crate) fn has_isolated(&self) -> bool {
         !self.isolated.is_empty()
     }
 
-    /// Says whether numbers do not tell if an agent has all devices of a shape at once.
+    /// Whether numbers do not tell if an agent has all devices of a shape at once.
     pub(crate) fn minds_counters(&self, shape: &Shape) -> bool {
         self.with_counters > 0 && shape.devices.iter().any(|want| want.count > 1)
     }
 
-    /// Says whether no agent keeps any task away.
+    /// Whether no agent keeps any task away.
     pub(crate) fn are_all_open(&self) -> bool {
         self.tainted.is_empty()
     }
@@ -177,7 +177,7 @@ members {members:?}
         site.labels.get(label).map(String::as_str)
     }
 
-    /// Says whether a claim's constraints let its tasks onto an agent, devices apart.
+    /// Whether a claim's constraints let its tasks onto an agent, devices apart.
     #[must_use]
     pub fn admits(&self, terms: &ClaimTerms, agent: AgentId) -> bool {
         let constraints = &terms.constraints;

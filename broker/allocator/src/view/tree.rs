@@ -1,9 +1,8 @@
-//! Agents in the order of their free resources, in leaves that are shared until they are changed.
+//! A copy-on-write B-tree of agents sorted by free resources, for best-fit search.
 //!
-//! A round works on a copy. The tree has three levels: blocks, their leaves, the agents of a leaf.
-//! Copying it costs one reference per block; what a round books on copies one block and one leaf.
-//! Blocks and leaves know the most of each number in them, so that a search steps over those in
-//! which nothing can fit.
+//! It has three levels: blocks, leaves and agents. A round clones it at the cost of one reference
+//! per block, and a booking copies one block and one leaf. Each block and leaf stores the maximum
+//! of every resource, so a search skips those in which nothing fits.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -301,7 +300,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Says whether nothing is in it.
+    /// Whether nothing is in it.
     pub(crate) fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
@@ -454,7 +453,7 @@ mod tests {
         }
     }
 
-    /// Says whether what blocks and leaves say of themselves is so.
+    /// Whether what blocks and leaves say of themselves is so.
     fn check(tree: &Tree) {
         for block in &tree.blocks {
             assert!(!block.leaves.is_empty() && block.leaves.len() <= WIDTH);

@@ -1,4 +1,4 @@
-//! Acknowledgements: cumulative for each run, idempotent, never refused for being too many.
+//! Applies a framework's status acknowledgements. They are cumulative per run and idempotent.
 
 use mete_model::{Code, FrameworkId, RunId};
 

@@ -1,8 +1,8 @@
-//! Agents: admitted by their key, lost and found, gone by an operator's word.
+//! Admits agents, tracks their reachability and removes them.
 //!
-//! One record for each machine however often it registers. What an agent brings with it is
-//! compared with the state's runs: those that cannot live any more end `Lost` with the reason,
-//! those it should not have are discarded, those it never got are started.
+//! A machine has one record, however often it registers. On registration the agent's runs are
+//! reconciled with the state's: runs that cannot have survived end as `Lost`, unknown ones are
+//! discarded, and those that the agent never received are started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::record::{Agent, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Why a run ends, as code and in words.
+/// The reason code and message of a lost run.
 type Why = (Code, &'static str);
 
-/// An agent that may come in.
+/// A validated registration.
 #[derive(Debug)]
 pub(crate) struct Admission<'a> {
     admit: &'a AdmitAgent,
@@ -30,7 +30,7 @@ pub(crate) struct Admission<'a> {
     /// Runs that end with its return, and why.
     ends: Vec<(FrameworkId, RunId, Why)>,
     discard: Vec<(FrameworkId, RunId)>,
-    /// How runs go on of which the agent has told more than a restored state has heard.
+    /// Statuses that bring a restored state up to date with the agent's runs.
     told_before: Vec<(FrameworkId, Status)>,
     changes: bool,
 }
@@ -40,8 +40,8 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
     let by_key = state
         .agent_of_key(admit.node_key)
         .filter(|agent| agent.condition != AgentCondition::Gone);
-    // What an agent was taken in with may stay, also if it would be at fault by later rules: tasks
-    // run there. Thousands come back unchanged after a change of leader.
+    // Tolerate errors that the agent's record already has under newer rules, since tasks run there.
+    // Skip validation for an unchanged agent: thousands return after a failover.
     if !by_key.is_some_and(|known| is_as_before(known, admit)) {
         let mut faults = faults_of(&admit.node_name, &admit.inventory);
         if let Some(known) = by_key {
@@ -58,8 +58,8 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
             ),
         )),
         (Some(known), _) => Ok(come_back(state, admit, known, false)),
-        // Another machine of this name, or the same one with an empty disk: nobody can tell as long
-        // as the first may come back, and what runs there would be given up.
+        // This is another machine with the same name, or the same one with a wiped disk. Assuming
+        // the latter while the first is reachable would give up its runs.
         (None, Some(known)) if known.condition == AgentCondition::Ready => Err(Rejection::new(
             Code::Busy,
             format!(
@@ -88,8 +88,8 @@ fn faults_of(node_name: &str, inventory: &Inventory) -> Faults {
 }
 
 impl Agent {
-    /// What of it would be refused if it came for the first time now: it was taken in under older
-    /// rules. `None` where all is as it should be.
+    /// The validation error that the agent would get if it registered for the first time under the
+    /// current rules, if any.
     #[must_use]
     pub fn outdated(&self) -> Option<String> {
         let faults = faults_of(&self.node_name, &self.inventory);
@@ -177,15 +177,14 @@ fn come_back<'a>(
     }
 }
 
-/// Launched by the cluster that this one was restored from.
+/// Whether the run was launched before the cluster was restored from a backup.
 fn is_older_than_restore(state: &State, run: &Run) -> bool {
     let restored = state.restored();
     restored.is_some_and(|restored| run.launched_at <= restored.revision)
 }
 
-/// How a run goes on whose last statuses went to the cluster that this one was restored from: the
-/// agent has forgotten them and does not send them again. Only of a run that nothing has happened
-/// to since, and not of one that is over: its end is not forgotten yet and comes as it was.
+/// Builds the status of a live run whose latest statuses were lost in a restore; the agent will not
+/// resend them. An ended run needs none, because the agent still holds its terminal status.
 fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     let restored = state.restored()?;
     let untouched = run.revision <= restored.revision && held.last_sequence > run.sequence;
@@ -206,7 +205,7 @@ fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     })
 }
 
-/// Why a live run cannot live any more, by what its agent brings back; `None` if it can.
+/// Why a live run is lost, given what its agent reports; `None` if it is not.
 fn why_lost(
     run: &Run,
     held: Option<&HeldRun>,
@@ -284,7 +283,7 @@ impl Plan for Admission<'_> {
     }
 }
 
-/// Puts the agent's record and says whether it was known and ready before.
+/// Writes the agent's record. Returns whether it was already known and ready.
 fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent) -> bool {
     let before = state.agents.get(&id);
     let was_ready = before.is_some_and(|agent| agent.condition == AgentCondition::Ready);
@@ -327,7 +326,7 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
     was_ready
 }
 
-/// Frameworks with runs on the agent hear how it is, after the statuses this causes.
+/// Notifies the frameworks that have runs on the agent of its condition.
 fn tell_frameworks(state: &State, turn: &mut Turn, agent: AgentId, condition: AgentCondition) {
     for framework in state.frameworks_on(agent) {
         turn.owe(Effect::TellAgent {
@@ -404,7 +403,7 @@ impl Plan for Condition {
     }
 }
 
-/// An agent that never comes back.
+/// A validated removal of an agent.
 #[derive(Debug)]
 pub(crate) struct Remove {
     agent: AgentId,

@@ -1,5 +1,7 @@
-//! What a framework says to a ticket. It may choose itself which of its runs make room, there or on
-//! other agents, as long as the claim gets what it needs; otherwise the suggestion stands.
+//! Applies a framework's answer to a preemption notice.
+//!
+//! The framework may choose other victims, on the same or on other agents, as long as the claim
+//! still gets what it needs. Otherwise the original victims stand.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +24,7 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Answer, Place, Said, Ticket, Victim, VictimEnd};
 
-/// An answer that is sound: the ticket as it will be.
+/// A validated answer, with the ticket's new places.
 #[derive(Debug)]
 pub(crate) struct Answering {
     framework: FrameworkId,
@@ -88,7 +90,7 @@ fn constraints_of<'a>(state: &'a State, ticket: &Ticket) -> Option<&'a Constrain
     Some(&record.claim.terms.constraints)
 }
 
-/// Says whether tasks with these constraints may run on an agent, with any of its devices.
+/// Whether tasks with these constraints may run on an agent, with any of its devices.
 fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
     state.agent(agent).is_some_and(|known| {
         let mut labels = known.inventory.labels.clone();
@@ -97,7 +99,8 @@ fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
     })
 }
 
-/// A run of the framework that may make room: live, in no other ticket, of a role that is asked.
+/// Checks that a run may be a victim: it is live, in no other ticket, and in a role being
+/// preempted.
 fn eligible<'a>(
     state: &'a State,
     (framework, id): (FrameworkId, &RunId),
@@ -121,7 +124,7 @@ fn eligible<'a>(
     Ok(run)
 }
 
-/// Roles of the framework's runs that are asked to make room.
+/// The roles of the framework's victims.
 fn roles_asked<'a>(
     state: &'a State,
     framework: FrameworkId,
@@ -132,7 +135,7 @@ fn roles_asked<'a>(
     own.map(|run| &run.role).collect()
 }
 
-/// Says whether the victim is replaced by what its framework chose: what stops already stays.
+/// Whether the framework's choice replaces this victim. One that is already stopping stays.
 fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim) -> bool {
     let run = state.run(victim.framework, &victim.run);
     victim.framework == framework
@@ -184,7 +187,7 @@ fn chosen(
     Ok(places)
 }
 
-/// Finds the slots of a place anew in what will be free with these runs gone.
+/// Fits the place's slots again into what will be free once the new victims have ended.
 fn refit(
     state: &State,
     ticket: TicketId,
@@ -205,7 +208,7 @@ fn refit(
     Ok(())
 }
 
-/// How the parts of an agent lie to each other.
+/// The agent's hardware topology.
 fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
     state.agent(agent)?.inventory.topology.as_deref()
 }
@@ -223,8 +226,8 @@ fn as_much(agent: AgentId, before: &Resources, after: &Resources) -> Result<(), 
     Ok(())
 }
 
-/// Room on agents that the framework would rather give up. Places where others are asked too, or
-/// for which nothing is found, stay as they are.
+/// Moves places to the agents that the framework proposes. A place stays if it has other
+/// frameworks' victims or no alternative fits.
 fn elsewhere(
     state: &State,
     framework: FrameworkId,
@@ -271,7 +274,7 @@ fn elsewhere(
     places
 }
 
-/// Room for so many tasks on one agent when the framework's newest runs there end.
+/// Plans `slots` tasks on one agent by preempting the framework's newest runs there.
 fn room_on(
     state: &State,
     ticket: TicketId,

@@ -1,7 +1,8 @@
-//! The fence and the memory of calls: who may act, and what was answered before.
+//! Fences stale framework processes and deduplicates repeated calls.
 //!
-//! Compared when a command applies, so an old process behind a slow link cannot act. A repeated
-//! call gets its first verdict until the framework says that it has it.
+//! The incarnation is compared when a command applies, so a delayed call from an old process has no
+//! effect. A repeated call gets its first verdict until the framework confirms that it has the
+//! answer.
 
 use std::ops::Bound;
 
@@ -15,10 +16,10 @@ use crate::refound::RESTORE_INCARNATIONS;
 use crate::rejection::Rejection;
 use crate::state::{Calls, State};
 
-/// The first verdict, if the command repeats a call; else `None` for one that may go on.
+/// The first verdict if the command repeats a call, or `None` if it is new.
 ///
 /// # Errors
-/// `STALE_INCARNATION`, `TORN_DOWN`, `NOT_FOUND`, `BUSY`, or `INVALID` for an impossible header.
+/// `STALE_INCARNATION`, `TORN_DOWN`, `NOT_FOUND`, `BUSY`, or `INVALID` for an invalid header.
 pub(crate) fn answered(
     state: &State,
     command: &Command,
@@ -84,12 +85,11 @@ fn first_answer(
 }
 
 impl State {
-    /// Whether a call may go on that has no command of its own, as far as its caller goes: the
-    /// fence, and the revision and verdict of the first answer if it was answered before.
+    /// Fences and deduplicates a call that has no command. Returns the revision and verdict of the
+    /// first answer if it is a repeat.
     ///
     /// # Errors
-    /// As of any call: `STALE_INCARNATION`, `TORN_DOWN`, `NOT_FOUND`, `BUSY`, or `INVALID` for an
-    /// impossible header.
+    /// `STALE_INCARNATION`, `TORN_DOWN`, `NOT_FOUND`, `BUSY`, or `INVALID` for an invalid header.
     pub fn answered(&self, caller: &Caller) -> Result<Option<(u64, Verdict)>, Rejection> {
         let framework = fence(self, caller)?;
         let first = first_answer(self, framework, caller)?;
@@ -133,8 +133,7 @@ pub(crate) fn find(state: &State, id: FrameworkId) -> Result<&Framework, Rejecti
     ))
 }
 
-/// Of a process that was superseded by a newer one, or that is from before a restore: what that one
-/// remembers may be ahead of what there is.
+/// The rejection for a process that was superseded or that predates a restore.
 pub(crate) fn stale(state: &State, given: u64, present: u64) -> Rejection {
     let epoch = |incarnation| incarnation / RESTORE_INCARNATIONS;
     if state.restored().is_some() && epoch(given) < epoch(present) {
@@ -146,7 +145,7 @@ pub(crate) fn stale(state: &State, given: u64, present: u64) -> Rejection {
     )
 }
 
-/// Of a process of a framework that may remember more than this cluster, which began with a backup.
+/// The rejection for a process whose state may be ahead of this restored cluster.
 pub(crate) fn restored(why: &str) -> Rejection {
     Rejection::new(
         Code::Restored,
@@ -227,7 +226,7 @@ fn items(verdict: &Verdict) -> usize {
     }
 }
 
-/// Keeps the verdict for a repeat and drops those that have arrived.
+/// Caches the verdict for a repeat, and drops those that the framework has confirmed.
 pub(crate) fn remember(state: &mut State, command: &Command, revision: u64, verdict: &Verdict) {
     let Some(caller) = command.caller() else {
         return;

@@ -1,4 +1,4 @@
-//! Agents taken out of new work and back in. What runs on them goes on.
+//! Deactivates and reactivates agents, like a Kubernetes cordon. Running tasks are not affected.
 
 use mete_model::{AgentId, Code, FrameworkId, Span, Timestamp};
 
@@ -37,7 +37,7 @@ pub(crate) fn deactivate(
     masters::all_know(state, LEVEL, "deactivated nodes")?;
     let known = that_may_come_back(state, agent)?;
     let stands = known.activity.deactivation();
-    // An operator's word is not made shorter by anything that the masters find.
+    // An automatic deactivation never shortens an operator's.
     let is_kept = stands.is_some_and(|stands| {
         let said_again = stands.actor == actor && stands.reason == reason;
         pause.map_or(said_again && stands.until.is_none(), |_| {
@@ -106,7 +106,7 @@ impl Plan for Activate {
 }
 
 impl State {
-    /// The time of an agent that was deactivated for a while is over.
+    /// Ends a temporary deactivation that has expired.
     pub(crate) fn end_deactivation(&mut self, turn: &mut Turn, id: AgentId) {
         if let Some(agent) = self.agents.get(&id) {
             let activity = ended(agent, turn.at);

@@ -1,4 +1,5 @@
-//! Demand: versioned claims. Declaring again is harmless; launches count against a claim for ever.
+//! Applies versioned updates to a framework's claims. Redeclaring a claim is idempotent and keeps
+//! its launch count.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +26,8 @@ pub(crate) struct Update<'a> {
     changes: bool,
 }
 
-/// A version that was used before passes only if it would change nothing; with other content it
-/// is `STALE_DEMAND` like a lower one, since the way out is the same: send a newer version.
+/// Repeating the current version passes only if it changes nothing. Otherwise it is `STALE_DEMAND`,
+/// like a lower version, since the remedy is the same.
 pub(crate) fn update<'a>(
     state: &State,
     framework: FrameworkId,
@@ -98,7 +99,7 @@ pub(crate) fn update<'a>(
 }
 
 impl State {
-    /// The terms of a claim as they count: no more urgent than its role may be.
+    /// A claim's effective terms, with its band capped at the role's `max_band`.
     #[must_use]
     pub fn terms_of(&self, claim: &Claim) -> Terms {
         let highest = self.highest_band(&claim.role);
@@ -111,15 +112,15 @@ impl State {
         })
     }
 
-    /// How urgent the claims of a role may be.
+    /// The role's `max_band`.
     pub(crate) fn highest_band(&self, role: &RolePath) -> Band {
         let role = self.role(role);
         role.map_or_else(Band::default, |role| role.quota.max_band)
     }
 }
 
-/// What is wrong with a band that is above what the claim's role may use. Who asks for none has the
-/// usual one, and it counts as what the role may use.
+/// The error for a band above the role's `max_band`. The default band always passes, and is capped
+/// later.
 fn band_at_fault(state: &State, claim: &Claim) -> Option<String> {
     let highest = state.highest_band(&claim.role).max(Band::default());
     let (band, role) = (claim.terms.band, &claim.role);

@@ -1,5 +1,7 @@
-//! Nodes drained and given back. Each run on a drained node is in an open ticket: its framework is
-//! told and may answer, and at the deadline the rest is evicted like anywhere else.
+//! Starts and ends node drains.
+//!
+//! Every run on a draining node is in an open ticket, so its framework is notified and it is
+//! evicted at the deadline like any other victim.
 
 use mete_model::quota::Cause;
 use mete_model::{AgentId, Code, FrameworkId, Resources, RunId, Span, Timestamp};
@@ -35,7 +37,7 @@ pub(crate) fn drain(
     let since = before.map_or(now, |before| before.since);
     let drain = Drain {
         since,
-        // From its beginning: whoever asks for the same again does not put it off.
+        // Counted from the drain's start, so that repeating the call does not postpone it.
         deadline: since.after(within),
         kill_grace,
         actor: actor.to_owned(),
@@ -109,8 +111,8 @@ impl Plan for Redrain {
     }
 }
 
-/// Opens tickets for what runs on drained agents that the turn has touched and is in none: all of
-/// it at first, later what another ticket has spared.
+/// Opens tickets for uncovered runs on the draining agents that the command changed: all runs at
+/// first, and later those that another ticket spares.
 pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
     let drained = turn.changes().filter_map(|change| {
         let Change::Agent(agent) = change else {

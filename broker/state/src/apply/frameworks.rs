@@ -1,7 +1,7 @@
-//! Frameworks: subscribing with a fence, settings, suppression, and the time without a stream.
+//! Applies a framework's subscription, settings, suppression and disconnection.
 //!
-//! Identity is (principal, name). A process that ends keeps everything of its framework; only a
-//! teardown (`teardown.rs`) or the end of the failover timeout takes it away.
+//! A framework is identified by (principal, name) and outlives its processes. Only a teardown
+//! (`teardown.rs`) or the failover timeout removes it.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::record::{ClaimRecord, Framework};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A process that may subscribe.
+/// A validated subscription.
 #[derive(Debug)]
 pub(crate) struct Subscription<'a> {
     subscribe: &'a Subscribe,
@@ -73,8 +73,8 @@ pub(crate) fn subscribe<'a>(
     })
 }
 
-/// The name is free. After a teardown its incarnations go on above the old ones, so that a
-/// forgotten process of the old framework cannot pass for the new one's.
+/// Subscribes under an unused name. After a teardown, incarnations continue above the old ones, so
+/// a leftover process of the old framework stays fenced.
 fn first_subscription<'a>(
     state: &State,
     subscribe: &'a Subscribe,
@@ -290,8 +290,8 @@ pub(crate) struct Leave {
     framework: Option<FrameworkId>,
 }
 
-/// What is not known, older or away already is passed: nothing depends on it any more, and the
-/// time away goes on from its beginning.
+/// Does nothing for a framework that is unknown, has a newer incarnation or is already
+/// disconnected. The failover timeout keeps its original start.
 pub(crate) fn disconnect(
     state: &State,
     framework: FrameworkId,
@@ -336,7 +336,7 @@ fn name(faults: &mut Faults, name: &str) {
     }
 }
 
-/// Checks settings and brings them into their one form: sorted, an endless timeout absent.
+/// Validates and normalizes settings: sorts the roles and drops an infinite timeout.
 fn settings(
     state: &State,
     mut faults: Faults,

@@ -49,7 +49,7 @@ impl FreedQuota {
             need.add(&Charge::of(&place.need()));
         }
         let mut victims = by_role(state, &ticket.places);
-        // What such a victim frees may refill a reserve instead.
+        // What a victim in a role with a reserve frees may refill that reserve instead.
         victims.retain(|victim, _| {
             let mut branch = state
                 .roles_above(victim)

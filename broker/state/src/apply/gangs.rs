@@ -1,5 +1,5 @@
-//! Gangs: tasks that start together or not at all. No committed state has a part of one that was
-//! never whole, because every launch that would leave one so is refused.
+//! Enforces gang scheduling: refuses any launch that would leave a gang below its minimum, and
+//! finds the members that a preemption would strand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,7 @@ pub(crate) fn whole_or_none<'a>(
     }
 }
 
-/// What a gang lacks after a launch that brings so many tasks of each claim.
+/// Why a gang would be incomplete after a launch with these task counts per claim.
 fn shortfall(state: &State, record: &ClaimRecord, new: &BTreeMap<&ClaimId, u32>) -> Option<String> {
     let brought = |of: &ClaimRecord| new.get(&of.claim.id).copied().unwrap_or(0);
     let is_whole = |of: &&ClaimRecord| brought(of) >= state.start_together(of);
@@ -97,8 +97,8 @@ impl State {
     }
 }
 
-/// Members of gangs that would be left when these runs end, gang by gang, where they are fewer than
-/// start together. More may leave than were planned for: another ticket has taken others meanwhile.
+/// For each gang that drops below its minimum when these runs end, its remaining members. This can
+/// exceed the plan, because another ticket may have taken members since.
 pub(crate) fn too_few_to_go_on(
     state: &State,
     ending: &[(FrameworkId, RunId)],
@@ -125,9 +125,9 @@ pub(crate) fn too_few_to_go_on(
     left
 }
 
-/// The same for runs that a framework ends, where all that would be left is to make room for other
-/// tickets, only later: a part of a gang does no work until then. While some of it belongs to the
-/// same ticket the framework is still at it, and has its own order.
+/// Like [`too_few_to_go_on`] for victims that a framework kills. Returns a gang's remaining members
+/// only if all are victims of other tickets, since they do no useful work until then. If some are
+/// in the same ticket, the framework is still stopping them in its own order.
 pub(crate) fn useless_without(
     state: &State,
     ending: &[(FrameworkId, &RunId)],
@@ -151,7 +151,7 @@ pub(crate) fn useless_without(
     left.into_iter().flatten().collect()
 }
 
-/// What is wrong with launches on several agents whatever the state is, beside each of them.
+/// Checks that the parts of a multi-agent launch are consistent with each other.
 pub(crate) fn valid(together: &LaunchTogether) -> Result<(), Rejection> {
     let first = &together.first;
     for (at, part) in (1_usize..).zip(&together.others) {

@@ -1,7 +1,8 @@
-//! The gate of a gang: its tasks are made ready, wait, and begin at once.
+//! The start barrier (gate) of a gang: tasks prepare, wait, and start together once enough are
+//! ready.
 //!
-//! Whether it is open follows from the phases of its tasks, which are committed: neither a
-//! framework nor a leader has to live through the start.
+//! The gate's state derives from the tasks' committed phases, so it survives the loss of the
+//! framework or the leader.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::ledger::Stage;
 use crate::record::Run;
 use crate::state::State;
 
-/// A task is ready. If with it enough are, all that wait may begin.
+/// Handles a task that became ready, and opens the gate if enough are.
 pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: &RunId) {
     let run = state.run(framework, id);
     let Some((run, claim)) = run.and_then(|run| Some((run, run.claim.as_ref()?))) else {
@@ -48,7 +49,7 @@ impl Turn {
 }
 
 impl State {
-    /// Leave to begin, if the run waits for it and its gate is open.
+    /// The `OpenGate` effect, if the run waits at an open gate.
     pub(crate) fn owed_gate(&self, run: &Run) -> Option<Effect> {
         let claim = run.claim.as_ref()?;
         let waits = Stage::of(run) == Some(Stage::Ready);

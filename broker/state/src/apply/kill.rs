@@ -1,4 +1,5 @@
-//! Kills: a wish that is kept until the run is over. Every run named gets an answer.
+//! Applies kill requests. A request is stored until the run ends, and each named run gets a
+//! verdict.
 
 use mete_model::{Code, FrameworkId, RunId, Span};
 
@@ -118,7 +119,7 @@ fn judge(state: &State, framework: FrameworkId, id: &RunId) -> ItemVerdict {
     }
 }
 
-/// Says when the agent cannot be told now.
+/// A note for the verdict if the run's agent is unreachable.
 fn owed_detail(state: &State, run: &Run) -> String {
     match state.agents.get(&run.agent) {
         Some(agent) if agent.condition == AgentCondition::Unreachable => format!(

@@ -1,9 +1,8 @@
-//! Launches: an offer is a hint, this is the law.
+//! Validates launches against the ledger and grants their resources.
 //!
-//! All tasks of a launch are checked together against the ledger, so that two of them never name
-//! one core. All or nothing, unless each was asked to stand alone. A refusal leaves no record of
-//! the task, and its verdict names exactly what is missing. Whether an offer was behind the launch
-//! is not known here.
+//! This is the authoritative check; offers are unknown here. A launch's tasks are checked together,
+//! so no two get the same core, and one refusal refuses all unless `each_alone` is set. A refused
+//! task leaves no record, and its verdict names what is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,7 +89,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
         verdicts.extend(launch.tasks.iter().map(|task| judge.verdict(task)));
     }
     let is_ok = |verdict: &LaunchVerdict| verdict.code == Code::Ok;
-    // Where one refusal refuses all, it says why, and not what follows from it.
+    // If one refusal refuses all, report its cause rather than the resulting incomplete gang.
     if launch.each_alone || verdicts.iter().all(is_ok) {
         gangs::whole_or_none(state, launch.caller.framework, tasks, &mut verdicts);
     }
@@ -108,7 +107,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
     })
 }
 
-/// Says whether a run could be granted so much more, by the rules of a launch without a claim.
+/// Checks that a run may be granted `more`, by the rules of a launch without a claim.
 pub(super) fn room_for(
     state: &State,
     caller: Caller,
@@ -140,7 +139,7 @@ pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
     }
 }
 
-/// What is wrong whatever the state is.
+/// The validation that does not depend on the state.
 fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     if launches.iter().any(|launch| launch.tasks.is_empty()) {
@@ -178,14 +177,14 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     faults.result()
 }
 
-/// One agent as the tasks before have left it.
+/// One agent's resources after the launch's earlier tasks.
 struct Here<'a> {
     /// Why no task can pass at all.
     unavailable: Option<(Code, String)>,
     total: Resources,
     /// Neither granted nor kept for tickets.
     left: Resources,
-    /// What is kept there for claims of this framework: theirs beside what is left.
+    /// What tickets hold there for this framework's claims, in addition to `left`.
     kept: BTreeMap<&'a ClaimId, Resources>,
 }
 
@@ -201,23 +200,23 @@ impl<'a> Here<'a> {
     }
 }
 
-/// Goes through the tasks in order and keeps what the earlier ones have taken.
+/// Checks tasks in order, tracking what the earlier ones have taken.
 struct Judge<'a> {
     state: &'a State,
     launch: &'a Launch,
     here: Here<'a>,
-    /// Agents of the same launch that were left.
+    /// The launch's other agents.
     elsewhere: BTreeMap<AgentId, Here<'a>>,
     claimed: BTreeMap<&'a ClaimId, u32>,
-    /// Runs whose places earlier tasks take.
+    /// Runs that earlier tasks replace.
     replaced: BTreeSet<&'a RunId>,
-    /// Pieces that nobody holds of what no agent has.
+    /// Free cluster-wide counted resources.
     pieces: Counts,
     sums: Sums,
     limits: Vec<Limit<'a>>,
 }
 
-/// Sums of all grants in the cluster; they may not pass the largest number.
+/// The sums of all grants in the cluster, which must not overflow.
 struct Sums {
     cpu: u64,
     memory: u64,
@@ -299,7 +298,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The run whose place the task takes may be replaced, and by this task alone.
+    /// Checks that the run which the task replaces is replaceable, and by this task alone.
     fn place(&self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
         let Some(old) = &task.replaces else {
             return Ok(());
@@ -334,7 +333,7 @@ impl<'a> Judge<'a> {
                 "claim '{id}' is of role '{has}', the launch says '{says}'"
             ));
         }
-        // Nothing on a node would keep it from using what it does not name.
+        // No node enforces counted resources, so the launch must include the claim's.
         let pieces = &task.resources.counted;
         if let Some((name, want, have)) = pieces.shortage(&record.claim.shape.counted) {
             return no(format!(
@@ -369,7 +368,7 @@ impl<'a> Judge<'a> {
         taken
     }
 
-    /// What the task counts, if no limit on the way to the top is passed by it.
+    /// The task's charge, if it exceeds no limit of the role or its ancestors.
     fn within_limits(&self, wanted: &Resources) -> Result<Charge, LaunchVerdict> {
         if self.limits.is_empty() {
             return Ok(Charge::default());
@@ -412,7 +411,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Names that the agent does not have at its present epoch.
+    /// Refuses cores and devices that the agent does not have at its current epoch.
     fn gone(&self, wanted: &Resources) -> Result<(), LaunchVerdict> {
         let cores = wanted.cores.difference(&self.here.total.cores);
         let device = wanted.devices.iter().find(|want| {
@@ -490,7 +489,7 @@ pub(crate) fn unavailable(state: &State, agent: AgentId) -> Option<(Code, String
     Some((code, format!("agent '{}' is {how}", agent.node_name)))
 }
 
-/// The facts of an earlier launch of this run, if there was one.
+/// The `ALREADY_EXISTS` verdict, if this run was launched before.
 fn existing(state: &State, framework: FrameworkId, id: &RunId) -> Option<LaunchVerdict> {
     let found = |phase, agent: AgentId, grant: GrantId| LaunchVerdict {
         code: Code::AlreadyExists,

@@ -1,7 +1,7 @@
-//! The masters themselves: named, changed, removed, and the level their releases share.
+//! Maintains the desired Raft membership and the cluster's feature level.
 //!
-//! The state says where each master is and what its seat shall be. Who has which seat at the
-//! moment, the replicated log's own membership says; the leader brings it here step by step.
+//! The state holds each master's address and desired membership. The leader moves the actual Raft
+//! configuration toward it, one step at a time.
 
 use mete_model::Code;
 
@@ -64,7 +64,7 @@ impl Plan for Add<'_> {
     }
 }
 
-/// A master to be changed, or one that names itself.
+/// A validated change of a master, or its self-registration.
 #[derive(Debug)]
 pub(crate) struct Set {
     master: Master,
@@ -239,7 +239,7 @@ impl Plan for Remove {
     }
 }
 
-/// What came with a level means something only where every master has reached it.
+/// Refuses a feature until the cluster has reached its `level`.
 pub(super) fn all_know(state: &State, level: u32, what: &str) -> Result<(), Rejection> {
     if state.meta.level >= level {
         return Ok(());

@@ -1,6 +1,8 @@
-//! One file per noun. Each has a half that only reads and may refuse (it gives a plan), and a half
-//! that only writes and cannot fail (the plan's `write`). Between the two lies one line of
-//! `State::apply`; `State::check` runs the first half alone.
+//! The rules of each command, in one file per subject.
+//!
+//! Every command has two phases. A read-only function validates it and returns a [`Plan`] or a
+//! rejection. [`Plan::write`] then changes the state and cannot fail. `State::apply` runs both
+//! phases, and `State::check` only the first.
 
 pub(crate) mod acknowledge;
 pub(crate) mod agents;
@@ -45,11 +47,11 @@ pub(crate) trait Plan {
     /// What writing would do.
     fn preview(&self) -> Preview;
 
-    /// Does it. The state is the one the plan was made for.
+    /// Changes the state, which must be the one that the plan was made for.
     fn write(self, state: &mut State, turn: &mut Turn) -> Verdict;
 }
 
-/// What one command gathers while it writes.
+/// Collects the effects and changes of the command being applied.
 #[derive(Debug)]
 pub(crate) struct Turn {
     pub(crate) revision: u64,
@@ -81,7 +83,7 @@ impl Turn {
         self.changes.insert(change);
     }
 
-    /// Something was booked for the run or given back: agent, framework and roles show it.
+    /// Marks the run's agent, framework and roles as changed after a grant or release.
     pub(crate) fn holdings_changed(&mut self, run: &Run) {
         self.changed(Change::Agent(run.agent));
         self.changed(Change::Framework(run.framework));

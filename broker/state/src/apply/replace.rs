@@ -1,9 +1,8 @@
-//! Runs whose agent is away for too long: they may be replaced, and one of the two goes when it is
-//! back.
+//! Replaces runs whose agent stays unreachable, and resolves the duplicate if the agent returns.
 //!
-//! The time counts from the replicated moment at which the agent was lost, so a change of leader
-//! may extend it, never shorten it. A mark gives leave, it ends nothing: an agent that comes back
-//! before anybody made use of it finds everything as it was.
+//! The timeout counts from the replicated time at which the agent was lost, so a failover can
+//! extend it but never shorten it. Marking a run as replaceable stops nothing: if the agent returns
+//! before a replacement is launched, the run continues.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ use crate::record::{Kill, Places, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Runs of one agent of which the time has come.
+/// The runs of one agent whose `replace_after` has passed.
 #[derive(Debug)]
 pub(crate) struct Mark {
     agent: AgentId,
@@ -35,7 +34,7 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
     Ok(Mark { agent: id, runs })
 }
 
-/// When a live run on an agent that is lost since then is to be marked; `None` = never, or it is.
+/// When a run on an agent lost at `lost` becomes replaceable; `None` = never, or already marked.
 pub(crate) fn when(run: &Run, lost: Timestamp) -> Option<Timestamp> {
     let patience = run.spec.partition.replace_after?;
     let marked = run.replacement.places().replaceable.is_some();
@@ -60,7 +59,7 @@ impl Plan for Mark {
     }
 }
 
-/// Changes what stands of a run's replacement.
+/// Changes a run's replacement record.
 fn put(
     state: &mut State,
     turn: &mut Turn,
@@ -104,9 +103,9 @@ pub(crate) fn replaced(
     });
 }
 
-/// The agent is back: of each of its runs that was replaced, the run stays that its spec says; what
-/// was not replaced goes on as if nothing had been. `held` is what it brings back, if it said so: a
-/// run that is over there needs no choice, and one that never began has nothing to be kept for.
+/// Applies the `keep` policy to the replaced runs of a returning agent, and unmarks the others.
+/// `held` lists the agent's runs, if known. A run that has ended there needs no decision, and one
+/// that never started is not kept.
 pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: Option<&[HeldRun]>) {
     let touched = state.runs_on(agent).filter(|run| {
         let places = run.replacement.places();
@@ -161,7 +160,7 @@ enum Stays {
 
 fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
     let back = held.map(|held| held.get(&(run.framework, &run.id)));
-    // A successor that came to nothing is no reason to end the one that still works.
+    // A failed replacement must not end a live original.
     let has_failed = || {
         let successor = run.replacement.places().replaced_by.as_ref();
         successor.is_some_and(|new| {
@@ -178,7 +177,7 @@ fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
     }
 }
 
-/// The run, the one that took its place, and so on.
+/// A run and its successive replacements.
 fn chain(state: &State, framework: FrameworkId, first: RunId) -> Vec<RunId> {
     let mut chain = vec![first];
     while let Some(next) = chain
@@ -213,7 +212,7 @@ fn end(
 }
 
 impl State {
-    /// Says whether a launch may take the place of this run: it is marked, and no run that took its
+    /// Whether a launch may take the place of this run: it is marked, and no run that took its
     /// place is live.
     #[must_use]
     pub fn is_replaceable(&self, run: &Run) -> bool {
@@ -258,7 +257,7 @@ impl State {
         })
     }
 
-    /// A run wherever it is kept whole.
+    /// A run's full record, live or in history.
     fn any_run(&self, framework: FrameworkId, id: &RunId) -> Option<&Run> {
         let live = self.run(framework, id);
         live.or_else(|| self.past_run(framework, id))
@@ -270,8 +269,8 @@ impl State {
         self.lapses.replaceable(now)
     }
 
-    /// The longest `stop_if_silent` of the agent's runs that may be replaced at `now`: so long they
-    /// may go on out of reach.
+    /// The longest `stop_if_silent` among the agent's runs that are due for replacement at `now`.
+    /// They may keep running that long without contact.
     #[must_use]
     pub fn longest_silence(&self, agent: AgentId, now: Timestamp) -> Option<Span> {
         let lost = self.agents.get(&agent)?.since;

@@ -1,5 +1,5 @@
-//! A run gets another size in two steps. It is granted what it gains at once, and holds the old and
-//! the new size together; what it loses is free when its agent says that it has let go of it.
+//! Resizes a run in two steps. The commit grants any growth, so the run holds both sizes. What it
+//! gives up is freed when the agent confirms the resize.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::state::{Preview, State};
 /// From this level on every master knows runs that change their size.
 const LEVEL: u32 = 1;
 
-/// A size that a run may have, and for which there is room.
+/// A validated resize that fits.
 #[derive(Debug)]
 pub(crate) struct Resize<'a> {
     framework: FrameworkId,
@@ -64,7 +64,7 @@ pub(crate) fn resize<'a>(
             );
         }
         if let Err(verdict) = launch::room_for(state, caller, run, &growth) {
-            // What follows the facts is advice to those who launch.
+            // Drop the advice after the semicolon, which is meant for launches.
             let facts = verdict.detail.split(';').next().unwrap_or_default();
             return no(verdict.code, &format!("{facts}; it keeps its size"));
         }
@@ -105,8 +105,8 @@ impl Plan for Resize<'_> {
     }
 }
 
-/// The agent of a live run says that the resize of this number is in force. An earlier one than the
-/// last frees nothing: the agent may be on its way to any that came since.
+/// Handles the agent's confirmation of resize `number`. Only the latest resize frees resources,
+/// because the agent may still apply any that came after an earlier one.
 pub(super) fn confirm(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, number: u64) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);

@@ -1,7 +1,8 @@
-//! Is a role tree sound: does what is guaranteed fit into what is there, at every place of it?
+//! Validates the role tree, and checks launches against role limits.
 //!
-//! A device counts in its class and in every class above, so a guarantee of `gpu/a100` needs room
-//! in `gpu` too. Of one role the guarantee of a class covers those below it; several roles add up.
+//! Children's guarantees must fit their parent's, and top-level guarantees the cluster. A device
+//! counts in its class and all ancestor classes, so a guarantee of `gpu/a100` also needs room in
+//! `gpu`. Within one role, a class's guarantee covers its subclasses; across roles, they add up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,8 +53,8 @@ fn has_nodes(state: &State) -> bool {
     agents.any(|agent| agent.condition != AgentCondition::Gone)
 }
 
-/// A class of devices that no agent has, where something counted is called the same: a limit on it
-/// would hold nobody back.
+/// Reports a device class that no agent has but that matches a counted resource's name. A limit on
+/// it would have no effect.
 fn misnamed(
     state: &State,
     root: &RootQuota,
@@ -77,7 +78,7 @@ fn misnamed(
     }
 }
 
-/// What all roles at the top are guaranteed together; notes what does not fit into its parent.
+/// The total guarantee of the top-level roles. Reports children that exceed their parent.
 fn guaranteed(quotas: &BTreeMap<&str, &RoleQuota>, faults: &mut Faults) -> Amounts {
     let mut of_children: BTreeMap<&str, Amounts> = BTreeMap::new();
     // A parent stands before its children, so from the end everything below is known.
@@ -143,7 +144,7 @@ fn bounds(path: &str, quota: &RoleQuota, guarantee: &Amounts, faults: &mut Fault
     }
 }
 
-/// The same with what it means for every class above: at least what is named below it together.
+/// Adds every ancestor device class, with at least the sum of its subclasses.
 fn with_classes(amounts: &Amounts) -> Amounts {
     let mut classes: BTreeMap<&str, u64> = BTreeMap::new();
     let mut all: Amounts = amounts.clone();
@@ -170,7 +171,7 @@ fn with_classes(amounts: &Amounts) -> Amounts {
     all
 }
 
-/// What is guaranteed in all is there. A cluster without agents has no size yet: nothing to say.
+/// Checks that the guarantees fit the cluster. Node resources are skipped while it has no agents.
 fn fits(state: &State, root: &RootQuota, top: &Amounts, faults: &mut Faults) {
     let sized = has_nodes(state);
     for (kind, guaranteed) in top {
@@ -193,7 +194,7 @@ fn fits(state: &State, root: &RootQuota, top: &Amounts, faults: &mut Faults) {
     }
 }
 
-/// A limit on the way from a role to the top.
+/// The limit of a role or one of its ancestors.
 #[derive(Debug)]
 pub(crate) struct Limit<'a> {
     /// The role that has it.
@@ -218,7 +219,7 @@ pub(crate) fn limits_of<'a>(state: &'a State, role: &'a RolePath) -> Vec<Limit<'
 }
 
 impl Limit<'_> {
-    /// Kind, used, wanted, limit: of the first kind that would be passed.
+    /// The first kind that `more` would take over the limit: kind, used, wanted and limit.
     pub(crate) fn passed_by(&self, more: &Charge) -> Option<(Kind, u64, u64, u64)> {
         more.iter().find_map(|(kind, want)| {
             let limit = *self.amounts.get(kind)?;
@@ -233,7 +234,7 @@ impl Limit<'_> {
     }
 }
 
-/// Why a launch is refused that wants more pieces than are free of what no agent has.
+/// The verdict text for a launch that needs more of a counted resource than is free.
 pub(crate) fn too_few(state: &State, (name, want, free): (&CountedName, u64, u64)) -> String {
     let kind = Kind::Counted(name.clone());
     let total = state.meta.root.counted.get(&kind).copied().unwrap_or(0);

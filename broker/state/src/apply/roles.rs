@@ -1,6 +1,6 @@
-//! Roles: made, changed, removed. A role that somebody holds or uses stays.
+//! Creates, changes and removes roles. A role that is in use cannot be removed.
 //!
-//! A change is judged by the tree as it would be ([`super::role_tree`]), whole or not at all.
+//! A change is atomic, and [`super::role_tree`] validates the tree that would result.
 
 use std::borrow::Cow;
 
@@ -29,7 +29,7 @@ pub(crate) const QUOTA_LEVEL: u32 = 1;
 /// Frameworks named in a refusal.
 const NAMED: usize = 3;
 
-/// Changes of the tree that pass: only what differs from what is.
+/// A validated change of the role tree, reduced to what differs.
 #[derive(Debug)]
 pub(crate) struct Changing {
     puts: Vec<(RolePath, RoleQuota, RoleExtras)>,
@@ -75,7 +75,7 @@ fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
     role.map(|role| role.extras.clone()).unwrap_or_default()
 }
 
-/// Quotas and tickets mean something only where every master knows them.
+/// Refuses quotas and tickets until every master supports them.
 pub(super) fn known_to_all(state: &State) -> Result<(), Rejection> {
     masters::all_know(state, QUOTA_LEVEL, "quotas")
 }
@@ -150,7 +150,7 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     })
 }
 
-/// What is wrong whatever the tree is.
+/// The validation that does not depend on the tree.
 fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", &change.actor);
@@ -249,7 +249,7 @@ impl Plan for Changing {
     }
 
     fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
-        // Of a mixed cluster every master must hold the same: the mark is of the new level.
+        // Older masters do not record this, so it is gated on the level to keep replicas equal.
         let changes = !self.puts.is_empty() || !self.removes.is_empty() || self.root.is_some();
         if changes && state.meta.level >= QUOTA_LEVEL {
             state.meta.tree_changed = turn.revision;
@@ -283,7 +283,7 @@ impl Plan for Changing {
 }
 
 impl Changing {
-    /// Remembers who changes what.
+    /// Appends the change to the audit history.
     fn note(&self, state: &mut State, turn: &Turn) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
         let puts = self.puts.iter();

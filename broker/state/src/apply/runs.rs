@@ -1,7 +1,7 @@
-//! What happens to a run whoever causes it: a status is recorded, a kill is wished, it is over.
+//! The state transitions of a run: recording a status, acknowledging it and requesting a kill.
 //!
-//! All rooms that touch a run come through here, so that the ledger is released at one place and
-//! a status takes one path whether an agent, the master or an operator makes it.
+//! Every command that changes a run uses these functions, so resources are released in one place,
+//! whether the status comes from an agent, the master or an operator.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub(crate) fn record(state: &mut State, turn: &mut Turn, framework: FrameworkId,
     }
 }
 
-/// Moves the run by the status and says whether it is over with it.
+/// Applies a status to the run. Returns whether it is terminal.
 fn note(run: &mut Run, turn: &Turn, mut status: Status) -> bool {
     // Only forward: a status that was on its way when a kill moved the run on keeps its number.
     if !status.phase.is_terminal() {
@@ -106,7 +106,7 @@ fn was_started(status: &Status) -> bool {
     status.phase == TaskPhase::Running || status.exit.is_some()
 }
 
-/// Ends a live run by the master's or an operator's word: nothing will be heard of it any more.
+/// Ends a live run as `Lost` on behalf of the master or an operator.
 pub(crate) fn lose(
     state: &mut State,
     turn: &mut Turn,
@@ -181,7 +181,7 @@ pub(crate) fn acknowledge(
     }
 }
 
-/// Says whether this kill would change the run: the first does, a later one if its grace is less.
+/// Whether this kill would change the run: the first does, a later one if its grace is less.
 pub(crate) fn kill_changes(run: &Run, grace: Option<mete_model::Span>) -> bool {
     if run.phase.is_terminal() {
         return false;
@@ -189,7 +189,7 @@ pub(crate) fn kill_changes(run: &Run, grace: Option<mete_model::Span>) -> bool {
     run.kill.is_none() || grace.is_some_and(|grace| grace < run.kill_grace())
 }
 
-/// Keeps the wish that a live run ends, until it has; its agent is told.
+/// Stores a kill request on a live run and notifies its agent.
 pub(crate) fn kill(
     state: &mut State,
     turn: &mut Turn,

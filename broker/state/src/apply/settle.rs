@@ -1,8 +1,8 @@
-//! What a command means for open tickets, whatever the command was.
+//! Reconciles open tickets after every command.
 //!
-//! Run behind every command that has changed something: tickets whose runs, claim or agents were
-//! touched are looked at again. A run has ended: its place may be free. The claim wants less, or
-//! capacity has appeared elsewhere: runs are spared. So no other room has to know of tickets.
+//! It revisits each ticket whose victims, claim or agents the command changed. An ended victim may
+//! free the ticket's capacity. A smaller claim or newly free capacity spares victims. The other
+//! commands therefore need not know about tickets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +18,14 @@ use crate::record::Run;
 use crate::state::State;
 use crate::ticket::{Claimant, Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 
-/// Looks at every open ticket again that the turn has touched.
+/// Reconciles every open ticket that the command affected.
 pub(crate) fn settle(state: &mut State, turn: &mut Turn) {
     super::drain::cover(state, turn);
     if state.tickets.open.is_empty() {
         return;
     }
     let mut touched = touched(state, turn);
-    // First whose runs have ended: what one ticket was given by it is idle for no other.
+    // Record ended victims first, so that no ticket treats another's freed capacity as idle.
     let mut as_before = BTreeMap::new();
     for id in &touched {
         let before = state.tickets.open.get(id).cloned();
@@ -86,7 +86,7 @@ fn touched(state: &State, turn: &Turn) -> BTreeSet<TicketId> {
     touched
 }
 
-/// Tickets of which nobody could be told, and this framework may be there now.
+/// Tickets not yet notified whose victims belong to this framework, if it is connected.
 fn planned(state: &State, framework: FrameworkId) -> Vec<TicketId> {
     let is_there = state
         .framework(framework)
@@ -104,7 +104,7 @@ fn planned(state: &State, framework: FrameworkId) -> Vec<TicketId> {
     }
 }
 
-/// Notes which runs have made room since the last look, and how much.
+/// Records the victims that have ended, and what they freed.
 fn note_ends(state: &State, ticket: &mut Ticket) {
     let id = ticket.id;
     for place in &mut ticket.places {
@@ -119,7 +119,7 @@ fn note_ends(state: &State, ticket: &mut Ticket) {
     }
 }
 
-/// Brings a ticket that is taken out up to date with the state.
+/// Updates a ticket that has been taken out of the state.
 pub(crate) fn look_again(state: &State, turn: &Turn, ticket: &mut Ticket) {
     note_ends(state, ticket);
     // Before its places are looked at: from here on it keeps what is idle there, unless a later
@@ -149,7 +149,7 @@ pub(crate) fn look_again(state: &State, turn: &Turn, ticket: &mut Ticket) {
     move_on(state, turn, ticket);
 }
 
-/// How a run has ended that was to make room, and what it gave back, if it has.
+/// How a victim ended and what it freed; `None` if it is live.
 fn end_of(state: &State, id: TicketId, victim: &Victim) -> Option<(VictimEnd, Resources)> {
     let live = state.run(victim.framework, &victim.run);
     let run = live.or_else(|| state.past_run(victim.framework, &victim.run));
@@ -171,8 +171,7 @@ fn how(id: TicketId, run: &Run) -> VictimEnd {
     }
 }
 
-/// A claim of which less waits than the ticket has places for needs fewer of them. Older tickets of
-/// the same claim come first.
+/// Shrinks the ticket to the claim's remaining demand. The claim's older tickets come first.
 fn want_less(state: &State, ticket: &mut Ticket) {
     let Some(Claimant { framework, claim }) = &ticket.claimant else {
         return;
@@ -188,13 +187,13 @@ fn want_less(state: &State, ticket: &mut Ticket) {
     let wanted = usize::try_from(waits).unwrap_or(usize::MAX);
     let wanted = wanted.saturating_sub(older);
     if wanted > 0 && wanted < ticket.slots() && state.starts_together(ticket) {
-        // Its own business: some members may have found a place, the others still need theirs.
+        // A gang's ticket stays whole: some members may be placed while the others still wait.
         return;
     }
     shrink(ticket, wanted);
 }
 
-/// Leaves a ticket places for so many tasks.
+/// Reduces a ticket to `wanted` slots.
 pub(crate) fn shrink(ticket: &mut Ticket, wanted: usize) {
     while ticket.slots() > wanted {
         // First those that need a run to end.
@@ -230,8 +229,7 @@ fn drop_lost_places(state: &State, ticket: &mut Ticket) {
     }
 }
 
-/// Tasks for which there will not be enough of what no agent has: somebody else has got it, or
-/// there is less of it now. Younger tickets stand back.
+/// Drops slots whose counted resources were taken by others or reduced. Newer tickets yield first.
 fn drop_lost_pieces(state: &State, ticket: &mut Ticket) {
     if ticket.counted_need().is_empty() || !ticket.keeps_idle() {
         return;
@@ -257,15 +255,15 @@ fn drop_all(ticket: &mut Ticket) {
     }
 }
 
-/// What will be free in a place for a ticket that is taken out, when all its runs have ended.
+/// What a place will have free once its victims have ended. The ticket must be taken out.
 fn pool(state: &State, place: &Place) -> Resources {
     let mut pool = state.available(place.agent).unwrap_or_default();
     pool.add(&state.held_by_live(place));
     pool
 }
 
-/// The same with those that stop there without any ticket. A place is not lost as long as these may
-/// make room; nobody is spared for them, since another ticket may count on them too.
+/// Like [`pool`], plus runs that are stopping outside any ticket. These keep a place viable but
+/// spare no victim, since another ticket may count on them too.
 fn with_stopping(state: &State, place: &Place) -> Resources {
     let mut pool = pool(state, place);
     let is_own = |run: &&Run| {
@@ -279,7 +277,8 @@ fn with_stopping(state: &State, place: &Place) -> Resources {
     pool
 }
 
-/// Ends a ticket of which nothing is wanted any more: the claim was served, or `reason`.
+/// Ends a ticket that has no slots left: consumed if it launched any task, else cancelled with
+/// `reason`.
 fn is_without_slots(ticket: &mut Ticket, reason: &str) -> bool {
     if ticket.slots() > 0 {
         return false;
@@ -293,14 +292,14 @@ fn is_without_slots(ticket: &mut Ticket, reason: &str) -> bool {
     true
 }
 
-/// Below the level at which tickets say that they free quota, one for a higher band may have done
-/// so: it makes room in its own role too.
+/// Before [`QuotaKinds::LEVEL`], an R0 ticket may free quota without recording it, so it must not
+/// spare victims.
 fn may_spare(state: &State, ticket: &Ticket) -> bool {
     ticket.cause != Cause::R0 || state.meta.level >= QuotaKinds::LEVEL
 }
 
-/// Leaves runs alone without which there is room enough: capacity has appeared, or less is wanted.
-/// The last in the plan's order first. Runs that start and end together are taken together.
+/// Spares victims that the ticket does not need, starting from the end of the plan. Gang members
+/// are skipped.
 fn spare(state: &State, ticket: &mut Ticket) {
     if !may_spare(state, ticket) {
         return;
@@ -338,8 +337,8 @@ fn spare(state: &State, ticket: &mut Ticket) {
     }
 }
 
-/// Everything is free, also without those that still run: nobody waits for them to end, and what
-/// they hold does not count towards what is kept. Here whole gangs are left alone.
+/// Spares all victims that are not stopping yet, including whole gangs, once the claim's capacity
+/// is free.
 fn spare_rest(state: &State, ticket: &mut Ticket) {
     if !may_spare(state, ticket) {
         return;
@@ -404,7 +403,7 @@ pub(crate) fn is_told(state: &State, ticket: &Ticket) -> bool {
     })
 }
 
-/// Puts a ticket back that was taken out, and tells whoever has to know what has changed.
+/// Puts a ticket back into the state and notifies the affected frameworks.
 pub(crate) fn finish(state: &mut State, turn: &mut Turn, mut ticket: Ticket, before: &Ticket) {
     if ticket.phase.is_over() && !before.phase.is_over() {
         close(state, turn, &mut ticket);
@@ -448,7 +447,7 @@ fn asked(ticket: &Ticket) -> BTreeSet<Asked> {
         .collect()
 }
 
-/// A ticket is over: runs that are not stopping go on, the others end as they do.
+/// Closes a ticket. Victims that are not stopping are spared.
 fn close(state: &State, turn: &Turn, ticket: &mut Ticket) {
     let id = ticket.id;
     ticket.ended = Some(turn.at);

@@ -1,7 +1,7 @@
-//! Statuses that agents send: recorded once, in order, then the agent may forget them.
+//! Records status updates from agents, once and in order, and then lets the agent forget them.
 //!
-//! Nothing here refuses an odd status, or a stuck one would block its agent's stream for ever: what
-//! is old is forgotten again, what should not live is discarded, what is too long is cut.
+//! No status is refused, because that would block the agent's stream. A duplicate is confirmed
+//! again, an unknown run is discarded, and a long message is truncated.
 
 use mete_model::{AgentId, Code, FrameworkId, Status};
 
@@ -36,13 +36,13 @@ pub(crate) fn record<'a>(
     Ok(Record { agent, statuses })
 }
 
-/// What one status is to the state.
+/// How a status relates to the state.
 enum Judgement {
     /// To be recorded.
     New,
-    /// Recorded before, or of a run that is over; the agent may forget everything up to here. For
-    /// a run that lives this is the last number recorded: an agent that has lost its memory of the
-    /// run numbers from 1 again, and learns from it that its numbers mean nothing here.
+    /// A duplicate, or a status of an ended run. The agent may forget up to this number. For a live
+    /// run it is the last recorded number, which tells an agent that restarted its numbering from
+    /// 1.
     Old(u64),
     /// The run should not be on this agent.
     Stray,

@@ -1,4 +1,4 @@
-//! The frameworks' own records: atomic writes with expected revisions, bounded in every direction.
+//! The per-framework key-value store: atomic compare-and-swap writes with size limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The end of a framework: its runs are killed, everything else of it is taken away at once.
+//! Tears down a framework: kills its runs and immediately removes its claims and store.
 //!
-//! What its runs hold stays charged until their agents confirm. The id is never used again; the
-//! name may be, at once, for a new framework.
+//! The runs stay charged until their agents confirm the kills. The id is never reused, but the name
+//! is available at once.
 
 use mete_model::{Code, FrameworkId, RunId, Timestamp};
 
@@ -54,8 +54,8 @@ pub(crate) fn by_operator<'a>(
     })
 }
 
-/// The failover timeout is over by this record. A framework that is back, has another timeout by
-/// now or is no more is passed: the leader that asked may not have known.
+/// Tears down a framework whose failover timeout has expired. Does nothing if it has since
+/// reconnected, changed its timeout or been removed.
 pub(crate) fn by_time(
     state: &State,
     at: Timestamp,
@@ -77,7 +77,7 @@ pub(crate) fn by_time(
     }
 }
 
-/// A framework whose time without a stream may be over.
+/// A teardown that applies only if the failover timeout has expired.
 #[derive(Debug)]
 pub(crate) struct Expiry {
     teardown: Option<Teardown<'static>>,

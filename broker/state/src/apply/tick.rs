@@ -1,4 +1,4 @@
-//! What time alone takes away: old history, settled tombstones, agents long gone.
+//! Expires old history, settled tombstones, long-gone agents and temporary deactivations.
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 

@@ -1,5 +1,7 @@
-//! Tickets opened, evicted, and over. A plan was made from a view that may be old by now:
-//! everything it rests on is checked again, and if anything differs nothing at all happens.
+//! Opens, evicts, expires and cancels tickets.
+//!
+//! A preemption plan comes from a view that may be stale. Opening a ticket checks the plan's
+//! assumptions again, and rejects it whole if one fails.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 
-/// A ticket whose plan holds.
+/// A validated plan.
 #[derive(Debug)]
 pub(crate) struct Open<'a> {
     open: &'a OpenTicket,
@@ -92,7 +94,7 @@ fn claimant(state: &State, open: &OpenTicket, slots: usize) -> Result<(), Reject
     Ok(())
 }
 
-/// The runs live there, in no other ticket, and with them gone there is room.
+/// Checks that the victims run on the agent, are in no other ticket, and free enough.
 fn place_holds<'a>(
     state: &State,
     place: &'a PlacePlan,
@@ -133,7 +135,7 @@ fn place_holds<'a>(
     }
 }
 
-/// With the runs gone there are enough pieces of what no agent has.
+/// Checks that the victims free enough counted resources.
 fn pieces_hold(state: &State, open: &OpenTicket) -> Result<(), Rejection> {
     let need = counted_of(open.places.iter().flat_map(|place| &place.slots));
     if need.is_empty() {
@@ -231,14 +233,14 @@ pub(crate) fn begin(state: &mut State, turn: &mut Turn, mut ticket: Ticket) {
     state.refresh_lapse(Lapse::Ticket(id));
 }
 
-/// A task of a claim was launched: the ticket that keeps room for it there keeps less.
+/// Consumes a slot of the claim's ticket on the agent where a task was launched.
 pub(crate) fn launched(state: &mut State, turn: &mut Turn, run: &Run) {
     let Some(claim) = &run.claim else { return };
     let here = |ticket: &&Ticket| {
         let mut places = ticket.places.iter();
         places.any(|place| place.agent == run.agent && !place.slots.is_empty())
     };
-    // What waits for nobody was offered: the others still need theirs.
+    // Prefer a place without live victims, since that is the one that was offered.
     let is_ready = |ticket: &&Ticket| {
         let mut places = ticket.places.iter().filter(|it| it.agent == run.agent);
         places.any(|place| place.live().next().is_none())
@@ -283,7 +285,7 @@ impl State {
     }
 }
 
-/// What is to become of an open ticket.
+/// A validated transition of an open ticket.
 #[derive(Debug)]
 pub(crate) struct Settle<'a> {
     ticket: TicketId,
@@ -299,8 +301,7 @@ enum Becomes<'a> {
     Cancelled(&'a str),
 }
 
-/// The deadline has passed: what still runs is ended. Nothing to do when that was done, or when the
-/// time has not come by this clock.
+/// Evicts the remaining victims. Does nothing before the deadline, or a second time.
 pub(crate) fn evict(state: &State, now: mete_model::Timestamp, id: TicketId) -> Settle<'static> {
     let ticket = state.tickets.open.get(&id);
     let due = ticket.is_some_and(|ticket| is_to_evict(ticket) && ticket.deadline <= now);
@@ -314,7 +315,7 @@ pub(crate) fn is_to_evict(ticket: &Ticket) -> bool {
     ticket.evicted.is_none() && ticket.phase < TicketPhase::Earmarked
 }
 
-/// What was set aside was not taken in time.
+/// Expires a ticket whose claim did not use the freed capacity in time.
 pub(crate) fn expire(state: &State, now: mete_model::Timestamp, id: TicketId) -> Settle<'static> {
     let ticket = state.tickets.open.get(&id);
     let until = ticket.and_then(|ticket| ticket.kept_until);
@@ -326,7 +327,7 @@ pub(crate) fn expire(state: &State, now: mete_model::Timestamp, id: TicketId) ->
     }
 }
 
-/// Nobody needs it any more, or only so many tasks do (above 0), or an operator says so.
+/// Cancels a ticket, or shrinks it to `keep` tasks if that is above 0.
 pub(crate) fn cancel<'a>(
     state: &State,
     (id, keep): (TicketId, u32),
@@ -416,8 +417,8 @@ fn want_fewer(state: &mut State, turn: &mut Turn, id: TicketId, keep: usize) {
     finish(state, turn, ticket, &before);
 }
 
-/// Ends what still runs, once. A place whose idle part was taken meanwhile is given up before, with
-/// its runs: nothing ends in vain.
+/// Evicts the live victims. Places that have become unusable are dropped first, so that their
+/// victims are not evicted in vain.
 fn evict_rest(state: &mut State, turn: &mut Turn, id: TicketId) {
     let Some(before) = state.tickets.open.get(&id).cloned() else {
         return;
@@ -444,7 +445,7 @@ fn evict_rest(state: &mut State, turn: &mut Turn, id: TicketId) {
     }
 }
 
-/// What a ticket says to runs that do not leave by themselves.
+/// The kill request for a ticket's evictions.
 fn eviction(ticket: &Ticket, turn: &Turn) -> Kill {
     Kill {
         since: turn.at,

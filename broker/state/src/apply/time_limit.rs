@@ -1,5 +1,5 @@
-//! Records that running tasks have another time limit. Backfill and preemption would otherwise wait
-//! for an end that does not come. The framework tells the agents itself.
+//! Records a changed time limit of running tasks, so that backfill and preemption expect the right
+//! end. The framework informs the agents itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Is what came from outside within its limits? Every wrong field is named, with what is permitted.
+//! Validates command fields against the state's limits, and reports each invalid field with its
+//! permitted range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,7 @@ impl Faults {
         }
     }
 
-    /// Takes out what is at fault in `known` too.
+    /// Drops the errors of fields that are also invalid in `known`.
     pub(crate) fn pass_over(&mut self, known: &Self) {
         let is_known = |found: &FieldFault| known.fields.iter().any(|it| it.field == found.field);
         self.fields.retain(|found| !is_known(found));
@@ -131,7 +132,7 @@ impl Faults {
         }
     }
 
-    /// What no agent has: a few names, amounts that can be summed up.
+    /// Checks cluster-wide counted resources.
     fn counts(&mut self, field: &str, counts: &Counts) {
         self.list(field, counts.iter().count(), CLASSES_OF_A_SHAPE);
         for (name, amount) in counts.iter() {
@@ -338,7 +339,7 @@ impl Faults {
         }
     }
 
-    /// Who did it, and why, for people.
+    /// Checks the length of an actor or reason.
     pub(crate) fn words(&mut self, field: &str, text: &str) {
         self.text(field, text, TEXT_BYTES);
     }

@@ -220,7 +220,7 @@ impl<'a> Search<'a> {
         best.map(|(_, _, found)| found)
     }
 
-    /// Says whether a place has anything of what the task wants.
+    /// Whether a place has anything of what the task wants.
     fn is_useful(&self, place: &Place<'_>) -> bool {
         let has = |of: NodeMemory| self.free.local.get(&of) > 0;
         let mut nodes = place.nodes.iter().copied();

@@ -229,7 +229,7 @@ impl Charge {
         self.0.iter().map(|(kind, amount)| (kind, *amount))
     }
 
-    /// Says whether nothing is charged.
+    /// Whether nothing is charged.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.0.is_empty()
