@@ -63,7 +63,9 @@ pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
         }
     };
     if tokio::time::timeout(longest, all).await.is_err() {
-        tracing::warn!("some handled statuses could not be acknowledged; they will come again");
+        tracing::warn!(
+            "could not acknowledge some handled status updates; the master will resend them"
+        );
     }
 }
 
@@ -72,7 +74,7 @@ async fn send_all(core: Arc<Core>) {
     while let Some(items) = next_items(&core) {
         if let Err((error, kept)) = send(&core, items).await {
             let count = kept.len();
-            tracing::warn!(%error, count, "statuses not acknowledged yet; they will be again");
+            tracing::warn!(%error, count, "could not acknowledge status updates; retrying");
             put_back(&core, kept);
             pause(&core, backoff.next()).await;
         } else {
@@ -90,7 +92,7 @@ async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item
             Ok(answer) => {
                 let later = settle(core, part, answer.items);
                 if !later.is_empty() {
-                    let detail = "some items were refused for now";
+                    let detail = "the master temporarily refused some acknowledgements";
                     let error = Error::Unavailable(Reason::new(Code::Busy, detail));
                     return Err((error, later.into_iter().chain(parts.concat()).collect()));
                 }
@@ -100,7 +102,7 @@ async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item
             // One that is wrong must not hold up the others; alone it will not get better.
             Err(error @ Error::Invalid(_)) => {
                 if let [(run, sequence)] = part.as_slice() {
-                    tracing::error!(%run, sequence, %error, "a status cannot be acknowledged");
+                    tracing::error!(%run, sequence, %error, "the master rejected the acknowledgement of a status update");
                     continue;
                 }
                 let half = part.split_off(part.len() / 2);
@@ -141,7 +143,7 @@ fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
             Some(_) if code.is_some_and(Code::is_retryable) => later.push((run, sequence)),
             // Runs that the broker does not know any more need no acknowledgement either.
             Some(reason) if code != Some(Code::NotFound) => {
-                tracing::error!(%run, sequence, %reason, "a status cannot be acknowledged");
+                tracing::error!(%run, sequence, %reason, "the master rejected the acknowledgement of a status update");
             }
             Some(_) | None => view.acknowledged(&run, sequence),
         }

@@ -57,7 +57,7 @@ pub(crate) async fn open_for(core: Arc<Core>, link: Arc<Link>) {
     match opened {
         // It is opened once.
         Ok(calls) => drop(link.calls.set(calls)),
-        Err(status) => tracing::debug!(%status, "calls go one by one"),
+        Err(status) => tracing::debug!(%status, "no call stream; using unary calls"),
     }
 }
 
@@ -88,7 +88,7 @@ impl CallStream {
     /// # Errors
     /// The call's own status; `UNAVAILABLE` when the stream ends first, and nobody can tell.
     pub(crate) async fn ask(&self, request: call::Request) -> Result<answer::Response, Status> {
-        let over = || Status::unavailable("the stream of calls has ended");
+        let over = || Status::unavailable("the call stream has ended");
         let place = self.outgoing.reserve().await.map_err(|_| over())?;
         let (reply, answer) = oneshot::channel();
         let id = {
@@ -127,7 +127,7 @@ async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting
             }
             Ok(None) => break,
             Err(status) => {
-                tracing::debug!(%status, "the stream of calls has broken");
+                tracing::debug!(%status, "the call stream failed");
                 break;
             }
         }

@@ -60,7 +60,7 @@ macro_rules! calls {
                 {
                     let request = call::Request::$stream(self);
                     let answer::Response::$stream(answer) = calls.ask(request).await? else {
-                        return Err(tonic::Status::internal("the answer does not fit the call"));
+                        return Err(tonic::Status::internal("the answer's type does not match the call"));
                     };
                     return Ok(answer);
                 })?
@@ -173,7 +173,7 @@ pub(crate) async fn ask_within<C: Call>(
 ) -> Result<C::Answer> {
     let until = Instant::now() + longest;
     let Ok(room) = tokio::time::timeout_at(until, room(core)).await else {
-        let detail = "more calls wait for their answers than may be on their way at once";
+        let detail = "too many calls are waiting for answers";
         return Err(Error::Unavailable(Reason::new(Code::Busy, detail)));
     };
     let mut pending = start_until(core, room?, call, Some(until));
@@ -181,8 +181,10 @@ pub(crate) async fn ask_within<C: Call>(
     match tokio::time::timeout_at(until + GIVE_UP_WITHIN, &mut pending).await {
         Ok(answer) => answer,
         Err(_late) => {
-            let detail =
-                format!("no answer within {longest:?}; it may have been done, or be done later");
+            let detail = format!(
+                "no answer within {longest:?}; the call may have taken effect, or may still \
+                     do so"
+            );
             Err(Error::Unavailable(Reason::new(Code::Unknown, detail)))
         }
     }
@@ -219,7 +221,7 @@ async fn until_answered<C: Call>(
     let mut attempts = Attempts {
         until,
         maybe_done: false,
-        last: Reason::new(Code::NoLeader, "no master that leads could be reached"),
+        last: Reason::new(Code::NoLeader, "no leading master could be reached"),
     };
     loop {
         if attempts.wait(core.turn_of(number)).await.is_err() {

@@ -390,7 +390,10 @@ impl Claim {
             .find(|pair| pair[0].class == pair[1].class)
         {
             let field = format!("devices[{}]", pair[0].class);
-            return Err(Error::field(field, "is asked for twice; each class once"));
+            return Err(Error::field(
+                field,
+                "is requested twice; list each class once",
+            ));
         }
         Ok(shape)
     }
@@ -406,7 +409,7 @@ impl Claim {
             (None, [only]) => only.clone(),
             (None, _) => {
                 let fault = format!(
-                    "must be said: the framework holds {} roles, not one",
+                    "must be given, because the framework has {} roles",
                     roles.len()
                 );
                 return Err(Error::field(format!("claim {id}: role"), fault));

@@ -146,7 +146,7 @@ impl Driver {
     async fn read(&mut self, address: &str) -> Result<std::convert::Infallible, End> {
         let channel = tokio::time::timeout(CONNECT_WITHIN, self.core.dial().dial(address))
             .await
-            .map_err(|_| lost("no connection in time"))?
+            .map_err(|_| lost("timed out connecting"))?
             .map_err(|error| lost(format!("cannot connect: {error}")))?;
         let mut client = framework_client(channel);
         let silence = self.core.config.silence;
@@ -225,8 +225,8 @@ impl Driver {
                 }
                 Wire::Snapshot(page) => add_page(&mut arrived, page).map_err(End::Over)?,
                 Wire::SnapshotEnd(end) => {
-                    let (identity, known) =
-                        subscribed.ok_or_else(|| lost("the stream did not say who we are"))?;
+                    let (identity, known) = subscribed
+                        .ok_or_else(|| lost("the event stream did not identify the framework"))?;
                     arrived.revision = end.revision;
                     return Ok((identity, self.restore(arrived, known)));
                 }
@@ -238,7 +238,9 @@ impl Driver {
                 | Wire::AgentChanged(_)
                 | Wire::RunsReplaceable(_)
                 | Wire::Reclaim(_) => {
-                    return Err(lost("the stream went on before its snapshot was complete"));
+                    return Err(lost(
+                        "the event stream sent an update before its snapshot was complete",
+                    ));
                 }
             }
         }
@@ -252,7 +254,7 @@ impl Driver {
         match &self.identity {
             // Calls are numbered within an incarnation: another one cannot continue them.
             Some(known) if *known != identity => Err(End::Over(Error::Protocol(format!(
-                "this process is {} incarnation {} but the broker now calls it {} incarnation {}; \
+                "this process is {} incarnation {}, but the master reports {} incarnation {}; \
                  restart it",
                 known.framework_id, known.incarnation, identity.framework_id, identity.incarnation
             )))),
@@ -300,25 +302,27 @@ impl Driver {
                 Wire::Status(status) => match wire::status_from(status) {
                     Ok(update) => self.status(update),
                     // Not acknowledged: a newer release of this framework may understand it.
-                    Err(error) => tracing::warn!(%error, "status passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable status update"),
                 },
                 Wire::AgentChanged(change) => match wire::agent_changed_from(change) {
                     Ok(change) => {
                         self.core.view().agent_changed(&change);
                         core.events.push(Event::AgentChanged(change));
                     }
-                    Err(error) => tracing::warn!(%error, "agent change passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable agent change"),
                 },
                 Wire::RunsReplaceable(runs) => match wire::replaceable_from(runs) {
                     Ok(runs) => {
                         self.core.view().replaceable(&runs);
                         core.events.push(Event::Replaceable(runs));
                     }
-                    Err(error) => tracing::warn!(%error, "replaceable runs passed over"),
+                    Err(error) => {
+                        tracing::warn!(%error, "skipped an unreadable list of replaceable runs")
+                    }
                 },
                 Wire::Reclaim(notice) => match wire::reclaim_from(notice) {
                     Ok(notice) => core.events.push(Event::Reclaim(notice)),
-                    Err(error) => tracing::warn!(%error, "a reclaim notice passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable preemption notice"),
                 },
                 Wire::Heartbeat(beat) => {
                     let mut view = self.core.view();
@@ -327,7 +331,7 @@ impl Driver {
                 }
                 Wire::Moved(moved) => return Err(moved_end(moved)),
                 Wire::Subscribed(_) | Wire::Snapshot(_) | Wire::SnapshotEnd(_) => {
-                    return Err(lost("the stream began a second time"));
+                    return Err(lost("the event stream sent a second snapshot"));
                 }
             }
             core.view().heard(revision);
@@ -361,7 +365,7 @@ impl Driver {
                 event = tokio::time::timeout(rest, stream.message()).await;
             }
             let event = event
-                .map_err(|_| lost("silence: not even a heartbeat"))?
+                .map_err(|_| lost("heartbeat timeout"))?
                 .map_err(|status| End::from(advise(&status)))?
                 .ok_or_else(|| lost("the master ended the stream"))?;
             // An empty event is one of a newer release.
@@ -377,7 +381,7 @@ impl Driver {
         for offer in wire_offers.offers {
             match Offer::from_wire(offer, now) {
                 Ok(offer) => offers.push(offer),
-                Err(error) => tracing::warn!(%error, "offer passed over; it will expire"),
+                Err(error) => tracing::warn!(%error, "skipped an unreadable offer; it will expire"),
             }
         }
         self.core.offers.push(offers);
@@ -428,7 +432,7 @@ fn add_page(arrived: &mut Arrived, page: fw::Snapshot) -> Result<()> {
     for claim in page.claims {
         match wire::claim_from(claim) {
             Ok(claim) => arrived.claims.push(claim),
-            Err(error) => tracing::warn!(%error, "claim passed over"),
+            Err(error) => tracing::warn!(%error, "skipped an unreadable claim"),
         }
     }
     arrived.demand_version = arrived.demand_version.max(page.demand_version);

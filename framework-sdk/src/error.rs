@@ -112,7 +112,7 @@ pub struct KeyConflict {
 #[non_exhaustive]
 pub enum Error {
     /// The master is not the leader. The session follows the redirect automatically.
-    #[error("the master that was asked does not lead; {}", leader_hint(.leader))]
+    #[error("the master is not the leader; {}", leader_hint(.leader))]
     NotLeader {
         /// The leader's address, if known.
         leader: Option<String>,
@@ -124,7 +124,7 @@ pub enum Error {
     #[error("not permitted: {0}")]
     Denied(Reason),
     /// The request has invalid fields. Retrying it unchanged cannot succeed.
-    #[error("the call has wrong fields: {0}")]
+    #[error("the call has invalid fields: {0}")]
     Invalid(FieldErrors),
     /// A conditional store write found different revisions. Nothing was written.
     #[error("{} key(s) changed since they were read; read them again", .keys.len())]
@@ -142,7 +142,7 @@ pub enum Error {
     Superseded,
     /// The cluster was restored from a backup, so this process's state may be ahead of it. Discard
     /// all state and start again as a new process.
-    #[error("the cluster was restored from a backup; this process is from before, begin anew")]
+    #[error("the cluster was restored from a backup after this process subscribed; restart it")]
     Restored,
     /// The framework was torn down.
     #[error("the framework was torn down")]

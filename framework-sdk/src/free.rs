@@ -125,8 +125,9 @@ impl FreeView {
     /// Takes a page in; `seen` are the agents of a view that begins anew.
     fn add(&mut self, page: fw::ViewResponse, seen: &mut BTreeSet<AgentId>) -> Result<()> {
         for agent in page.agents {
-            let id = wire::agent_from(&agent.agent_id)
-                .ok_or_else(|| Error::Protocol("free room names no agent".to_owned()))?;
+            let id = wire::agent_from(&agent.agent_id).ok_or_else(|| {
+                Error::Protocol("an entry of the free resources has no agent id".to_owned())
+            })?;
             seen.insert(id);
             let free = FreeAgent {
                 agent: id,

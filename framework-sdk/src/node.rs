@@ -184,7 +184,9 @@ impl Logs {
                     return Err(error);
                 }
                 Err(Advice::Elsewhere(_)) => {
-                    return Err(Error::Protocol("an agent names no leader".to_owned()));
+                    return Err(Error::Protocol(
+                        "the agent answered with a leader redirect".to_owned(),
+                    ));
                 }
                 Err(Advice::Later { after, reason }) => {
                     self.stream = None;
@@ -211,7 +213,9 @@ impl Logs {
         };
         let message = stream.message().await.map_err(|status| advise(&status))?;
         let Some(message) = message else {
-            return Err(later("the agent ended the log without a last word"));
+            return Err(later(
+                "the agent closed the log stream without an end message",
+            ));
         };
         if !message.position.is_empty() {
             self.position = message.position.into();

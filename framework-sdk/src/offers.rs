@@ -79,7 +79,7 @@ impl Offer {
             bundle_offers: wire.bundle_offers,
             longest: wire.longest_ms.map(Duration::from_millis),
             agent: wire::agent_from(&wire.agent_id)
-                .ok_or_else(|| Error::Protocol("an offer names no agent".to_owned()))?,
+                .ok_or_else(|| Error::Protocol("an offer has no agent id".to_owned()))?,
             node: wire.node,
             node_address: wire.node_address,
             topology_epoch: wire.topology_epoch,
@@ -335,7 +335,7 @@ impl Offers {
         let run = match self.session.new_run(&spec.name) {
             Ok(run) => run,
             Err(error) => {
-                tracing::error!(%error, name = spec.name, "a task cannot have this name");
+                tracing::error!(%error, name = spec.name, "invalid task name");
                 self.put_back(slot);
                 return None;
             }
@@ -435,7 +435,7 @@ impl Offers {
             if open.offer.deadline <= now {
                 let late = std::mem::take(&mut open.launches).into_iter();
                 unsent.extend(late.map(|placed| {
-                    let why = "the offer lapsed before the handler returned";
+                    let why = "the offer expired before the handler returned";
                     not_sent(placed.launch.run, Code::OfferExpired, why)
                 }));
                 continue;
@@ -453,7 +453,7 @@ impl Offers {
             let excess = open.launches.split_off(room.min(open.launches.len()));
             accept.launches.append(&mut open.launches);
             unsent.extend(excess.into_iter().map(|placed| {
-                let why = "one accept carries 10000 launches at the most";
+                let why = "an accept can launch at most 10000 tasks";
                 not_sent(placed.launch.run, Code::Busy, why)
             }));
         }
@@ -498,7 +498,7 @@ impl Drop for Offers {
                 let refuse = plan.refuse;
                 let given = session.decline(&plan.declined, &plan.reason, refuse).await;
                 if let Err(error) = given {
-                    tracing::debug!(%error, "offers not given back; they will expire");
+                    tracing::debug!(%error, "could not decline offers; they will expire");
                 }
             });
         }

@@ -38,7 +38,7 @@ impl Runner {
             Ok(text) => Ok(Self::new(masters_of(&text)?)),
             Err(std::env::VarError::NotPresent) => Ok(Self::new(vec![DEFAULT_MASTER.to_owned()])),
             Err(std::env::VarError::NotUnicode(_)) => {
-                Err(Error::field("METE_MASTER", "is not readable as text"))
+                Err(Error::field("METE_MASTER", "is not valid UTF-8"))
             }
         }
     }

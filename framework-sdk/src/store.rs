@@ -193,7 +193,7 @@ impl Store {
                 return Ok(records);
             }
             if answer.next_page_token == page_token {
-                let text = "listing the store does not come to an end".to_owned();
+                let text = "the master repeated a page token while listing the store".to_owned();
                 return Err(Error::Protocol(text));
             }
             page_token = answer.next_page_token;

@@ -490,7 +490,7 @@ fn vanished_update(info: &RunInfo) -> TaskUpdate {
         sequence: 0,
         phase: TaskPhase::Lost,
         reason: Some(Code::NotFound),
-        message: "the broker no longer knows this run".to_owned(),
+        message: "the master no longer knows this run".to_owned(),
         source: StatusSource::Framework,
         at: Timestamp::default(),
         exit: None,

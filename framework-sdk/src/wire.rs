@@ -138,11 +138,11 @@ pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
         match status_from(status) {
             Ok(update) => unacknowledged.push(update),
             // Not acknowledged: a newer release of this framework may understand it.
-            Err(error) => tracing::warn!(%run, %error, "status passed over"),
+            Err(error) => tracing::warn!(%run, %error, "skipped an unreadable status update"),
         }
     }
     let resources = resources_from(wire.resources).unwrap_or_else(|error| {
-        tracing::warn!(%run, %error, "what a run holds is not known");
+        tracing::warn!(%run, %error, "could not read a run's resources");
         Resources::default()
     });
     Ok(SnapshotRun {
@@ -190,12 +190,7 @@ pub(crate) fn replaceable_from(wire: fw::RunsReplaceable) -> Result<Replaceable>
 
 pub(crate) fn reclaim_from(wire: fw::Reclaim) -> Result<Reclaim> {
     let runs = wire.runs.into_iter().map(|run| run_from(Some(run)));
-    let word = |_| {
-        malformed(
-            "a reclaim notice",
-            "has a ticket or a cause that is not known",
-        )
-    };
+    let word = |_| malformed("preemption notice", "has an invalid ticket or cause");
     Ok(Reclaim {
         ticket: wire.ticket.parse().map_err(word)?,
         cause: wire.cause.parse().map_err(word)?,

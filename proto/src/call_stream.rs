@@ -123,7 +123,7 @@ macro_rules! done {
                 let answered = $service.$method(Request::new(request)).await;
                 answered.map(|answered| answer::Response::$name(Response::into_inner(answered)))
             })*
-            None => Err(Status::unimplemented("a call that this release does not know")),
+            None => Err(Status::unimplemented("this release does not support the call")),
         }
     };
 }

@@ -13,7 +13,7 @@ impl Freshness {
         }
         let (committed, heard) = (self.committed, leader_heard(self.leader_heard_ms));
         Some(format!(
-            "this is what one master that does not lead has applied: revision {revision}, it knows \
+            "this answer is from a follower and may be stale: it has applied revision {revision} \
              of {committed}, and {heard}"
         ))
     }

@@ -114,7 +114,7 @@ fn masters(state: &State, found: &mut Found) {
         let counted = *node == master.node && *node <= state.meta.last_master;
         found.expect(known && counted, "I9", || {
             let last = state.meta.last_master;
-            format!("master {node} with the last id {last} is {master:?}")
+            format!("master {node} has an invalid record (last assigned id {last}): {master:?}")
         });
     }
 }
@@ -139,12 +139,12 @@ fn replacements(state: &State, found: &mut Found) {
         };
         let mutual = new.replacement.places().replaces.as_ref() == Some(id);
         found.expect(mutual, "I10", || {
-            format!("{} took the place of {id} and does not say so", new.id)
+            format!("{} replaced {id} but does not refer to it", new.id)
         });
         let ends = |run: &Run| run.phase.is_terminal() || run.kill.is_some();
         let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready);
         found.expect(away || ends(run) || ends(new), "I10", || {
-            format!("{id} and {} live beside each other", new.id)
+            format!("{id} and its replacement {} are both live", new.id)
         });
     }
 }
@@ -159,20 +159,20 @@ fn tickets(state: &State, found: &mut Found) {
         found.expect(
             !ticket.phase.is_over() && ticket.ended.is_none(),
             "I11",
-            || format!("{id} is open and {}", ticket.phase.word()),
+            || format!("{id} is listed as open but is {}", ticket.phase.word()),
         );
         found.expect(id <= state.meta.last_ticket, "I11", || {
-            format!("{id} was never counted")
+            format!("{id} is above the last assigned ticket id")
         });
         for (agent, victim) in ticket.live() {
             let (framework, run) = (victim.framework, &victim.run);
             found.expect(victims.insert((framework, run)), "I11", || {
-                format!("{run} makes room for two tickets, {id} is one")
+                format!("{run} is a victim of two tickets, including {id}")
             });
             let lives = state.run(framework, run);
             let lives = lives.is_some_and(|it| it.agent == agent && !it.phase.is_terminal());
             found.expect(lives, "I11", || {
-                format!("{run} of {id} does not live there")
+                format!("victim {run} of {id} is not live on its agent")
             });
         }
         let told = ticket.evicted.is_none()
@@ -180,16 +180,21 @@ fn tickets(state: &State, found: &mut Found) {
                 let run = state.run(victim.framework, &victim.run);
                 run.is_some_and(|run| run.kill.is_some())
             });
-        found.expect(told, "I11", || format!("{id} has evicted and left some"));
+        found.expect(told, "I11", || {
+            format!("{id} was evicted but has victims that are not being killed")
+        });
     }
     found.expect(index == state.tickets.index, "I6", || {
-        "index of tickets".to_owned()
+        "the ticket index is inconsistent".to_owned()
     });
     for agent in state.agents() {
         let mut free = state.free(agent.id).cloned().unwrap_or_default();
         for (ticket, kept) in state.kept_on(agent.id) {
             found.expect(free.subtract(&kept).is_ok(), "I12", || {
-                format!("{} keeps what is not free on agent {}", ticket.id, agent.id)
+                format!(
+                    "{} holds resources that are not free on agent {}",
+                    ticket.id, agent.id
+                )
             });
         }
         if agent.drain().is_some() {
@@ -206,7 +211,7 @@ fn tickets(state: &State, found: &mut Found) {
     for ticket in state.closed_tickets() {
         let over = ticket.phase.is_over() && ticket.ended.is_some();
         found.expect(over && ticket.live().next().is_none(), "I11", || {
-            format!("{} is in history and not over", ticket.id)
+            format!("{} is in history but has not ended", ticket.id)
         });
     }
 }
@@ -332,7 +337,7 @@ fn runs(state: &State, found: &mut Found) {
         let name = || format!("{} of {}", run.id, run.framework);
         let over = run.phase.is_terminal();
         found.expect(!over || run.acknowledged < run.sequence, "I3", || {
-            format!("{} is over and acknowledged, and not in history", name())
+            format!("{} is ended and acknowledged but not in history", name())
         });
         let tombstone = state.tombstone(run.framework);
         let known = tombstone.is_some() || state.framework(run.framework).is_some();
@@ -340,7 +345,9 @@ fn runs(state: &State, found: &mut Found) {
         if !over {
             let agent = state.agent(run.agent);
             let lives = agent.is_some_and(|agent| agent.condition != AgentCondition::Gone);
-            found.expect(lives, "I4", || format!("{} lives on no agent", name()));
+            found.expect(lives, "I4", || {
+                format!("{} is live but its agent is gone", name())
+            });
         }
         let unsettled = tombstone.is_none_or(|tombstone| tombstone.settled.is_none());
         found.expect(unsettled, "I4", || {
@@ -355,7 +362,7 @@ fn runs(state: &State, found: &mut Found) {
     }
     for run in state.history() {
         found.expect(run.phase.is_terminal(), "I3", || {
-            format!("{} is in history and {}", run.id, run.phase)
+            format!("{} is in history but is {}", run.id, run.phase)
         });
         one_run(run, found);
     }
@@ -381,7 +388,9 @@ fn one_run(run: &Run, found: &mut Found) {
     });
     found.expect(forward, "I3", || format!("{id} has statuses out of order"));
     let killed = run.kill.is_none() || run.phase >= TaskPhase::Finishing;
-    found.expect(killed, "I3", || format!("{id} is killed and {}", run.phase));
+    found.expect(killed, "I3", || {
+        format!("{id} is being killed but is {}", run.phase)
+    });
 }
 
 fn claims(state: &State, found: &mut Found) {
@@ -410,7 +419,10 @@ fn claims(state: &State, found: &mut Found) {
         let roles = &framework.settings.roles;
         for record in state.claims(framework.id) {
             found.expect(roles.contains(&record.claim.role), "I5", || {
-                format!("claim {} is of a role that is not held", record.claim.id)
+                format!(
+                    "claim {} is in a role that its framework does not hold",
+                    record.claim.id
+                )
             });
         }
     }
@@ -424,21 +436,25 @@ fn indexes(state: &State, found: &mut Found) {
         .map(|agent| (agent.node_name.clone(), agent.id))
         .collect();
     found.expect(names.iter().eq(state.by_node.iter()), "I6", || {
-        "index of node names".to_owned()
+        "the index of node names is inconsistent".to_owned()
     });
     let keys = state.agents().filter(live);
     let keyed = keys
         .into_iter()
         .all(|agent| state.by_key.get(&agent.node_key) == Some(&agent.id));
-    found.expect(keyed, "I6", || "index of node keys".to_owned());
+    found.expect(keyed, "I6", || {
+        "the index of node keys is inconsistent".to_owned()
+    });
     let identities: BTreeMap<_, _> = state
         .frameworks()
         .map(|f| ((f.principal.clone(), f.name.clone()), f.id))
         .collect();
     let equal = identities.iter().eq(state.by_name.iter());
-    found.expect(equal, "I6", || "index of framework names".to_owned());
+    found.expect(equal, "I6", || {
+        "the index of framework names is inconsistent".to_owned()
+    });
     let equal = state.rebuilt_lapses() == state.lapses;
-    found.expect(equal, "I6", || "times at which things lapse".to_owned());
+    found.expect(equal, "I6", || "the timers are inconsistent".to_owned());
     let mut all: u64 = 0;
     for (framework, store) in &state.stores {
         let size = |(key, record): (&Vec<u8>, &crate::record::StoreRecord)| {
@@ -471,10 +487,16 @@ fn grants(state: &State, found: &mut Found) {
     let mut seen: BTreeSet<GrantId> = BTreeSet::new();
     for run in state.all_runs().chain(state.history()) {
         found.expect(seen.insert(run.grant), "I7", || {
-            format!("grant {} of {} is another run's too", run.grant, run.id)
+            format!(
+                "grant {} of {} also belongs to another run",
+                run.grant, run.id
+            )
         });
         found.expect(run.grant <= state.meta.last_grant, "I7", || {
-            format!("grant {} of {} was never counted", run.grant, run.id)
+            format!(
+                "grant {} of {} is above the last assigned grant id",
+                run.grant, run.id
+            )
         });
     }
 }

@@ -73,9 +73,9 @@ impl fmt::Display for BadParts {
             Self::NoMeta => f.write_str("snapshot does not begin with its meta record"),
             Self::SecondMeta => f.write_str("snapshot has two meta records"),
             Self::NoFramework(id) => {
-                write!(f, "snapshot speaks of framework {id} and does not have it")
+                write!(f, "snapshot refers to missing framework {id}")
             }
-            Self::NoAgent(id) => write!(f, "snapshot has a run on agent {id} and not the agent"),
+            Self::NoAgent(id) => write!(f, "snapshot has a run on missing agent {id}"),
             Self::Twice(what) => write!(f, "snapshot has two records of {what}"),
         }
     }

@@ -122,7 +122,7 @@ impl Groups {
         };
         let told = stream.message().await.map_err(|status| refused(&status))?;
         if told.is_none() && self.request.run.is_none() {
-            let text = "the agent has ended the list of its groups";
+            let text = "the agent closed the stream of container states";
             return Err(Error::Unavailable(Reason::new(Code::Unreachable, text)));
         }
         Ok(told)
@@ -227,7 +227,9 @@ impl NodeClient {
             .unwrap_or(Ok(None))
             .map_err(|status| refused(&status))?;
         let Some(pb::forward_output::What::Url(url)) = first.and_then(|first| first.what) else {
-            return Err(Error::Protocol("a stream without an address".to_owned()));
+            return Err(Error::Protocol(
+                "the agent opened a tunnel without a URL".to_owned(),
+            ));
         };
         let (stream, ours) = duplex(LONGEST_PIECE);
         let (reading, writing) = split(ours);

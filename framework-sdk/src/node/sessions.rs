@@ -170,13 +170,15 @@ fn window(size: WindowSize) -> pb::WindowSize {
 /// Why there is no session, or none any more.
 pub(super) fn refused(status: &tonic::Status) -> Error {
     if status.code() == tonic::Code::Unimplemented {
-        let text = "the agent of its node is of an older release, which lacks this call";
+        let text = "the node's agent is an older release that does not support this call";
         return Error::Refused(Reason::new(Code::Unsupported, text));
     }
     match advise(status) {
         Advice::No(error) => error,
         Advice::Later { reason, .. } => Error::Unavailable(reason),
-        Advice::Elsewhere(_) => Error::Protocol("an agent names no leader".to_owned()),
+        Advice::Elsewhere(_) => {
+            Error::Protocol("the agent answered with a leader redirect".to_owned())
+        }
     }
 }
 
@@ -307,7 +309,9 @@ async fn open(
     let mut outputs = answer.into_inner();
     let first = outputs.message().await.map_err(|status| refused(&status))?;
     let Some(pb::session_output::What::Begun(begun)) = first.and_then(|first| first.what) else {
-        return Err(Error::Protocol("a session without a beginning".to_owned()));
+        return Err(Error::Protocol(
+            "the agent did not confirm the start of the session".to_owned(),
+        ));
     };
     Ok(Session {
         input,

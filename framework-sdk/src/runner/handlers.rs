@@ -382,7 +382,7 @@ async fn watched(name: &str, call: impl Future<Output = Result<()>>) -> Outcome 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a value that is not text".to_owned())
+        .unwrap_or_else(|| "non-string panic payload".to_owned())
 }
 
 /// Warns when a handler has used most of its offers' lifetime.
@@ -396,7 +396,7 @@ fn warn_when_close(offers: &Offers, began: Instant) {
         tracing::warn!(
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             life_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX),
-            "the offers handler comes close to its offers' expiry"
+            "the offers handler used most of the offers' lifetime"
         );
     }
 }

@@ -148,7 +148,7 @@ impl Master {
         let serving = tokio::spawn(async move {
             let forever = std::future::pending::<()>();
             if let Err(error) = server::serve(routes, incoming, forever).await {
-                tracing::warn!(%error, "the test's master no longer serves");
+                tracing::warn!(%error, "the test master stopped serving");
             }
         });
         let (crash, crashed) = oneshot::channel::<()>();
@@ -159,7 +159,7 @@ impl Master {
                 _ = crashed => {}
                 result = running => {
                     if let Err(fault) = result {
-                        tracing::error!(%fault, "the test's master ended");
+                        tracing::error!(%fault, "the test master exited with an error");
                     }
                 }
             }
@@ -256,7 +256,9 @@ impl TestBroker {
         let task = TaskSpec::command("own", ["own"]).fake(Duration::from_secs(86_400), 0);
         let pool = TaskPool::new();
         let wanted = Wanted::new(cpus, Claim::cpus(1), task);
-        pool.handle().set("own", wanted).expect("a permitted name");
+        pool.handle()
+            .set("own", wanted)
+            .expect("the task name is valid");
         let runner = Runner::new(vec![MASTER.to_owned()])
             .name("owner")
             .role("owner")
@@ -361,7 +363,7 @@ impl TestBroker {
             ..SetRoleRequest::default()
         };
         let made = AdminServiceClient::new(channel).set_role(request).await;
-        made.expect("the test names a permitted role");
+        made.expect("the role path must be valid");
     }
 
     /// Creates a role, or changes the fields set in `patch`, such as its guarantee, limit or grace.
@@ -369,14 +371,14 @@ impl TestBroker {
     /// # Panics
     /// When the change is refused.
     pub async fn change_role(&self, role: &str, patch: &RolePatch) {
-        let role = RolePath::new(role).expect("the test names a permitted role");
+        let role = RolePath::new(role).expect("the role path must be valid");
         let request = ChangeRolesRequest {
             roles: vec![write_role_change(&role, Some(patch))],
             ..ChangeRolesRequest::default()
         };
         let channel = self.channel().await.expect("the master listens");
         let changed = AdminServiceClient::new(channel).change_roles(request).await;
-        changed.expect("the test wants a permitted change");
+        changed.expect("the master must accept the role change");
     }
 
     /// Adds a node and waits until it is connected.
@@ -408,7 +410,7 @@ impl TestBroker {
             agent.run_playing(unsaid, state, forever).await;
         });
         let linked = seen.clone();
-        wait::until(&format!("node {name} to be linked"), STANDS_WITHIN, || {
+        wait::until(&format!("node {name} to connect"), STANDS_WITHIN, || {
             linked.borrow().linked
         })
         .await;
@@ -482,7 +484,7 @@ impl TestBroker {
             .rescind_offers(request)
             .await
         {
-            tracing::debug!(%error, "offers not taken back");
+            tracing::debug!(%error, "could not rescind offers");
         }
     }
 
@@ -552,7 +554,7 @@ impl Running {
         };
         let (session, end) = runner
             .spawn(framework, stopping)
-            .expect("the test names its framework in a permitted way");
+            .expect("the framework name must be valid");
         Self { session, end, stop }
     }
 
@@ -645,7 +647,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
             .serve_with_incoming(incoming)
             .await;
         if let Err(error) = served {
-            tracing::warn!(%error, "the test's proxy no longer serves");
+            tracing::warn!(%error, "the test proxy stopped serving");
         }
     })
 }

@@ -161,7 +161,7 @@ impl Cluster {
             let forever = std::future::pending::<()>();
             agent.run_playing(unsaid, state, forever).await;
         }));
-        let what = format!("node {name} to be linked");
+        let what = format!("node {name} to connect");
         wait::until(&what, WITHIN, || seen.borrow().linked).await;
     }
 }
@@ -178,6 +178,6 @@ fn cannot_listen(address: &str, error: &std::io::Error) -> RunError {
     RunError::new(
         mete_model::Code::AddressInUse,
         format!("listen on {address}: {error}"),
-        "end what listens there",
+        "stop the process that listens on this address",
     )
 }

@@ -196,7 +196,7 @@ impl<'a> Trial<'a> {
         match expect.work {
             Work::Once | Work::UntilFinished => {
                 let all = |count: usize| count >= expect.tasks;
-                self.until("all tasks to be over and told", || {
+                self.until("all tasks to end and be reported", || {
                     let tasks = faults.tasks();
                     let over = match expect.work {
                         Work::UntilFinished => tasks.finished(),
@@ -209,15 +209,16 @@ impl<'a> Trial<'a> {
             Work::Always => {
                 self.steady(expect.tasks, "all tasks to run").await?;
                 self.broker.advance(STEADY_FOR).await;
-                self.steady(expect.tasks, "all tasks to run on").await?;
+                self.steady(expect.tasks, "all tasks to keep running")
+                    .await?;
             }
         }
         if expect.ends {
             let running = &self.running;
-            self.until("the framework to end itself", || running.is_over())
+            self.until("the framework to tear itself down", || running.is_over())
                 .await?;
         } else {
-            self.until("every end to be acknowledged", || {
+            self.until("every terminal update to be acknowledged", || {
                 faults.unacknowledged_ends().is_empty()
             })
             .await?;
@@ -237,7 +238,9 @@ impl<'a> Trial<'a> {
         if nodes == tasks {
             Ok(())
         } else {
-            Err(format!("{nodes} tasks run on nodes where {tasks} are told"))
+            Err(format!(
+                "{nodes} tasks run on the nodes, but {tasks} were reported as running"
+            ))
         }
     }
 
@@ -253,7 +256,7 @@ impl<'a> Trial<'a> {
         };
         if tasks.launched() != wanted {
             wrong.push(format!(
-                "{} tasks were launched where {wanted} were wanted",
+                "{} tasks were launched, expected {wanted}",
                 tasks.launched()
             ));
         }
@@ -268,7 +271,9 @@ impl<'a> Trial<'a> {
         }
         let risen = self.broker.faults().risen();
         if !risen.is_empty() {
-            wrong.push(format!("told two different ends of {risen:?}"));
+            wrong.push(format!(
+                "two different terminal phases were reported for {risen:?}"
+            ));
         }
         if wrong.is_empty() {
             Ok(())
@@ -279,7 +284,7 @@ impl<'a> Trial<'a> {
 
     fn picture(&self) -> String {
         format!(
-            "tasks: {:?}\nlive for the SDK: {}, wanted: {}, closed: {:?}\ntold: {:?}",
+            "tasks: {:?}\nlive for the SDK: {}, wanted: {}, closed: {:?}\nreceived: {:?}",
             self.broker.tasks(),
             self.running.session.live_tasks(),
             self.running.session.wanted(),

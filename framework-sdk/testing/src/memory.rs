@@ -61,7 +61,7 @@ impl MemoryNet {
     fn connect(&self, address: &str) -> io::Result<DuplexStream> {
         let listener = self.listeners().get(address).cloned();
         let refused = || {
-            let text = format!("nobody listens at {address} in this test's network");
+            let text = format!("nothing listens at {address} in the test network");
             io::Error::new(io::ErrorKind::ConnectionRefused, text)
         };
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);

@@ -112,7 +112,7 @@ impl NodeBuilder {
     pub(crate) fn inventory(&self) -> Inventory {
         let mut devices = Vec::new();
         for (class, count) in &self.devices {
-            let class = ClassPath::new(class).expect("the test names a permitted device class");
+            let class = ClassPath::new(class).expect("the device class must be valid");
             for number in 0..*count {
                 let name = format!("{class}-{number}").replace('/', "-");
                 let id = DeviceId::new(&name).expect("made of permitted characters");

@@ -29,7 +29,7 @@ pub async fn try_until(
     let began = Instant::now();
     while !condition() {
         if began.elapsed() >= longest {
-            return Err(format!("waited {longest:?} in vain for: {what}"));
+            return Err(format!("timed out after {longest:?} waiting for: {what}"));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }

@@ -250,7 +250,7 @@ impl FromStr for Together {
             None => (text.trim(), true),
         };
         if !is_name(label) {
-            let rule = "LABEL of nodes, or LABEL? where it is only preferred";
+            let rule = "a node LABEL, or LABEL? if it is only preferred";
             return Err(BadText::new("place", text, rule));
         }
         let label = label.to_owned();
@@ -278,7 +278,7 @@ impl FromStr for Spread {
     type Err = BadText;
 
     fn from_str(text: &str) -> Result<Self, BadText> {
-        let rule = "LABEL, or LABEL:MOST with at least 1, for example node:1";
+        let rule = "LABEL, or LABEL:MAX with MAX at least 1, for example node:1";
         let bad = || BadText::new("spread", text, rule);
         let (label, most) = match text.trim().rsplit_once(':') {
             Some((label, most)) => (label, most.parse().ok().filter(|most| *most > 0)),

@@ -238,7 +238,10 @@ impl ContainerGroup {
             add("containers".into(), "must hold at least one container");
         }
         if self.all().count() > MOST_CONTAINERS {
-            add("containers".into(), "are more than 64 with those of init");
+            add(
+                "containers".into(),
+                "must be at most 64, including init containers",
+            );
         }
         let mut names = BTreeSet::new();
         let steps = self.init.iter().enumerate().map(|at| ("init", at));
@@ -250,7 +253,7 @@ impl ContainerGroup {
             if container.devices.len() > 16 {
                 add(
                     format!("{list}[{index}].devices"),
-                    "are of more than 16 classes",
+                    "must have at most 16 classes",
                 );
             }
             if !names.insert(container.name.as_str()) {
@@ -260,19 +263,20 @@ impl ContainerGroup {
             let volumes = container.mounts.iter().map(|mount| &mount.volume);
             let mut named = volumes.filter(|name| !name.is_empty());
             if named.any(|name| self.volume(name).is_none()) {
-                let rule = "name a volume that the group does not have";
+                let rule = "refer to a volume that the group does not have";
                 add(format!("{list}[{index}].mounts"), rule);
             }
         }
         let task = self.containers.first();
         if self.end == GroupEnd::First && task.is_some_and(|task| task.restart != Restart::Never) {
-            let rule = "is for the others: with the first container the task ends";
+            let rule = "is not allowed on the first container, whose exit ends the task";
             add("containers[0].restart".into(), rule);
         }
         if self.ports.len() > 1024 || !self.ports.iter().all(HostPort::can_be) {
             add(
                 "ports".into(),
-                "must be at most 1024, of TCP, UDP or SCTP, 1 to 65535, at IP addresses",
+                "must be at most 1024, each with protocol TCP, UDP or SCTP, ports 1 to 65535 and \
+                 a valid IP address",
             );
         }
         for (place, rule) in self.faults_of_volumes() {
@@ -285,11 +289,11 @@ impl ContainerGroup {
         let mut faults = Vec::new();
         let mut names = BTreeSet::new();
         if self.volumes.len() > MOST_MOUNTS {
-            faults.push(("volumes".to_owned(), "are more than 1024"));
+            faults.push(("volumes".to_owned(), "must be at most 1024"));
         }
         for (index, volume) in self.volumes.iter().enumerate() {
             if !is_name(&volume.name) || !names.insert(volume.name.as_str()) {
-                let rule = "must be 1 to 63 of a-z, 0-9 and '-', and no other volume's";
+                let rule = "must be 1 to 63 of a-z, 0-9 and '-', and unique in the group";
                 faults.push((format!("volumes[{index}].name"), rule));
             }
             if let Some(rule) = volume.fault() {
@@ -343,10 +347,10 @@ impl Container {
             faults.push(("image", "must be 1 to 1024 bytes without white space"));
         }
         if self.mounts.len() > MOST_MOUNTS {
-            faults.push(("mounts", "are more than 1024"));
+            faults.push(("mounts", "must be at most 1024"));
         }
         if self.oom_score > 1000 {
-            faults.push(("oom_score", "is at most 1000"));
+            faults.push(("oom_score", "must be at most 1000"));
         }
         let wrong = self.mounts.iter().find_map(Mount::fault);
         faults.extend(wrong.map(|rule| ("mounts", rule)));

@@ -107,24 +107,24 @@ impl Size {
             (
                 fixed(new) != fixed(grant),
                 "resources",
-                "disk, devices, huge pages, licences and NUMA nodes stay as they were granted",
+                "disk, devices, huge pages, licences and NUMA nodes cannot change",
             ),
             (
                 (new.cores.is_empty(), new.has_shared_cpu())
                     != (grant.cores.is_empty(), grant.has_shared_cpu()),
                 "resources.cores",
-                "a run keeps having cores of its own, shared CPU, or both, as it began",
+                "a run cannot switch between exclusive cores, shared CPU and both",
             ),
             (
                 group.containers.len() != self.group.containers.len()
                     || pairs().any(|(old, new)| old.name != new.name),
                 "group.containers",
-                "must be the run's containers, then its steps that stay, in their order",
+                "must list the run's containers and then its sidecars, in order",
             ),
             (
                 pairs().any(|(old, new)| (old.cores == 0) != (new.cores == 0)),
                 "group.containers",
-                "one that began with cores of its own keeps some, and no other gets any",
+                "a container cannot gain its first exclusive core or lose its last",
             ),
             (
                 own.saturating_add(needs_common.into()) > new.cores.len(),
@@ -135,7 +135,7 @@ impl Size {
                 pairs().any(loses_limit)
                     || (is_limited(group, grant) && !is_limited(&self.group, new)),
                 "group",
-                "a limit can be raised, lowered or added, and not taken away",
+                "a limit can be raised, lowered or added, but not removed",
             ),
             (
                 self.restart

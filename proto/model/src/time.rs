@@ -107,7 +107,7 @@ impl FromStr for Span {
     /// `500ms`, `30s`, `10m`, `1h30m`, `7d`; a unit is needed, but `0` needs none.
     fn from_str(text: &str) -> Result<Self, BadText> {
         let rule = "whole numbers with units, such as 500ms, 30s, 10m, 1h30m or 7d";
-        let bad = || BadText::new("length of time", text, rule);
+        let bad = || BadText::new("duration", text, rule);
         if text == "0" {
             return Ok(Self::ZERO);
         }

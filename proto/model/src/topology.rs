@@ -245,7 +245,7 @@ impl FromStr for Align {
             Some(level) => (level, false),
             None => (text, true),
         };
-        let rule = "core, cache, numa or socket, with ? behind it where it is only preferred";
+        let rule = "core, cache, numa or socket, followed by ? if it is only preferred";
         let level = level.parse();
         let level = level.map_err(|_| BadText::new("alignment", text, rule))?;
         Ok(Self { level, required })

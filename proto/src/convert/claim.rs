@@ -66,7 +66,7 @@ pub fn read_claims(
         } else {
             faults.add(
                 here.field("id"),
-                format_args!("claim {} is put twice", claim.id),
+                format_args!("claim {} is listed twice", claim.id),
             );
         }
     }

@@ -27,7 +27,10 @@ pub(super) fn read_counters(
         return Some(Counters::choice(left, draws, aside));
     }
     if !left.is_empty() || !aside.is_empty() {
-        faults.add(at, "only of a choice something is left, or aside");
+        faults.add(
+            at,
+            "left and aside are only allowed in a total or in free resources",
+        );
         return None;
     }
     Some(Counters::taken(draws))
@@ -49,7 +52,7 @@ fn read_draws(
         if let (Ok(id), Some(amounts)) = (id, amounts)
             && read.insert(id, amounts).is_some()
         {
-            faults.add(here.field("id"), "each device is named once");
+            faults.add(here.field("id"), "each device must be listed once");
         }
     }
     (read.len() == draws.len()).then_some(read)

@@ -89,7 +89,7 @@ pub fn read_want(want: &wire::DeviceWant, at: At<'_>, faults: &mut Faults) -> Op
     if milli < WHOLE && count.is_some_and(|count| count != 1) {
         faults.add(
             at.field("milli"),
-            format_args!("a part ({milli} thousandths) is permitted of one device, not of several"),
+            format_args!("a fraction ({milli} thousandths) can only be requested of one device"),
         );
         return None;
     }

@@ -182,7 +182,7 @@ pub(super) fn read_amounts(
         };
         let Some(number) = number else { continue };
         if read.contains_key(&kind) {
-            faults.add(here.field("kind"), format_args!("{kind} stands twice"));
+            faults.add(here.field("kind"), format_args!("{kind} is listed twice"));
         }
         read.insert(kind, number);
     }
@@ -213,13 +213,16 @@ pub(super) fn read_counts(
             (Kind::Counted(name), Some(amount)) => counts.push((name, amount)),
             (Kind::Counted(name), None) => {
                 let name = name.as_str();
-                faults.add(at, format_args!("of '{name}' at least 1 must be asked for"));
+                faults.add(
+                    at,
+                    format_args!("the amount of '{name}' must be at least 1"),
+                );
                 return None;
             }
             (kind, _) => {
                 faults.add(
                     at,
-                    format_args!("{kind} has a field of its own; here stands count/NAME"),
+                    format_args!("{kind} has its own field; only count/NAME is allowed here"),
                 );
                 return None;
             }

@@ -31,7 +31,7 @@ pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -
     if shape.cores == 0 && about_cores {
         faults.add(
             at.field("layout"),
-            "whole_cores and spread are about exclusive cores: cores must be above 0",
+            "whole_cores and spread apply to exclusive cores: cores must be above 0",
         );
         return None;
     }

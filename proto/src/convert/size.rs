@@ -56,7 +56,10 @@ fn each<W, T>(
     read: impl Fn(W, At<'_>, &mut Faults) -> Option<T>,
 ) -> Option<Vec<T>> {
     if list.len() > MOST_CONTAINERS {
-        faults.add(at, format_args!("are more than {MOST_CONTAINERS}"));
+        faults.add(
+            at,
+            format_args!("must have at most {MOST_CONTAINERS} items"),
+        );
         return None;
     }
     let all = list.into_iter().enumerate();

@@ -18,7 +18,7 @@ pub fn read_phase(phase: i32, at: At<'_>, faults: &mut Faults) -> Option<TaskPha
     let known = wire::TaskPhase::try_from(phase).unwrap_or(wire::TaskPhase::Unspecified);
     let read = match known {
         wire::TaskPhase::Unspecified => {
-            faults.add(at, format_args!("{phase} is not a phase: 1 to 9 are"));
+            faults.add(at, format_args!("{phase} is not a valid phase (1 to 9)"));
             return None;
         }
         wire::TaskPhase::Staging => TaskPhase::Staging,

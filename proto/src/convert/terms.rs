@@ -27,7 +27,7 @@ pub fn read_terms(
     let usual = ClaimTerms::default();
     if terms.min > MOST_TOGETHER {
         let fault = format_args!(
-            "{} tasks together, at most {MOST_TOGETHER} are permitted",
+            "a gang of {} tasks is too large, at most {MOST_TOGETHER} are permitted",
             terms.min
         );
         faults.add(at.field("min"), fault);

@@ -204,7 +204,7 @@ fn read_disk(disk: wire::BlockDevice, at: At<'_>, faults: &mut Faults) -> Option
 fn read_core(core: &wire::Core, at: At<'_>, faults: &mut Faults) -> Option<Core> {
     let threads: CpuSet = parsed(core.threads.parse(), at.field("threads"), faults)?;
     if threads.is_empty() {
-        faults.add(at.field("threads"), "must name one CPU at least");
+        faults.add(at.field("threads"), "must name at least one CPU");
         return None;
     }
     let kind = wire::CoreKind::try_from(core.kind).unwrap_or(wire::CoreKind::Unspecified);

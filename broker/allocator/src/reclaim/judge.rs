@@ -117,15 +117,13 @@ impl<'a> Judge<'a> {
     pub(super) fn new(planner: &'a Planner<'a>, claim: &'a Claimant) -> Result<Self, NoPlan> {
         let cluster = planner.cluster();
         if claim.role >= cluster.roles.len() {
-            return Err(NoPlan::Invalid("the role of the claim is not there"));
+            return Err(NoPlan::Invalid("the claim's role does not exist"));
         }
         if claim.shape.is_zero() || claim.most() == 0 {
             return Err(NoPlan::Invalid("the claim asks for nothing"));
         }
         if claim.min > super::MOST_TASKS {
-            return Err(NoPlan::Invalid(
-                "the gang has more members than one plan places",
-            ));
+            return Err(NoPlan::Invalid("the gang is too large for one plan"));
         }
         let wanted = Charge::of_shape(&claim.shape);
         let (mut kinds, shape): (Vec<Kind>, Vec<u64>) =

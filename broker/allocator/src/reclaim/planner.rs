@@ -364,7 +364,9 @@ fn check(cluster: &Cluster<'_>) -> Result<(), NoPlan> {
         unit.role < roles && unit.agent < cluster.agents.len() && gang
     };
     if !cluster.units.iter().all(there) {
-        return Err(NoPlan::Invalid("a unit names what is not there"));
+        return Err(NoPlan::Invalid(
+            "a unit refers to a missing role, agent or gang",
+        ));
     }
     Ok(())
 }

@@ -63,8 +63,8 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
         (None, Some(known)) if known.condition == AgentCondition::Ready => Err(Rejection::new(
             Code::Busy,
             format!(
-                "node name '{}' belongs to agent {}, which is not known to be lost; come again, \
-                 or give this node another name",
+                "node name '{}' belongs to agent {}, which is still considered reachable; retry \
+                 later, or give this node another name",
                 admit.node_name, known.id
             ),
         )),
@@ -352,16 +352,13 @@ pub(crate) fn set_condition(
 ) -> Result<Condition, Rejection> {
     let known = find(state, agent)?;
     if condition == AgentCondition::Gone {
-        let fault = "only an operator says that an agent is gone: remove it";
+        let fault = "cannot be set to gone; remove the agent instead";
         return Err(Rejection::field("condition", fault));
     }
     if known.condition == AgentCondition::Gone {
         return Err(Rejection::new(
             Code::AgentUnavailable,
-            format!(
-                "agent '{}' is gone for good; admit it anew",
-                known.node_name
-            ),
+            format!("agent '{}' was removed; register it again", known.node_name),
         ));
     }
     Ok(Condition {

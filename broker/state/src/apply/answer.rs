@@ -59,7 +59,7 @@ pub(crate) fn answer(
     let Some(ticket) = ticket.filter(own) else {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no open ticket {id} wants anything of this framework"),
+            format!("the framework has no victims in an open ticket {id}"),
         ));
     };
     let places = match said {
@@ -112,14 +112,17 @@ fn eligible<'a>(
         .run(framework, id)
         .filter(|run| !run.phase.is_terminal())
     else {
-        return fault(format!("{id} does not run"));
+        return fault(format!("{id} is not running"));
     };
     let other = state.ticket_of_run(framework, id);
     if let Some(other) = other.filter(|other| other.id != ticket) {
-        return fault(format!("{id} makes room for {} already", other.id));
+        return fault(format!("{id} is already a victim of {}", other.id));
     }
     if !roles.contains(&run.role) {
-        return fault(format!("{id} is of role {}, which is not asked", run.role));
+        return fault(format!(
+            "{id} is in role {}, which the ticket does not preempt",
+            run.role
+        ));
     }
     Ok(run)
 }
@@ -156,7 +159,10 @@ fn chosen(
     for id in runs.iter().filter(|id| named.insert(*id)) {
         let run = eligible(state, (framework, id), ticket.id, &roles)?;
         if !ticket.places.iter().any(|place| place.agent == run.agent) {
-            let fault = format!("{id} runs on agent {}, which is not asked", run.agent);
+            let fault = format!(
+                "{id} runs on agent {}, which is not part of the ticket",
+                run.agent
+            );
             return Err(Rejection::field("victims", fault));
         }
         chosen.push(run);
@@ -181,7 +187,7 @@ fn chosen(
         }
     }
     if let Some((role, kind)) = shortfall(state, ticket, &places) {
-        let fault = format!("give back less {kind} of role {role} than is asked");
+        let fault = format!("free less {kind} of role {role} than the ticket needs");
         return Err(Rejection::field("victims", fault));
     }
     Ok(places)
@@ -199,7 +205,7 @@ fn refit(
     pool.add(held);
     for slot in &mut place.slots {
         let found = fit_on(shape, &pool, topology).map_err(|miss| {
-            let fault = format!("leave too little on agent {}: {miss}", place.agent);
+            let fault = format!("free too little on agent {}: {miss}", place.agent);
             Rejection::field("victims", fault)
         })?;
         pool.saturating_subtract(&found);
@@ -219,7 +225,8 @@ fn as_much(agent: AgentId, before: &Resources, after: &Resources) -> Result<(), 
     for (kind, asked) in before.iter() {
         let given = after.get(kind);
         if given < asked {
-            let fault = format!("give back {given} of {kind} on agent {agent}, {asked} are asked");
+            let fault =
+                format!("free {given} of {kind} on agent {agent}, but the ticket needs {asked}");
             return Err(Rejection::field("victims", fault));
         }
     }

@@ -52,7 +52,7 @@ fn first_answer(
     }
     if caller.call <= framework.answered {
         let fault = format!(
-            "call {} was said to be answered (up to {}); use a new number",
+            "call {} was already confirmed as answered (up to {}); use a new number",
             caller.call, framework.answered
         );
         return Err(Rejection::field("header.call", fault));
@@ -76,8 +76,8 @@ fn first_answer(
         Some(calls) if items_above(calls, answered) > UNANSWERED_ITEMS => Err(Rejection::new(
             Code::Busy,
             format!(
-                "verdicts of more than {UNANSWERED_ITEMS} tasks are kept for calls after \
-                 {answered}; say in 'answered' which have arrived"
+                "more than {UNANSWERED_ITEMS} task verdicts are cached for calls after \
+                 {answered}; confirm the received ones in 'answered'"
             ),
         )),
         Some(_) | None => Ok(None),
@@ -137,7 +137,7 @@ pub(crate) fn find(state: &State, id: FrameworkId) -> Result<&Framework, Rejecti
 pub(crate) fn stale(state: &State, given: u64, present: u64) -> Rejection {
     let epoch = |incarnation| incarnation / RESTORE_INCARNATIONS;
     if state.restored().is_some() && epoch(given) < epoch(present) {
-        return restored(&format!("incarnation {given} is of before that"));
+        return restored(&format!("incarnation {given} predates the restore"));
     }
     Rejection::new(
         Code::StaleIncarnation,
@@ -150,7 +150,7 @@ pub(crate) fn restored(why: &str) -> Rejection {
     Rejection::new(
         Code::Restored,
         format!(
-            "this cluster was restored from a backup, and {why}; forget everything and subscribe \
+            "this cluster was restored from a backup, and {why}; discard all state and subscribe \
              with incarnation 0"
         ),
     )
@@ -160,7 +160,7 @@ pub(crate) fn torn_down(tombstone: &Tombstone) -> Rejection {
     Rejection::new(
         Code::TornDown,
         format!(
-            "framework '{}' ({}) was ended by {}; subscribe anew with incarnation 0",
+            "framework '{}' ({}) was torn down by {}; subscribe again with incarnation 0",
             tombstone.name, tombstone.framework, tombstone.actor
         ),
     )

@@ -80,7 +80,7 @@ pub(crate) fn reactivate(
 fn that_may_come_back(state: &State, agent: AgentId) -> Result<&Agent, Rejection> {
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
-        let detail = format!("agent '{}' is gone for good", known.node_name);
+        let detail = format!("agent '{}' was removed", known.node_name);
         return Err(Rejection::new(Code::AgentUnavailable, detail));
     }
     Ok(known)

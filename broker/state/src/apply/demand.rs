@@ -43,10 +43,13 @@ pub(crate) fn update<'a>(
     for (at, claim) in upsert.iter().enumerate() {
         let field = format!("upsert[{at}]");
         if !named.insert(&claim.id) {
-            faults.add(format!("{field}.id"), "each claim once");
+            faults.add(format!("{field}.id"), "each claim must be listed once");
         }
         if known.settings.roles.binary_search(&claim.role).is_err() {
-            let fault = format!("framework '{}' does not hold '{}'", known.name, claim.role);
+            let fault = format!(
+                "framework '{}' does not hold role '{}'",
+                known.name, claim.role
+            );
             faults.add(format!("{field}.role"), fault);
         }
         faults.claim(&field, claim);
@@ -58,13 +61,12 @@ pub(crate) fn update<'a>(
     if state.level() < QUOTA_LEVEL && upsert.iter().any(is_new) {
         return Err(Rejection::new(
             Code::Unsupported,
-            "not every master has a release that knows the terms of claims; upgrade the others \
-             first",
+            "not every master runs a release that supports claim terms; upgrade the others first",
         ));
     }
     for (at, id) in remove.iter().enumerate() {
         if named.contains(id) {
-            faults.add(format!("remove[{at}]"), "is put by the same call");
+            faults.add(format!("remove[{at}]"), "is also upserted by this call");
         }
     }
     faults.result()?;
@@ -85,7 +87,7 @@ pub(crate) fn update<'a>(
         return Err(stale(
             version,
             known.demand_version,
-            "has other content than",
+            "has different content from",
         ));
     }
     limit(state, framework, &puts, remove)?;
@@ -126,7 +128,7 @@ fn band_at_fault(state: &State, claim: &Claim) -> Option<String> {
     let (band, role) = (claim.terms.band, &claim.role);
     let (band, highest) = (band > highest).then(|| (band.as_str(), highest.as_str()))?;
     Some(format!(
-        "is {band}, role '{role}' may use {highest} at the most"
+        "is {band}, but the highest band of role '{role}' is {highest}"
     ))
 }
 

@@ -66,7 +66,7 @@ fn ready_for<'a>(
     faults.result()?;
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
-        let detail = format!("agent '{}' is gone for good", known.node_name);
+        let detail = format!("agent '{}' was removed", known.node_name);
         return Err(Rejection::new(Code::AgentUnavailable, detail));
     }
     Ok(known)

@@ -252,7 +252,7 @@ fn flag(
     for (field, roles) in fields.into_iter().zip([suppress, revive]) {
         for (at, role) in roles.iter().enumerate() {
             if present.settings.roles.binary_search(role).is_err() {
-                let fault = format!("framework '{}' does not hold '{role}'", present.name);
+                let fault = format!("framework '{}' does not hold role '{role}'", present.name);
                 faults.add(format!("{field}[{at}]"), fault);
             }
         }
@@ -368,7 +368,7 @@ fn settings(
     match unknown {
         Some(role) => Err(Rejection::new(
             Code::Denied,
-            format!("role '{role}' does not exist; ask an operator to make it"),
+            format!("role '{role}' does not exist; ask an operator to create it"),
         )),
         None => Ok(settings),
     }

@@ -157,7 +157,7 @@ pub(crate) fn valid(together: &LaunchTogether) -> Result<(), Rejection> {
     for (at, part) in (1_usize..).zip(&together.others) {
         let same = part.caller == first.caller && part.role == first.role;
         if !same || part.each_alone || first.each_alone {
-            let fault = "all parts have one caller and one role, and stand or fall together";
+            let fault = "all parts must have the same caller and role, and be all-or-nothing";
             return Err(Rejection::field(format!("parts[{at}]"), fault));
         }
     }

@@ -152,7 +152,7 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     for (at, task) in tasks.enumerate() {
         let field = format!("launches[{at}]");
         if task.run.attempt == 0 {
-            faults.add(format!("{field}.run.attempt"), "counts from 1");
+            faults.add(format!("{field}.run.attempt"), "must be at least 1");
         }
         if !runs.insert(&task.run) {
             let fault = format!("{} is launched twice", task.run);

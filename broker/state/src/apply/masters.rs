@@ -75,7 +75,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", &set.actor);
     if set.node == 0 {
-        faults.add("node", "0 is nobody; node ids begin with 1");
+        faults.add("node", "must be at least 1");
     }
     if let Some(given) = &set.address {
         address(given, &mut faults);
@@ -97,7 +97,8 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
         return Err(Rejection::new(
             Code::InUse,
             format!(
-                "node id {node} was a master's before and is never used again; the next one is {}",
+                "node id {node} belonged to an earlier master and cannot be reused; the next free \
+                 id is {}",
                 last.saturating_add(1)
             ),
         ));
@@ -121,7 +122,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
         if state.is_another_life(node, birth) {
             return Err(Rejection::new(
                 Code::InUse,
-                format!("master {node} has its seat with another store than the one that says so"),
+                format!("master {node} is registered with a different store"),
             ));
         }
         master.birth = birth;
@@ -245,7 +246,7 @@ pub(super) fn all_know(state: &State, level: u32, what: &str) -> Result<(), Reje
         return Ok(());
     }
     let detail =
-        format!("not every master has a release that knows {what}; upgrade the others first");
+        format!("not every master runs a release that supports {what}; upgrade the others first");
     Err(Rejection::new(Code::Unsupported, detail))
 }
 

@@ -97,7 +97,7 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
         }
     }
     for ((base, kind), _) in sums.into_iter().filter(|(_, sum)| *sum > HUNDRED_PERCENT) {
-        let fault = format!("the guarantees of {kind} below it add up to more than 100%");
+        let fault = format!("its children's guarantees of {kind} add up to more than 100%");
         match base {
             Some(path) => faults.add(path, format!("{fault}; lower some")),
             None if root.overcommit => {}

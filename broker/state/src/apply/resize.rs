@@ -31,7 +31,7 @@ pub(crate) fn resize<'a>(
     id: &'a RunId,
     size: &'a Size,
 ) -> Result<Resize<'a>, Rejection> {
-    masters::all_know(state, LEVEL, "runs that change their size")?;
+    masters::all_know(state, LEVEL, "resizing")?;
     let mut faults = Faults::default();
     faults.grant("size.resources", &size.resources);
     faults.result()?;
@@ -43,7 +43,7 @@ pub(crate) fn resize<'a>(
     let Some(group) = &run.spec.containers else {
         return no(
             Code::Unsupported,
-            "only containers change their size; launch the command anew",
+            "only containers can be resized; launch the command again",
         );
     };
     if let Some((field, rule)) = size.fault(&run.resources, &GroupSize::of(group)) {
@@ -52,7 +52,7 @@ pub(crate) fn resize<'a>(
     if run.phase != TaskPhase::Running {
         return no(
             Code::NotReady,
-            &format!("it is {}, and has to be running", run.phase),
+            &format!("it is {}, but must be running", run.phase),
         );
     }
     let growth = size.growth(&run.resources);
@@ -60,7 +60,7 @@ pub(crate) fn resize<'a>(
         if let Some(ticket) = state.ticket_of_run(framework, id) {
             return no(
                 Code::Reclaiming,
-                &format!("it has to make room for {}", ticket.id),
+                &format!("it is being preempted by {}", ticket.id),
             );
         }
         if let Err(verdict) = launch::room_for(state, caller, run, &growth) {

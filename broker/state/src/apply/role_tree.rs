@@ -96,7 +96,7 @@ fn guaranteed(quotas: &BTreeMap<&str, &RoleQuota>, faults: &mut Faults) -> Amoun
             for (kind, amount) in &below {
                 if let Some(own) = own.get(kind).filter(|own| *own < amount) {
                     let fault = format!(
-                        "guarantees {}, and the roles below it {}; raise it, or lower theirs",
+                        "guarantees {}, but its children guarantee {}; raise it, or lower theirs",
                         kind.amount(*own),
                         kind.amount(*amount)
                     );
@@ -130,7 +130,7 @@ fn bounds(path: &str, quota: &RoleQuota, guarantee: &Amounts, faults: &mut Fault
         let has = guarantee.get(kind).copied().unwrap_or(0);
         if *reserve > has {
             let (reserve, has) = (kind.amount(*reserve), kind.amount(has));
-            let fault = format!("keeps {reserve} back of the {has} it is guaranteed");
+            let fault = format!("reserves {reserve}, more than its guarantee of {has}");
             faults.add(path, fault);
         }
     }
@@ -138,7 +138,7 @@ fn bounds(path: &str, quota: &RoleQuota, guarantee: &Amounts, faults: &mut Fault
         let has = guarantee.get(kind).copied().unwrap_or(0);
         if has > *limit {
             let (has, limit) = (kind.amount(has), kind.amount(*limit));
-            let fault = format!("is guaranteed {has} and limited to {limit}");
+            let fault = format!("has a guarantee of {has}, above its limit of {limit}");
             faults.add(path, fault);
         }
     }
@@ -184,8 +184,8 @@ fn fits(state: &State, root: &RootQuota, top: &Amounts, faults: &mut Faults) {
         };
         if *guaranteed > has {
             let fault = format!(
-                "{} would be guaranteed in all, and there are {}; lower some, or permit overcommit \
-                 at the root",
+                "the guarantees add up to {}, but the cluster has {}; lower some, or permit \
+                 overcommit at the root",
                 kind.amount(*guaranteed),
                 kind.amount(has)
             );

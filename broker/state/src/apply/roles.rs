@@ -93,7 +93,8 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
         return Err(Rejection::new(
             Code::Conflict,
             format!(
-                "the role tree has changed at revision {}, the plan is of {basis}; plan again",
+                "the role tree changed at revision {}, after the plan was made at revision \
+                 {basis}; plan again",
                 state.meta.tree_changed
             ),
         ));
@@ -357,14 +358,17 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
         let named = named.join("', '");
         return Err(Rejection::new(
             Code::InUse,
-            format!("role '{path}' is held by framework '{named}'{more}; let them leave it first"),
+            format!(
+                "role '{path}' is held by framework '{named}'{more}; remove it from their roles \
+                 first"
+            ),
         ));
     }
     // A framework that left the role, or was torn down, may still have runs in it.
     if state.ledger.is_charged(path) {
         return Err(Rejection::new(
             Code::InUse,
-            format!("role '{path}' is charged for runs that have not ended; wait for their end"),
+            format!("role '{path}' is charged for runs that have not ended; wait for them to end"),
         ));
     }
     Ok(())

@@ -30,7 +30,7 @@ pub(crate) fn record<'a>(
     if !state.agents.contains_key(&agent) {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no agent {agent} is known; let it be admitted first"),
+            format!("no agent {agent} is known; it must register first"),
         ));
     }
     Ok(Record { agent, statuses })

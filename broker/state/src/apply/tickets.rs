@@ -36,14 +36,14 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     faults.list("victims", victims, ITEMS_OF_A_CALL);
     // What is idle for one set is kept while room is made for the others.
     if victims == 0 && !state.is_for_a_set(open.claimant.as_ref()) {
-        faults.add("victims", "without any no ticket is needed");
+        faults.add("victims", "at least one is needed");
     }
     if open.claimant.is_some() != (slots > 0) {
-        faults.add("slots", "go with a claim, and a claim with them");
+        faults.add("slots", "must be given if and only if there is a claim");
     }
     let mut agents = open.places.windows(2);
     if agents.any(|pair| matches!(pair, [a, b] if a.agent >= b.agent)) {
-        faults.add("places", "each agent once, in order");
+        faults.add("places", "each agent must be listed once, in order");
     }
     for (at, place) in open.places.iter().enumerate() {
         for slot in &place.slots {
@@ -87,8 +87,7 @@ fn claimant(state: &State, open: &OpenTicket, slots: usize) -> Result<(), Reject
     let wanted = others.fold(slots, usize::saturating_add);
     if wanted > usize::try_from(waits).unwrap_or(usize::MAX) {
         return Err(stale(format!(
-            "claim '{id}' waits for {waits} tasks, with this ticket there would be room for \
-             {wanted}"
+            "claim '{id}' waits for {waits} tasks, but its tickets would make room for {wanted}"
         )));
     }
     Ok(())
@@ -110,10 +109,10 @@ fn place_holds<'a>(
         let run = state.run(*framework, id);
         let run = run.filter(|run| run.agent == place.agent && !run.phase.is_terminal());
         let Some(run) = run else {
-            return Err(stale(format!("{id} does not run there any more")));
+            return Err(stale(format!("{id} no longer runs on that agent")));
         };
         if let Some(other) = state.ticket_of_run(*framework, id) {
-            return Err(stale(format!("{id} makes room for {} already", other.id)));
+            return Err(stale(format!("{id} is already a victim of {}", other.id)));
         }
         if !named.insert((*framework, id)) {
             return Err(stale(format!("{id} is named twice")));
@@ -150,7 +149,7 @@ fn pieces_hold(state: &State, open: &OpenTicket) -> Result<(), Rejection> {
     match pieces.shortage(&need) {
         None => Ok(()),
         Some((name, want, have)) => Err(stale(format!(
-            "{} '{}' are wanted, and there would be {have}",
+            "the ticket needs {} '{}', but only {have} would be free",
             want,
             name.as_str()
         ))),
@@ -342,7 +341,7 @@ pub(crate) fn cancel<'a>(
         .ticket(id)
         .ok_or_else(|| Rejection::new(Code::NotFound, format!("no ticket {id} is known")))?;
     if ticket.cause == Cause::Drain && !ticket.phase.is_over() {
-        let detail = format!("{id} is of a drain; end the drain, and it ends too");
+        let detail = format!("{id} belongs to a drain; end the drain to cancel it");
         return Err(Rejection::new(Code::InUse, detail));
     }
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);

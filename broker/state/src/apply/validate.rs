@@ -127,7 +127,7 @@ impl Faults {
         {
             self.add(
                 format!("{field}.devices[{}].id", at.saturating_add(1)),
-                "each device once, in the order of their ids",
+                "each device must be listed once, sorted by id",
             );
         }
     }
@@ -145,18 +145,18 @@ impl Faults {
         self.resources(field, resources);
         self.counts(&format!("{field}.counted"), &resources.counted);
         if resources.counters.left().is_some() {
-            let fault = "are of what can be had, and not of what is taken";
+            let fault = "must describe a grant, not free resources";
             self.add(format!("{field}.counters"), fault);
         }
         if resources.is_zero() {
-            self.add(field, "nothing is asked for");
+            self.add(field, "requests no resources");
         }
         let least = u64::from(resources.cores.len()).saturating_mul(1000);
         if resources.cpu.0 < least {
             self.add(
                 format!("{field}.cpu_milli"),
                 format!(
-                    "is {}, but cores {} are {least} of it",
+                    "is {}, but cores {} need {least}",
                     resources.cpu.0, resources.cores
                 ),
             );
@@ -165,7 +165,7 @@ impl Faults {
 
     fn shape(&mut self, field: &str, shape: &Shape) {
         if shape.is_zero() {
-            self.add(field, "nothing is asked for");
+            self.add(field, "requests no resources");
         }
         self.amount(&format!("{field}.cpu_milli"), shape.cpu.0);
         self.amount(&format!("{field}.memory_bytes"), shape.memory.0);
@@ -187,7 +187,7 @@ impl Faults {
         for (at, want) in devices.iter().enumerate() {
             let field = format!("{field}.devices[{at}]");
             if !classes.insert(&want.class) {
-                self.add(format!("{field}.class"), "each class once");
+                self.add(format!("{field}.class"), "each class must be listed once");
             }
             let most = u32::try_from(DEVICES_OF_AN_AGENT).unwrap_or(u32::MAX);
             if want.count == 0 || want.count > most {
@@ -205,7 +205,7 @@ impl Faults {
                 self.add(
                     format!("{field}.milli"),
                     format!(
-                        "is {} with count {}; a share is of one device only",
+                        "is {} with count {}; a fraction can only be requested of one device",
                         want.milli, want.count
                     ),
                 );
@@ -241,11 +241,15 @@ impl Faults {
         if let Some(sets) = &terms.sets {
             let count = sets.claims.len();
             if !(2..=Sets::MOST).contains(&count) || !sets.claims.contains(&claim.id) {
-                let fault = format!("are 2 to {} claims, '{}' among them", Sets::MOST, claim.id);
+                let fault = format!(
+                    "must list 2 to {} claims, including '{}'",
+                    Sets::MOST,
+                    claim.id
+                );
                 self.add(format!("{field}.sets"), fault);
             }
             if !(1..=count).contains(&sets.missing(|_| false)) {
-                let fault = format!("is {}, there are {count} sets", sets.needed);
+                let fault = format!("is {}, but there are {count} sets", sets.needed);
                 self.add(format!("{field}.sets_needed"), fault);
             }
         }
@@ -255,11 +259,14 @@ impl Faults {
         {
             self.add(
                 format!("{field}.shortest_ms"),
-                "is above 0, and within the claim's expected runtime",
+                "must be above 0 and at most the claim's expected runtime",
             );
         }
         if !(1..=most).contains(&terms.min) {
-            let fault = format!("is {}, 1 to {most} is permitted: its count", terms.min);
+            let fault = format!(
+                "is {}, must be 1 to {most} and at most the claim's count",
+                terms.min
+            );
             self.add(format!("{field}.min"), fault);
         }
         let constraints = &terms.constraints;
@@ -327,14 +334,14 @@ impl Faults {
         }
         let field = "inventory.total.counters";
         let Some(left) = counters.left() else {
-            return self.add(field, "say nothing of what there is");
+            return self.add(field, "must state the total of each counter");
         };
         self.list(field, left.iter().count(), DEVICES_OF_AN_AGENT);
         self.list(field, counters.draws().count(), DEVICES_OF_AN_AGENT);
         let draws = |id| counters.draws().any(|(device, _)| device == id);
         let mut parts = total.devices.iter().filter(|it| it.milli < device::WHOLE);
         if let Some(part) = parts.find(|share| draws(&share.id)) {
-            let fault = format!("device {} draws on counters, and is not whole", part.id);
+            let fault = format!("device {} draws on counters, so it must be whole", part.id);
             self.add("inventory.total.devices", fault);
         }
     }

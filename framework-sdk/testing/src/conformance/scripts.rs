@@ -354,9 +354,9 @@ impl Script {
                 let all = usize::try_from(NODES * CPUS).unwrap_or(usize::MAX);
                 let session = owner.session.clone();
                 let has_all = || session.live_tasks() == all && session.wanted() == 0;
-                trial.until("the owner to have everything", has_all).await?;
+                trial.until("the owner to get all CPUs", has_all).await?;
                 let torn_down = session.teardown().await;
-                torn_down.map_err(|error| format!("the owner does not leave: {error}"))?;
+                torn_down.map_err(|error| format!("could not tear down the owner: {error}"))?;
                 owner.ended(Duration::from_secs(60)).await.ok();
             }
             Self::TeardownReplyLost => faults.lose_replies(Method::Teardown, 2),

@@ -112,7 +112,7 @@ impl Log {
         let terminal = update.is_terminal();
         if let Some((before, over)) = told.by_run.get(&(process, run.clone())).copied() {
             if over {
-                let text = format!("{run}: {} came after its end", update.phase);
+                let text = format!("{run}: {} arrived after its terminal update", update.phase);
                 told.wrong.push(text);
             } else if update.sequence <= before && update.sequence > 0 {
                 let text = format!("{run}: sequence {} came after {before}", update.sequence);

@@ -242,7 +242,7 @@ async fn a_framework_that_doubles_its_tasks_is_found_out() {
     let why = conform_to(Script::ProcessDiesRunning, make, expect)
         .await
         .expect_err("six tasks ran");
-    assert!(why.contains("6 tasks were launched where 3"), "{why}");
+    assert!(why.contains("6 tasks were launched, expected 3"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,7 +251,7 @@ async fn a_framework_that_loses_tasks_is_found_out() {
     let why = conform_to(Script::Nothing, || Hello, expect)
         .await
         .expect_err("hello runs three");
-    assert!(why.contains("waited"), "{why}");
+    assert!(why.contains("timed out after"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]

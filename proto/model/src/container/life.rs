@@ -185,15 +185,15 @@ impl Action {
         let is_text = |text: &str| !text.contains(['\0', '\r', '\n']);
         match self {
             Self::Exec(command) if command.first().is_none_or(String::is_empty) => {
-                Some("names no program")
+                Some("must name a program")
             }
             Self::Http(HttpGet { port: 0, .. })
             | Self::Tcp { port: 0, .. }
-            | Self::Grpc { port: 0, .. } => Some("must be at a port, 1 to 65535"),
+            | Self::Grpc { port: 0, .. } => Some("must have a port from 1 to 65535"),
             Self::Http(get) => {
                 let pairs = get.headers.iter().flat_map(|(name, value)| [name, value]);
                 let mut texts = pairs.chain([&get.host, &get.path]);
-                (!texts.all(|text| is_text(text))).then_some("must not contain ends of lines")
+                (!texts.all(|text| is_text(text))).then_some("must not contain line breaks")
             }
             Self::Exec(_) | Self::Tcp { .. } | Self::Grpc { .. } | Self::Sleep(_) => None,
         }
@@ -216,11 +216,11 @@ impl Probes {
     pub(super) fn faults(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.all().filter_map(|(field, probe)| {
             let rule = if matches!(probe.action, Action::Sleep(_)) {
-                Some("can only be waited for by a hook")
+                Some("cannot use a sleep action, which is only for hooks")
             } else if probe.period == Span::ZERO || probe.timeout == Span::ZERO {
-                Some("must take some time")
+                Some("must have a period and a timeout above 0")
             } else if probe.successes == 0 || probe.failures == 0 {
-                Some("must count from 1")
+                Some("must have success and failure thresholds of at least 1")
             } else {
                 probe.action.fault()
             };

@@ -142,7 +142,7 @@ impl Mount {
         } else if is_named && !self.source.is_empty() {
             Some("must name a volume or a path of the node, not both")
         } else if (!is_named && !self.path.is_empty()) || !is_inside(&self.path) {
-            Some("may name a relative path in a volume, without '..'")
+            Some("a subpath needs a volume, and must be relative without '..'")
         } else {
             None
         }

@@ -48,7 +48,7 @@ pub(super) fn write_security(security: &Security) -> Option<wire::Security> {
 fn read_port(port: u32, at: At<'_>, faults: &mut Faults) -> Option<u16> {
     let read = u16::try_from(port).ok().filter(|port| *port != 0);
     if read.is_none() {
-        faults.add(at.field("port"), "is no port: 1 to 65535");
+        faults.add(at.field("port"), "must be a port from 1 to 65535");
     }
     read
 }
@@ -59,7 +59,7 @@ fn read_action(
     faults: &mut Faults,
 ) -> Option<Action> {
     let Some(what) = action.and_then(|action| action.what) else {
-        faults.add(at, "must say what is to be done");
+        faults.add(at, "must specify an action");
         return None;
     };
     Some(match what {

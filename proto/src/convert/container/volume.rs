@@ -32,7 +32,7 @@ pub(super) fn read_volume(volume: wire::Volume, at: At<'_>, faults: &mut Faults)
         }
         Some(WireSource::Supplied(_)) => Source::Supplied,
         None => {
-            faults.add(at.field("source"), "must say where its files come from");
+            faults.add(at.field("source"), "must be given");
             return None;
         }
     };
