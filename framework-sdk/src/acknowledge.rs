@@ -22,7 +22,7 @@ use crate::wire;
 type Item = (RunId, u64);
 
 /// Items in one call; with the longest task ids about 1 MiB.
-const MOST_ITEMS: usize = 4_096;
+const MAX_ITEMS: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(crate) struct AcknowledgeQueue {
@@ -171,7 +171,7 @@ fn put_back(core: &Core, items: Vec<Item>) {
 fn next_items(core: &Core) -> Option<Vec<Item>> {
     let mut queue = locked(&core.acknowledge);
     let mut items = Vec::new();
-    while items.len() < MOST_ITEMS {
+    while items.len() < MAX_ITEMS {
         match queue.items.pop_first() {
             Some(item) => items.push(item),
             None => break,

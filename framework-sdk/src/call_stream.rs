@@ -22,7 +22,7 @@ const OUTGOING: usize = 512;
 
 /// Larger calls use unary RPCs, because they would delay others and an oversized one would end the
 /// stream.
-const LARGEST: usize = 64 << 10;
+const MAX_CALL_BYTES: usize = 64 << 10;
 
 /// Who waits for which answer.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl CallStream {
 
     /// Whether the stream takes a call of so many bytes.
     pub(crate) fn takes(&self, bytes: usize) -> bool {
-        bytes <= LARGEST && !locked(&self.waiting).is_over
+        bytes <= MAX_CALL_BYTES && !locked(&self.waiting).is_over
     }
 
     /// Sends a call and waits for its answer.

@@ -21,10 +21,10 @@ use crate::core::{Backoff, Core, Link};
 use crate::error::{Error, Reason, Result};
 
 /// The timeout before a call is resent. The master holds a call for at most 2 s.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a call that passed its deadline has to report it.
-const GIVE_UP_WITHIN: Duration = Duration::from_millis(50);
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A request of the framework service that carries a header.
 pub(crate) trait Call: Clone + Send + Sync + 'static {
@@ -110,26 +110,26 @@ impl<T> Future for Pending<T> {
 
 /// A slot in the window of unanswered calls.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct WindowPermit {
     _held: OwnedSemaphorePermit,
 }
 
 /// Waits while the window is full.
-pub(crate) async fn room(core: &Core) -> Result<Room> {
+pub(crate) async fn room(core: &Core) -> Result<WindowPermit> {
     let permit = Arc::clone(&core.window).acquire_owned().await;
     permit
-        .map(|_held| Room { _held })
+        .map(|_held| WindowPermit { _held })
         .map_err(|_| Error::Closed)
 }
 
 /// Gives the call its place in the order and starts it.
-pub(crate) fn start<C: Call>(core: &Arc<Core>, room: Room, call: C) -> Pending<C::Answer> {
+pub(crate) fn start<C: Call>(core: &Arc<Core>, room: WindowPermit, call: C) -> Pending<C::Answer> {
     start_until(core, room, call, None)
 }
 
 fn start_until<C: Call>(
     core: &Arc<Core>,
-    room: Room,
+    room: WindowPermit,
     call: C,
     until: Option<Instant>,
 ) -> Pending<C::Answer> {
@@ -178,7 +178,7 @@ pub(crate) async fn ask_within<C: Call>(
     };
     let mut pending = start_until(core, room?, call, Some(until));
     // The call itself is the first to know that its time is over; a little later nobody will.
-    match tokio::time::timeout_at(until + GIVE_UP_WITHIN, &mut pending).await {
+    match tokio::time::timeout_at(until + CANCEL_TIMEOUT, &mut pending).await {
         Ok(answer) => answer,
         Err(_late) => {
             let detail = format!(
@@ -242,7 +242,7 @@ async fn until_answered<C: Call>(
                 newer_than = link.generation;
                 continue;
             }
-            () = tokio::time::sleep(ANSWER_WITHIN) => {
+            () = tokio::time::sleep(ANSWER_TIMEOUT) => {
                 tonic::Status::deadline_exceeded("no answer in time")
             }
         };

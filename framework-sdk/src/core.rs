@@ -51,14 +51,14 @@ pub(crate) struct Identity {
 
 /// Tracks call numbers: the next one, the unanswered ones and the temporarily refused ones.
 #[derive(Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct CallNumbers {
     next: u64,
     open: BTreeSet<u64>,
     /// Temporarily refused calls, with reasons. Higher numbers wait until the lowest is answered.
     refused: BTreeMap<u64, Reason>,
 }
 
-impl Numbers {
+impl CallNumbers {
     fn new() -> Self {
         Self {
             next: 1,
@@ -98,8 +98,8 @@ pub(crate) struct Core {
     /// The identity that the master assigned. It survives reconnections.
     pub(crate) identity: Mutex<Option<Identity>>,
     view: Mutex<View>,
-    numbers: Mutex<Numbers>,
-    /// [`Numbers::gate`], as something to wait on.
+    numbers: Mutex<CallNumbers>,
+    /// [`CallNumbers::gate`], as something to wait on.
     gate: watch::Sender<u64>,
     pub(crate) offers: OfferQueue,
     pub(crate) events: EventQueue,
@@ -138,7 +138,7 @@ impl Core {
             roles: Mutex::new(roles),
             identity: Mutex::default(),
             view: Mutex::default(),
-            numbers: Mutex::new(Numbers::new()),
+            numbers: Mutex::new(CallNumbers::new()),
             gate: watch::Sender::new(u64::MAX),
             offers: OfferQueue::new(bell.clone()),
             events: EventQueue::new(bell),
@@ -161,7 +161,7 @@ impl Core {
         locked(&self.view)
     }
 
-    pub(crate) fn numbers(&self) -> MutexGuard<'_, Numbers> {
+    pub(crate) fn numbers(&self) -> MutexGuard<'_, CallNumbers> {
         locked(&self.numbers)
     }
 
@@ -185,7 +185,7 @@ impl Core {
         self.set_gate(&numbers);
     }
 
-    fn set_gate(&self, numbers: &Numbers) {
+    fn set_gate(&self, numbers: &CallNumbers) {
         let now = numbers.gate();
         self.gate
             .send_if_modified(|gate| std::mem::replace(gate, now) != now);
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn answered_stops_below_the_oldest_open_call() {
-        let mut numbers = Numbers::new();
+        let mut numbers = CallNumbers::new();
         assert_eq!(numbers.answered(), 0);
         let (first, second) = (numbers.take(), numbers.take());
         numbers.close(second);

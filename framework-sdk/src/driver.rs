@@ -22,18 +22,18 @@ use crate::event::{Connected, Event, Rescinded, Snapshot};
 use crate::offers::Offer;
 use crate::session::Connection;
 use crate::task::TaskUpdate;
-use crate::view::{Arrived, Receipt};
+use crate::view::{Receipt, ReceivedSnapshot};
 use crate::wire;
 
 /// Redirects followed in a row before backing off: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
 /// Longest time to connect to one master.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The fraction of the heartbeat timeout after which the other masters are asked who leads. One
 /// heartbeat has been missed by then.
-const DOUBTFUL: f32 = 0.4;
+const LEADER_CHECK_FRACTION: f32 = 0.4;
 
 /// Why a stream ended, and so what comes next.
 enum End {
@@ -144,7 +144,7 @@ impl Driver {
     }
 
     async fn read(&mut self, address: &str) -> Result<std::convert::Infallible, End> {
-        let channel = tokio::time::timeout(CONNECT_WITHIN, self.core.dial().dial(address))
+        let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.core.dial().dial(address))
             .await
             .map_err(|_| lost("timed out connecting"))?
             .map_err(|error| lost(format!("cannot connect: {error}")))?;
@@ -213,7 +213,7 @@ impl Driver {
         stream: &mut Streaming<fw::Event>,
     ) -> Result<(Identity, Vec<Event>), End> {
         let mut subscribed = None;
-        let mut arrived = Arrived::default();
+        let mut arrived = ReceivedSnapshot::default();
         loop {
             // Its revision is that of the whole snapshot, of which this is a part.
             let (_, message) = self.message(stream).await?;
@@ -262,7 +262,7 @@ impl Driver {
         }
     }
 
-    fn restore(&self, arrived: Arrived, known: bool) -> Vec<Event> {
+    fn restore(&self, arrived: ReceivedSnapshot, known: bool) -> Vec<Event> {
         let revision = arrived.revision;
         let (open, snapshot) = {
             let mut view = self.core.view();
@@ -353,7 +353,7 @@ impl Driver {
     /// timeout.
     async fn message(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
         let silence = self.core.config.silence;
-        let doubtful = silence.mul_f32(DOUBTFUL);
+        let doubtful = silence.mul_f32(LEADER_CHECK_FRACTION);
         loop {
             let mut event = tokio::time::timeout(doubtful, stream.message()).await;
             if event.is_err() {
@@ -425,7 +425,7 @@ fn down(state: &mut LinkState) -> bool {
     up
 }
 
-fn add_page(arrived: &mut Arrived, page: fw::Snapshot) -> Result<()> {
+fn add_page(arrived: &mut ReceivedSnapshot, page: fw::Snapshot) -> Result<()> {
     for run in page.runs {
         arrived.runs.push(wire::run_status_from(run)?);
     }

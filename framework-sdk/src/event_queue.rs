@@ -13,7 +13,7 @@ use crate::event::Event;
 use crate::task::TaskUpdate;
 
 /// Events that wait for the handler; beyond it reading stops, and the broker merges statuses.
-const MOST_WAITING: usize = 65_536;
+const MAX_WAITING: usize = 65_536;
 
 #[derive(Debug, Default)]
 struct Waiting {
@@ -93,7 +93,7 @@ impl EventQueue {
     }
 
     fn tell_room(&self, waiting: MutexGuard<'_, Waiting>) {
-        let has_room = waiting.events.len() < MOST_WAITING;
+        let has_room = waiting.events.len() < MAX_WAITING;
         drop(waiting);
         if has_room {
             self.room.notify_one();
@@ -101,7 +101,7 @@ impl EventQueue {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.waiting().events.len() < MOST_WAITING
+        self.waiting().events.len() < MAX_WAITING
     }
 
     /// Waits until there is room. Nothing is lost when it is dropped.
@@ -149,7 +149,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_takes_more_and_says_when_there_is_room() {
         let queue = queue();
-        for _ in 0..=MOST_WAITING {
+        for _ in 0..=MAX_WAITING {
             queue.push(Event::Rescinded(crate::event::Rescinded::default()));
         }
         assert!(!queue.has_room());

@@ -24,7 +24,7 @@ mod sessions;
 pub use self::sessions::{Exec, Session, SessionEvent, SessionInput, SessionOutput, WindowSize};
 
 /// Failures in a row before a follower hears that the node is out of reach.
-const TRIES: u32 = 8;
+const MAX_RETRIES: u32 = 8;
 
 /// One of a task's output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,7 +191,7 @@ impl Logs {
                 Err(Advice::Later { after, reason }) => {
                     self.stream = None;
                     self.failures += 1;
-                    if self.failures >= TRIES {
+                    if self.failures >= MAX_RETRIES {
                         self.failures = 0;
                         return Err(Error::Unavailable(reason));
                     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::offers::Offer;
 
 /// Offers that may wait; beyond it the oldest is dropped: it would lapse first.
-const MOST_WAITING: usize = 100_000;
+const MAX_WAITING: usize = 100_000;
 
 #[derive(Debug)]
 pub(crate) struct OfferQueue {
@@ -35,7 +35,7 @@ impl OfferQueue {
     pub(crate) fn push(&self, offers: Vec<Offer>) {
         let mut waiting = self.waiting();
         waiting.extend(offers);
-        let excess = waiting.len().saturating_sub(MOST_WAITING);
+        let excess = waiting.len().saturating_sub(MAX_WAITING);
         waiting.drain(..excess);
         drop(waiting);
         // If the channel is full, a signal is already pending.

@@ -23,7 +23,7 @@ use crate::task::{Launch, TaskSpec};
 use crate::wire;
 
 /// Launches in one accept; the broker refuses more.
-const MOST_LAUNCHES: usize = 10_000;
+const MAX_LAUNCHES: usize = 10_000;
 
 /// Resources of one agent, offered to one role until the offer expires. A launch may still fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -449,7 +449,7 @@ impl Offers {
                 accept.unused_refuse = Some(self.refuse);
                 self.reason.clone_into(&mut accept.unused_reason);
             }
-            let room = MOST_LAUNCHES.saturating_sub(accept.launches.len());
+            let room = MAX_LAUNCHES.saturating_sub(accept.launches.len());
             let excess = open.launches.split_off(room.min(open.launches.len()));
             accept.launches.append(&mut open.launches);
             unsent.extend(excess.into_iter().map(|placed| {

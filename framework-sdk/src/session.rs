@@ -31,13 +31,13 @@ use crate::task::{ClaimInfo, RunInfo};
 use crate::wire;
 
 /// Tasks of one claim, those launched included: the broker takes no more.
-const MOST_OF_A_CLAIM: u32 = 100_000;
+const MAX_CLAIM_COUNT: u32 = 100_000;
 
 /// Kills in one call.
 const KILLS_AT_ONCE: usize = 4_096;
 
 /// The timeout of a graceful shutdown.
-const POLITE_END: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A framework's registration settings and master addresses.
 #[derive(Clone, Debug)]
@@ -297,7 +297,7 @@ impl Session {
         self.ready().await?;
         let launched = self.core.view().launched_for(&ClaimId::new(id)?);
         let count = launched.saturating_add(remaining);
-        if (1..=MOST_OF_A_CLAIM).contains(&count) {
+        if (1..=MAX_CLAIM_COUNT).contains(&count) {
             return self.want(id, claim.count(count)).await;
         }
         if self.claim(id).is_some() {
@@ -306,7 +306,7 @@ impl Session {
         if remaining == 0 {
             return Ok(());
         }
-        self.want(id, claim.count(remaining.min(MOST_OF_A_CLAIM)))
+        self.want(id, claim.count(remaining.min(MAX_CLAIM_COUNT)))
             .await
     }
 
@@ -665,7 +665,7 @@ impl Session {
     /// Flushes acknowledgements and closes the session, leaving tasks running. The framework
     /// resumes if a process with the same name opens a session within the failover timeout.
     pub async fn disconnect(&self) {
-        crate::acknowledge::flush(&self.core, POLITE_END).await;
+        crate::acknowledge::flush(&self.core, SHUTDOWN_TIMEOUT).await;
         self.core.close(Error::Closed);
     }
 

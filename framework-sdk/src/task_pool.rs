@@ -28,7 +28,7 @@ mod group;
 use group::{Away, Found, Group};
 
 /// How long unused offers are refused while a launch may still be refused.
-const AGAIN: Duration = Duration::from_secs(1);
+const REFUSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The label that says which kind a task of a pool is.
 pub(crate) const KIND: &str = "pool";
@@ -298,7 +298,7 @@ impl Framework for TaskPool {
         // A launch that is refused later wants again what it wanted, and so changes no demand: what
         // is hidden until demand changes would stay hidden.
         let refuse = if self.groups.values().any(Group::may_be_refused) {
-            crate::Refuse::For(AGAIN)
+            crate::Refuse::For(REFUSE_INTERVAL)
         } else {
             crate::Refuse::UntilDemandChanges
         };

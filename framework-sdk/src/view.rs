@@ -66,7 +66,7 @@ pub(crate) struct View {
 
 /// A snapshot as it came, before it is joined with what is known.
 #[derive(Default)]
-pub(crate) struct Arrived {
+pub(crate) struct ReceivedSnapshot {
     pub(crate) runs: Vec<SnapshotRun>,
     pub(crate) claims: Vec<ClaimInfo>,
     pub(crate) demand_version: u64,
@@ -391,7 +391,7 @@ impl View {
 
     /// Merges a snapshot into the cache. Returns the unhandled statuses, including `Lost` ones for
     /// runs that the master does not know.
-    pub(crate) fn restore(&mut self, arrived: Arrived) -> Vec<TaskUpdate> {
+    pub(crate) fn restore(&mut self, arrived: ReceivedSnapshot) -> Vec<TaskUpdate> {
         let mut open = Vec::new();
         let mut named = HashSet::new();
         for run in arrived.runs {

@@ -18,10 +18,10 @@ use crate::framework::v1::framework_service_server::FrameworkService;
 use crate::framework::v1::{Answer, Call, CallStatus, answer, call};
 
 /// Maximum concurrent calls per stream. Beyond it, flow control holds the sender back.
-const MOST_CALLS: usize = 1_024;
+const MAX_CALLS: usize = 1_024;
 
 /// Maximum total bytes of those calls. The last call may exceed it.
-const MOST_BYTES: usize = 32 << 20;
+const MAX_BYTES: usize = 32 << 20;
 
 /// A call in progress. Yields its answer and the size of its request.
 type Running = Pin<Box<dyn Future<Output = (Answer, usize)> + Send>>;
@@ -64,8 +64,8 @@ impl<S: FrameworkService> Answers<S> {
     /// reached.
     fn take_calls(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let mut taken = Poll::Pending;
-        while self.running.len() < MOST_CALLS
-            && self.bytes < MOST_BYTES
+        while self.running.len() < MAX_CALLS
+            && self.bytes < MAX_BYTES
             && let Some(calls) = &mut self.calls
         {
             match Pin::new(calls).poll_next(context) {

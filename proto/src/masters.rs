@@ -17,10 +17,10 @@ pub fn leader_of(status: &tonic::Status) -> Option<String> {
 }
 
 /// The timeout for asking one master who leads.
-const SAID_WITHIN: Duration = Duration::from_millis(500);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum master addresses kept from a leader's list.
-const MOST_NAMED: usize = 64;
+const MAX_LEARNED_MASTERS: usize = 64;
 
 /// A round-robin list of masters: those that a leader listed, then the remaining configured ones.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Masters {
     /// process keeps its connections open, so only the others can tell.
     pub async fn leads_instead(&self, dial: &SharedDial, silent: &str) -> Option<String> {
         for master in self.known.iter().filter(|known| *known != silent) {
-            let said = tokio::time::timeout(SAID_WITHIN, leader_by(dial, master));
+            let said = tokio::time::timeout(LEADER_QUERY_TIMEOUT, leader_by(dial, master));
             if let Ok(Some(leader)) = said.await
                 && leader != silent
             {
@@ -85,7 +85,7 @@ impl Masters {
     pub fn learn(&mut self, named: &[String]) -> Option<&[String]> {
         let mut known: Vec<String> = Vec::new();
         for address in named.iter().filter(|address| !address.is_empty()) {
-            if known.len() < MOST_NAMED && !known.contains(address) {
+            if known.len() < MAX_LEARNED_MASTERS && !known.contains(address) {
                 known.push(address.clone());
             }
         }
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(masters.learn(&[]), None, "nothing is no news");
         let many: Vec<String> = (0..1_000).map(|n| format!("m{n}")).collect();
         let known = masters.learn(&many).map(<[String]>::len);
-        assert_eq!(known, Some(MOST_NAMED + 2), "bounded");
+        assert_eq!(known, Some(MAX_LEARNED_MASTERS + 2), "bounded");
     }
 
     #[test]

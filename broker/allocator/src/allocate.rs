@@ -4,9 +4,9 @@
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
 use crate::fill::{Fill, Wanted};
-use crate::plain::Takers;
+use crate::plain_offers::Takers;
 use crate::round::{Dirty, Limits, Placement, Round};
-use crate::view::{Place, View};
+use crate::view::{QueueKey, View};
 
 /// With more dirty agents than this, looking at all agents is quicker than at each of them.
 const FEW_AGENTS: usize = 64;
@@ -81,7 +81,7 @@ fn wanted(view: &View, dirty: &Dirty) -> Wanted {
             .touched
             .entry((claim.role.clone(), framework))
             .or_default()
-            .insert(Place::of(id, claim));
+            .insert(QueueKey::of(id, claim));
     }
     wanted
 }

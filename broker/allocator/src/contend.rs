@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_set};
 
 use mete_model::{FrameworkId, RolePath, Span};
 
-use crate::quota::Turn;
+use crate::quota::PassKey;
 use crate::share::{Share, Weight};
 use crate::view::kinds::add;
-use crate::view::{ClaimView, Place, Queue, RoleEntry};
+use crate::view::{ClaimView, Queue, QueueKey, RoleEntry};
 
 /// Where a claim may be placed in this round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) fn add_times(held: &mut Held<'_>, charge: &[(usize, u64)], times: u32
 
 /// A framework's outstanding offers, including this round's.
 #[derive(Debug)]
-pub(crate) struct Out<'a> {
+pub(crate) struct Outstanding<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) amounts: Held<'a>,
     pub(crate) halvings: u32,
@@ -46,12 +46,12 @@ struct Source<'a> {
     domain: Domain,
     /// Their shape, if they all have the same.
     shape: Option<usize>,
-    places: btree_set::Iter<'a, Place>,
+    places: btree_set::Iter<'a, QueueKey>,
 }
 
 /// A claim that is next.
 pub(crate) struct Next<'a> {
-    pub(crate) place: &'a Place,
+    pub(crate) place: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: Option<usize>,
     /// Which source it is from.
@@ -61,7 +61,7 @@ pub(crate) struct Next<'a> {
 /// The claim whose turn it is.
 #[derive(Clone, Copy)]
 pub(crate) struct Head<'a> {
-    pub(crate) place: &'a Place,
+    pub(crate) place: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: usize,
     /// Its index among the examined claims, once it has had a turn.
@@ -69,26 +69,26 @@ pub(crate) struct Head<'a> {
 }
 
 /// How far a contender's claims were taken.
-enum Taken<'a> {
+enum Cursor<'a> {
     None,
     /// The first of all. Only with the next are all sources set up.
     First,
     More {
         sources: Vec<Source<'a>>,
         /// The first claim of each source.
-        heads: BTreeSet<(&'a Place, usize)>,
+        heads: BTreeSet<(&'a QueueKey, usize)>,
     },
 }
 
 /// How long a task occupies its resources: its runtime and its stop time. An agent that is closed
 /// to one task is closed to all that stay longer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stay {
+pub(crate) struct Occupancy {
     lasts: u64,
     stops: u64,
 }
 
-impl Stay {
+impl Occupancy {
     /// No time at all.
     pub(crate) const NONE: Self = Self { lasts: 0, stops: 0 };
 
@@ -115,7 +115,7 @@ pub(crate) struct Contender<'a> {
     pub(crate) out: usize,
     pub(crate) queue: &'a Queue,
     /// Claims that may be placed everywhere, whatever changed.
-    pub(crate) touched: Option<&'a BTreeSet<Place>>,
+    pub(crate) touched: Option<&'a BTreeSet<QueueKey>>,
     /// The domain of the other claims.
     pub(crate) domain: Domain,
     pub(crate) held: Held<'a>,
@@ -123,24 +123,24 @@ pub(crate) struct Contender<'a> {
     /// Its share including one task of the head, when it was queued.
     pub(crate) share: Share,
     /// Claims that had a turn in an earlier pass, with their numbers.
-    pub(crate) known: BTreeMap<&'a Place, usize>,
+    pub(crate) known: BTreeMap<&'a QueueKey, usize>,
     /// Shapes that fit nowhere for this contender, because of declines or reservations. This
     /// applies to claims that stay at least as long.
-    pub(crate) failed: BTreeMap<usize, Stay>,
+    pub(crate) failed: BTreeMap<usize, Occupancy>,
     /// Its first claim with a reservation, and the backfill window until that starts.
-    pub(crate) hole: Option<(Place, Span)>,
+    pub(crate) hole: Option<(QueueKey, Span)>,
     /// Claims behind that one, sorted for backfill, the next one last.
     pub(crate) window: Vec<Next<'a>>,
     /// The last fully served claim, once a claim with a reservation has been served.
-    pub(crate) front: Option<&'a Place>,
-    taken: Taken<'a>,
+    pub(crate) front: Option<&'a QueueKey>,
+    taken: Cursor<'a>,
 }
 
 impl<'a> Contender<'a> {
     pub(crate) fn new(
         (framework, queue): (FrameworkId, &'a Queue),
         (role, out): (usize, usize),
-        touched: Option<&'a BTreeSet<Place>>,
+        touched: Option<&'a BTreeSet<QueueKey>>,
         domain: Domain,
     ) -> Self {
         Self {
@@ -158,14 +158,14 @@ impl<'a> Contender<'a> {
             hole: None,
             window: Vec::new(),
             front: None,
-            taken: Taken::None,
+            taken: Cursor::None,
         }
     }
 
     /// Begins again with its first claim, for the next pass.
     pub(crate) fn restart(&mut self) {
         self.head = None;
-        self.taken = Taken::None;
+        self.taken = Cursor::None;
         self.window.clear();
         // Who was in somebody's way in one pass may be the first in the next.
         self.failed.clear();
@@ -192,7 +192,7 @@ impl<'a> Contender<'a> {
     /// Takes the next claim.
     pub(crate) fn take(&mut self, open: &[Option<usize>]) -> Option<Next<'a>> {
         match self.taken {
-            Taken::None => {
+            Cursor::None => {
                 let mut best: Option<Next<'a>> = None;
                 for (at, mut source) in self.sources(open).enumerate() {
                     if let Some(place) = source.places.next()
@@ -206,14 +206,14 @@ impl<'a> Contender<'a> {
                         });
                     }
                 }
-                self.taken = Taken::First;
+                self.taken = Cursor::First;
                 best
             }
-            Taken::First => {
+            Cursor::First => {
                 self.set_up(open);
                 self.pop()
             }
-            Taken::More { .. } => self.pop(),
+            Cursor::More { .. } => self.pop(),
         }
     }
 
@@ -224,12 +224,12 @@ impl<'a> Contender<'a> {
         for (at, source) in sources.iter_mut().enumerate() {
             heads.extend(source.places.next().map(|place| (place, at)));
         }
-        self.taken = Taken::More { sources, heads };
+        self.taken = Cursor::More { sources, heads };
         self.pop();
     }
 
     fn pop(&mut self) -> Option<Next<'a>> {
-        let Taken::More { sources, heads } = &mut self.taken else {
+        let Cursor::More { sources, heads } = &mut self.taken else {
             return None;
         };
         let (place, at) = heads.pop_first()?;
@@ -245,31 +245,31 @@ impl<'a> Contender<'a> {
 
     /// Takes nothing more from a source.
     pub(crate) fn close(&mut self, source: usize, open: &[Option<usize>]) {
-        if matches!(self.taken, Taken::First) {
+        if matches!(self.taken, Cursor::First) {
             self.set_up(open);
         }
-        if let Taken::More { heads, .. } = &mut self.taken {
+        if let Cursor::More { heads, .. } = &mut self.taken {
             heads.retain(|(_, at)| *at != source);
         }
     }
 }
 
 /// A contender's sort key within its role (share, then id), and its index.
-pub(crate) type Seat = (Share, FrameworkId, usize);
+pub(crate) type ContenderKey = (Share, FrameworkId, usize);
 
 /// Contenders of a role by share. The first stands outside the heap: most roles have only one.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
-    first: Option<Seat>,
-    rest: BinaryHeap<Reverse<Seat>>,
+    first: Option<ContenderKey>,
+    rest: BinaryHeap<Reverse<ContenderKey>>,
 }
 
 impl Line {
-    pub(crate) fn first(&self) -> Option<&Seat> {
+    pub(crate) fn first(&self) -> Option<&ContenderKey> {
         self.first.as_ref()
     }
 
-    pub(crate) fn insert(&mut self, seat: Seat) {
+    pub(crate) fn insert(&mut self, seat: ContenderKey) {
         match &self.first {
             None => self.first = Some(seat),
             Some(first) if seat < *first => {
@@ -279,7 +279,7 @@ impl Line {
         }
     }
 
-    pub(crate) fn pop_first(&mut self) -> Option<Seat> {
+    pub(crate) fn pop_first(&mut self) -> Option<ContenderKey> {
         let next = self.rest.pop().map(|Reverse(seat)| seat);
         std::mem::replace(&mut self.first, next)
     }
@@ -301,7 +301,7 @@ pub(crate) struct RoleState<'a> {
 }
 
 /// A role's sort key (its key in the pass, then its path), and its index in the round.
-pub(crate) type Rank<'a> = Reverse<(Turn, &'a RolePath, usize)>;
+pub(crate) type Rank<'a> = Reverse<(PassKey, &'a RolePath, usize)>;
 
 impl<'a> RoleState<'a> {
     pub(crate) fn new((path, number): (&'a RolePath, usize), entry: &'a RoleEntry) -> Self {
@@ -317,13 +317,13 @@ impl<'a> RoleState<'a> {
     }
 
     /// Its place by the share alone, and those without weight last.
-    pub(crate) fn turn(&mut self, share: Share) -> Turn {
+    pub(crate) fn turn(&mut self, share: Share) -> PassKey {
         self.share = share;
         (self.weight.milli == 0, share, 0)
     }
 
     /// Its place in the order.
-    pub(crate) fn rank(&self, turn: Turn, number: usize) -> Rank<'a> {
+    pub(crate) fn rank(&self, turn: PassKey, number: usize) -> Rank<'a> {
         Reverse((turn, self.path, number))
     }
 }

@@ -9,10 +9,10 @@ use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath};
 
 use crate::order::Scale;
-use crate::quota::Standing;
+use crate::quota::RoleTable;
 use crate::round::{Bound, Pass, Short};
 use crate::view::kinds::Sums;
-use crate::view::{Asker, View};
+use crate::view::{Requester, View};
 
 /// A task that a framework would start without an offer.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +48,7 @@ pub enum Withheld {
 #[derive(Debug, Default)]
 pub struct Direct {
     /// `None` where no role is guaranteed or limited: then nobody is due anything.
-    standing: Option<Standing>,
+    role_table: Option<RoleTable>,
     taken: Sums,
 }
 
@@ -56,14 +56,14 @@ impl Direct {
     /// Computes every role's entitlement.
     #[must_use]
     pub fn of(view: &View) -> Self {
-        let mut standing = (view.promises > 0).then(|| Standing::of(view));
-        if let Some(standing) = &mut standing {
+        let mut role_table = (view.promises > 0).then(|| RoleTable::of(view));
+        if let Some(role_table) = &mut role_table {
             for pass in [Pass::Owned, Pass::Shared] {
-                keep_due(view, standing, pass);
+                keep_due(view, role_table, pass);
             }
         }
         Self {
-            standing,
+            role_table,
             taken: Sums::default(),
         }
     }
@@ -99,19 +99,19 @@ impl Direct {
             let known = view.claim(taking.framework, id)?;
             Some((id, known))
         });
-        let asker = Asker {
+        let requester = Requester {
             framework: taking.framework,
             role: taking.role,
             claim,
             pass,
         };
-        let mut first = view.in_the_way_of(&asker, taking.agent, taking.left);
-        if let Some((standing, number)) = self.standing.as_mut().zip(number) {
-            if standing.beside_first(view, (&asker, &[]), (number, &task)) == 0 {
-                first = first.or_else(|| view.any_in_the_way_of(&asker));
+        let mut first = view.in_the_way_of(&requester, taking.agent, taking.left);
+        if let Some((role_table, number)) = self.role_table.as_mut().zip(number) {
+            if role_table.after_reservations(view, (&requester, &[]), (number, &task)) == 0 {
+                first = first.or_else(|| view.any_in_the_way_of(&requester));
             }
             if first.is_none() {
-                standing.hold(number, &task, 1);
+                role_table.hold(number, &task, 1);
             }
         }
         if let Some((framework, claim)) = first {
@@ -128,7 +128,7 @@ impl Direct {
         (number, task): (Option<usize>, &[(usize, u64)]),
         terms: Option<&ClaimTerms>,
     ) -> Result<Pass, Withheld> {
-        let Some(standing) = &self.standing else {
+        let Some(role_table) = &self.role_table else {
             return Ok(Pass::Spill);
         };
         let (passes, terms) = match terms {
@@ -138,7 +138,7 @@ impl Direct {
         let mut tight = None;
         for pass in passes {
             if let Some(number) = number {
-                let room = standing.room(number, task, *pass);
+                let room = role_table.room(number, task, *pass);
                 if room.tasks == 0 {
                     tight = room.tight;
                     continue;
@@ -149,11 +149,11 @@ impl Direct {
             }
             tight = None;
             let ask = (number.unwrap_or(usize::MAX), task);
-            if standing.spare((view, &self.taken), ask, terms, *pass) > 0 {
+            if role_table.spare((view, &self.taken), ask, terms, *pass) > 0 {
                 return Ok(*pass);
             }
         }
-        let bound = tight.and_then(|tight| standing.bound(view, tight));
+        let bound = tight.and_then(|tight| role_table.bound(view, tight));
         Err(bound.map_or(Withheld::Due, Withheld::Limit))
     }
 }
@@ -166,7 +166,7 @@ fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
 
 /// Withholds what is due in a pass to frameworks at their offer cap, until they answer. Nothing is
 /// withheld for a framework that lets offers expire.
-fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
+fn keep_due(view: &View, role_table: &mut RoleTable, pass: Pass) {
     let scale = Scale {
         capacity: view.capacity.amounts(),
         grid: view.grid(),
@@ -183,11 +183,11 @@ fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
                 let Some(shape) = shape.filter(|shape| scale.room(offered, shape, 0) == 0) else {
                     continue;
                 };
-                let due = standing.room(queue.role, &shape.charge, pass).tasks;
+                let due = role_table.room(queue.role, &shape.charge, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                standing.keep(queue.role, &shape.charge, due.min(waiting));
+                role_table.keep(queue.role, &shape.charge, due.min(waiting));
             }
         }
     }
-    standing.keep_all(view);
+    role_table.keep_all(view);
 }

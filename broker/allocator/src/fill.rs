@@ -16,21 +16,21 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use mete_model::{AgentId, ClaimId, FrameworkId, RolePath};
 
-use crate::contend::{Contender, Domain, Head, Line, Out, Rank, RoleState, Stay};
+use crate::contend::{Contender, Domain, Head, Line, Occupancy, Outstanding, Rank, RoleState};
+use crate::exhausted::Exhausted;
 use crate::order::Scale;
-use crate::place::Apart;
-use crate::quota::{Room, Standing};
+use crate::place::GangShortfall;
+use crate::quota::{Allowance, RoleTable};
 use crate::round::{Limits, Pass};
-use crate::scratch::{Found, Hidden, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Found, Scratch, ShapeState};
 use crate::search::Search;
 use crate::share::{Share, Weight};
-use crate::spent::Spent;
 use crate::view::free::Free;
-use crate::view::{ClaimView, Place, Queue, ShapeEntry, View, Want};
+use crate::view::{ClaimView, Queue, QueueKey, ShapeEntry, View, Want};
 
 /// A claim that the round has examined.
 #[derive(Clone, Debug)]
-pub(crate) struct Looked<'a> {
+pub(crate) struct ExaminedClaim<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) id: &'a ClaimId,
     pub(crate) claim: &'a ClaimView,
@@ -40,7 +40,7 @@ pub(crate) struct Looked<'a> {
     /// The framework's offer cap stopped it.
     pub(crate) capped: bool,
     /// Its tasks have to start together, and there is no room for that.
-    pub(crate) apart: Option<Apart>,
+    pub(crate) apart: Option<GangShortfall>,
     /// It would fit, but the room is reserved for others.
     pub(crate) kept: bool,
     /// What was placed for it starts together or not at all.
@@ -57,7 +57,7 @@ pub(crate) struct Wanted {
     /// Every waiting claim on every agent.
     pub(crate) all: bool,
     /// By role and framework.
-    pub(crate) touched: BTreeMap<(RolePath, FrameworkId), BTreeSet<Place>>,
+    pub(crate) touched: BTreeMap<(RolePath, FrameworkId), BTreeSet<QueueKey>>,
     /// Schedulable ones.
     pub(crate) agents: Vec<AgentId>,
 }
@@ -83,11 +83,11 @@ pub(crate) struct Fill<'a> {
     role_numbers: Vec<Option<usize>>,
     order: BinaryHeap<Rank<'a>>,
     /// In the order of frameworks.
-    pub(crate) out: Vec<Out<'a>>,
+    pub(crate) out: Vec<Outstanding<'a>>,
     /// The role tree, where anything but weights is set in it.
-    pub(crate) standing: Option<Standing>,
+    pub(crate) role_table: Option<RoleTable>,
     pass: Pass,
-    pub(crate) looked: Vec<Looked<'a>>,
+    pub(crate) looked: Vec<ExaminedClaim<'a>>,
     /// Claims with a reservation that were served in this round, so their reservation is stale.
     pub(crate) served: Vec<(FrameworkId, &'a ClaimId)>,
     limits: Limits,
@@ -104,7 +104,7 @@ impl<'a> Fill<'a> {
         };
         let mut scratch = Scratch::new(view);
         if wanted.all {
-            scratch.spent = Spent::of(view);
+            scratch.exhausted = Exhausted::of(view);
         }
         let dirty = wanted.agents.iter();
         let dirty = dirty.filter_map(|agent| scratch.find(*agent)).collect();
@@ -123,7 +123,7 @@ impl<'a> Fill<'a> {
             role_numbers: vec![None; view.role_entries.end()],
             order: BinaryHeap::new(),
             out: Vec::new(),
-            standing: (view.promises > 0).then(|| Standing::of(view)),
+            role_table: (view.promises > 0).then(|| RoleTable::of(view)),
             pass: Pass::Spill,
             looked: Vec::new(),
             served: Vec::new(),
@@ -181,9 +181,9 @@ impl<'a> Fill<'a> {
         if self.wanted.all {
             return;
         }
-        if self.standing.is_some() {
+        if self.role_table.is_some() {
             for shape in self.shapes.iter_mut().filter(|shape| !shape.dead) {
-                shape.dead = self.scratch.search(shape, Hidden::NOTHING).is_none();
+                shape.dead = self.scratch.search(shape, Exclusions::NOTHING).is_none();
                 shape.dead_dirty = shape.dead;
             }
             return;
@@ -219,7 +219,7 @@ impl<'a> Fill<'a> {
             return;
         }
         for (_, number, entry) in view.shapes.iter() {
-            if wanted.all || self.standing.is_some() || self.fits_dirty(entry) {
+            if wanted.all || self.role_table.is_some() || self.fits_dirty(entry) {
                 let open = self.number(number);
                 let is_dead = |at: &usize| self.shapes.get(*at).is_none_or(|shape| shape.dead);
                 let open = open.filter(|at| wanted.all || !is_dead(at));
@@ -257,7 +257,7 @@ impl<'a> Fill<'a> {
         let mut state = self.scratch.shape(want, entry);
         // What fits nowhere from the start has no place in the order: its framework would wait
         // for the turn of a claim that cannot be served.
-        state.dead = self.scratch.search(&state, Hidden::NOTHING).is_none();
+        state.dead = self.scratch.search(&state, Exclusions::NOTHING).is_none();
         state.dead_dirty = state.dead;
         self.shapes.push(state);
         *self.shape_numbers.get_mut(of_view)? = Some(number);
@@ -274,7 +274,7 @@ impl<'a> Fill<'a> {
         &mut self,
         framework: FrameworkId,
         queue: &'a Queue,
-        touched: Option<&'a BTreeSet<Place>>,
+        touched: Option<&'a BTreeSet<QueueKey>>,
     ) {
         let domain = if self.wanted.all {
             Domain::All
@@ -328,14 +328,14 @@ impl<'a> Fill<'a> {
     fn note(
         &mut self,
         framework: FrameworkId,
-        place: &'a Place,
+        place: &'a QueueKey,
         (domain, shape): (Domain, Option<usize>),
         away: bool,
     ) -> Option<usize> {
         let view = self.view;
         let claim = view.claim(framework, &place.claim)?;
         let shape = shape.or_else(|| self.number_of(claim))?;
-        self.looked.push(Looked {
+        self.looked.push(ExaminedClaim {
             framework,
             id: &place.claim,
             claim,
@@ -360,7 +360,7 @@ impl<'a> Fill<'a> {
                 return;
             };
             let room = if dead {
-                Room::WIDE
+                Allowance::WIDE
             } else {
                 self.room(contender.queue.role, head.shape)
             };
@@ -389,7 +389,7 @@ impl<'a> Fill<'a> {
             let contender = self.contenders.get_mut(number)?;
             contender.head = None;
             let next = contender.take_filling(self.view, &self.open)?;
-            let is_touched = |places: &BTreeSet<Place>| places.contains(next.place);
+            let is_touched = |places: &BTreeSet<QueueKey>| places.contains(next.place);
             if next.domain == Domain::Dirty && contender.touched.is_some_and(is_touched) {
                 continue;
             }
@@ -413,7 +413,7 @@ impl<'a> Fill<'a> {
             let stay = contender.failed.get(&head.shape);
             stay.is_some_and(|stay| {
                 let claim = self.view.claim(contender.framework, &head.place.claim);
-                claim.is_none_or(|claim| Stay::of(claim).is_as_long(*stay))
+                claim.is_none_or(|claim| Occupancy::of(claim).is_as_long(*stay))
             })
         });
         let dead = |shape: &ShapeState<'_>| match head.domain {
@@ -455,8 +455,8 @@ impl<'a> Fill<'a> {
         let shape = self.shapes.get(head.shape)?;
         let task = &shape.entry.charge;
         let submitted = head.place.submitted;
-        let standing = self.standing.as_ref();
-        let turn = standing.and_then(|it| it.turn(role.number, task, (self.pass, submitted)));
+        let role_table = self.role_table.as_ref();
+        let turn = role_table.and_then(|it| it.turn(role.number, task, (self.pass, submitted)));
         let turn = turn.unwrap_or_else(|| {
             let share = self.scale.share(&role.held, task, role.weight);
             role.turn(share)
@@ -495,9 +495,10 @@ impl<'a> Fill<'a> {
             self.advance(number);
             return;
         }
-        let minds_others = |looked: &Looked<'_>| looked.claim.terms.mind_others();
+        let minds_others = |looked: &ExaminedClaim<'_>| looked.claim.terms.mind_others();
         if !dead && self.looked.get(looked).is_some_and(minds_others) {
-            let is_fresh = |looked: &Looked<'_>| looked.placed == 0 && looked.apart.is_none();
+            let is_fresh =
+                |looked: &ExaminedClaim<'_>| looked.placed == 0 && looked.apart.is_none();
             if self.looked.get(looked).is_some_and(is_fresh) {
                 self.place_sets(number, looked);
                 self.move_front(number, looked);
@@ -520,8 +521,9 @@ impl<'a> Fill<'a> {
             (placed, over) = self.place_some(number, looked, most);
             self.move_front(number, looked);
         }
-        let full = |looked: &Looked<'_>| looked.placed >= looked.claim.remaining || looked.capped;
-        if head.domain == Domain::Dirty && (placed > 0 || self.standing.is_none()) {
+        let full =
+            |looked: &ExaminedClaim<'_>| looked.placed >= looked.claim.remaining || looked.capped;
+        if head.domain == Domain::Dirty && (placed > 0 || self.role_table.is_none()) {
             self.mark_dead();
         }
         if over || self.looked.get(looked).is_none_or(full) {
@@ -558,7 +560,7 @@ impl<'a> Fill<'a> {
     /// How many tasks a turn may give to a claim.
     fn most_of_turn(&mut self, number: usize, looked: usize) -> u32 {
         let due = self.due(number, looked);
-        let due = self.beside_first(number, looked, due);
+        let due = self.after_reservations(number, looked, due);
         let (Some(contender), Some(looked)) =
             (self.contenders.get(number), self.looked.get_mut(looked))
         else {
@@ -575,9 +577,9 @@ impl<'a> Fill<'a> {
         let room = self.scale.room(&out.amounts, shape.entry, out.halvings);
         looked.capped = room == 0;
         let remaining = looked.claim.remaining.saturating_sub(looked.placed);
-        let of_role = match &self.standing {
-            Some(standing) if self.pass != Pass::Spill => {
-                standing.tasks_in_turn(role.number, task, self.pass)
+        let of_role = match &self.role_table {
+            Some(role_table) if self.pass != Pass::Spill => {
+                role_table.tasks_in_turn(role.number, task, self.pass)
             }
             _ => self
                 .scale
@@ -599,9 +601,9 @@ impl<'a> Fill<'a> {
         if is_shared {
             return self.scale.tasks_in_step(share, held, task, 1000);
         }
-        let standing = self.standing.as_ref();
-        let standing = standing.filter(|_| self.pass != Pass::Spill);
-        let has_no_say = |kind| standing.is_some_and(|it| !it.counts(kind, self.pass));
+        let role_table = self.role_table.as_ref();
+        let role_table = role_table.filter(|_| self.pass != Pass::Spill);
+        let has_no_say = |kind| role_table.is_some_and(|it| !it.counts(kind, self.pass));
         let others = task.iter().copied().filter(|(kind, _)| has_no_say(*kind));
         let others: Vec<(usize, u64)> = others.collect();
         if others.is_empty() {
@@ -611,24 +613,25 @@ impl<'a> Fill<'a> {
     }
 
     /// Caps `due` so that the role's target and limits leave room for reservations that go first.
-    pub(crate) fn beside_first(&mut self, number: usize, looked: usize, due: u32) -> u32 {
-        let (Some(standing), Some(contender)) = (&self.standing, self.contenders.get_mut(number))
+    pub(crate) fn after_reservations(&mut self, number: usize, looked: usize, due: u32) -> u32 {
+        let (Some(role_table), Some(contender)) =
+            (&self.role_table, self.contenders.get_mut(number))
         else {
             return due;
         };
         let Some(looked) = self.looked.get_mut(looked) else {
             return due;
         };
-        let asker = looked.hidden(self.view, self.pass).asker;
+        let requester = looked.hidden(self.view, self.pass).requester;
         let shape = self.shapes.get(looked.shape);
-        let Some((asker, shape)) = asker.filter(|_| due > 0).zip(shape) else {
+        let Some((requester, shape)) = requester.filter(|_| due > 0).zip(shape) else {
             return due;
         };
         let task = (contender.queue.role, shape.entry.charge.as_slice());
-        let beside = standing.beside_first(self.view, (&asker, &self.served), task);
+        let beside = role_table.after_reservations(self.view, (&requester, &self.served), task);
         if beside == 0 {
             looked.kept = true;
-            let stay = Stay::of(looked.claim);
+            let stay = Occupancy::of(looked.claim);
             contender.failed.insert(looked.shape, stay);
         }
         due.min(beside)
@@ -645,21 +648,21 @@ impl<'a> Fill<'a> {
         };
         let taken = &self.scratch.taken;
         let pieces = self.view.tasks_with_pieces(shape.entry, taken);
-        let Some(standing) = &self.standing else {
+        let Some(role_table) = &self.role_table else {
             return pieces;
         };
         let task = shape.entry.charge.as_slice();
-        let due = standing.room(contender.queue.role, task, self.pass);
+        let due = role_table.room(contender.queue.role, task, self.pass);
         let ask = (contender.queue.role, task);
-        let spare = standing.spare((self.view, taken), ask, &looked.claim.terms, self.pass);
+        let spare = role_table.spare((self.view, taken), ask, &looked.claim.terms, self.pass);
         due.tasks.min(spare).min(pieces)
     }
 }
 
 /// A framework's outstanding offers before the round.
-pub(crate) fn out_of(view: &View, framework: FrameworkId) -> Option<Out<'_>> {
+pub(crate) fn out_of(view: &View, framework: FrameworkId) -> Option<Outstanding<'_>> {
     let entry = view.frameworks.get(&framework)?;
-    Some(Out {
+    Some(Outstanding {
         framework,
         amounts: Cow::Borrowed(&entry.offered),
         halvings: entry.view.cap_halvings,

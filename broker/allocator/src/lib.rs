@@ -55,12 +55,12 @@
 mod allocate;
 mod contend;
 mod direct;
+mod exhausted;
 pub mod explain;
 mod fill;
-mod notes;
 mod order;
 mod place;
-mod plain;
+mod plain_offers;
 pub mod preview;
 pub mod quota;
 mod reasons;
@@ -71,7 +71,7 @@ mod scratch;
 mod search;
 pub mod shadow;
 mod share;
-mod spent;
+mod slot_map;
 pub mod view;
 
 pub use allocate::allocate;

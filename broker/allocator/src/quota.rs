@@ -6,9 +6,9 @@
 mod classes;
 pub(crate) mod companions;
 mod divide;
-mod due;
+mod pass_bounds;
 pub(crate) mod reserves;
-mod standing;
+mod role_table;
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use mete_model::RolePath;
 use mete_model::quota::{Charge, Kind};
 
 pub(crate) use classes::Classes;
-pub(crate) use due::{Room, Turn};
-pub(crate) use standing::Standing;
+pub(crate) use pass_bounds::{Allowance, PassKey};
+pub(crate) use role_table::RoleTable;
 
 use crate::view::View;
 
@@ -115,38 +115,38 @@ impl Targets {
 /// weight. Amounts are rounded by largest remainder, with ties broken by path.
 #[must_use]
 pub fn targets(view: &View) -> Targets {
-    let standing = Standing::of(view);
+    let role_table = RoleTable::of(view);
     let mut targets = Targets {
-        guaranteed: view.kinds_where(|kind| standing.is_guaranteed(kind)),
-        capacity: view.charge_of_amounts(&standing.capacity),
+        guaranteed: view.kinds_where(|kind| role_table.is_guaranteed(kind)),
+        capacity: view.charge_of_amounts(&role_table.capacity),
         ..Targets::default()
     };
-    let mut roles = Vec::with_capacity(standing.places().len());
-    for place in standing.places() {
-        let number = standing.number(place);
+    let mut roles = Vec::with_capacity(role_table.places().len());
+    for place in role_table.places() {
+        let number = role_table.number(place);
         let Some(path) = number.and_then(|number| view.role_entries.key(number)) else {
             continue;
         };
-        let of = |rows: &standing::Rows| match rows.row(place) {
+        let of = |rows: &role_table::Rows| match rows.row(place) {
             row if row.iter().all(|amount| *amount == 0) => Charge::default(),
             row => view.charge_of_amounts(row),
         };
         let mut role = RoleTargets {
-            target: of(&standing.target),
-            owned: of(&standing.owned),
+            target: of(&role_table.target),
+            owned: of(&role_table.owned),
             inherited: Charge::default(),
-            reserve: of(&standing.reserve),
-            guarantee: of(&standing.guarantee),
-            held: of(&standing.held),
-            demand: of(&standing.demand),
-            kept: of(&standing.kept),
+            reserve: of(&role_table.reserve),
+            guarantee: of(&role_table.guarantee),
+            held: of(&role_table.held),
+            demand: of(&role_table.demand),
+            kept: of(&role_table.kept),
         };
-        if standing.above(place).is_some() {
-            role.inherited = of(&standing.inherited);
+        if role_table.above(place).is_some() {
+            role.inherited = of(&role_table.inherited);
             role.inherited.subtract(&role.owned);
         }
-        if standing.is_own_work(place) {
-            role.guarantee = view.charge_of(|kind| standing.firm(place, kind));
+        if role_table.is_own_work(place) {
+            role.guarantee = view.charge_of(|kind| role_table.firm(place, kind));
             targets.own_work.insert(path.clone(), role);
         } else {
             roles.push((path.clone(), role));

@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Miss, Resources, fit_on};
 
-use crate::fill::{Fill, Looked};
+use crate::exhausted::nearest_when_empty;
+use crate::fill::{ExaminedClaim, Fill};
 use crate::place;
 use crate::round::{Pass, Short, Waiting};
-use crate::scratch::{Hidden, Refused, Scratch, ShapeState, has_classes};
-use crate::spent::nearest_when_empty;
+use crate::scratch::{Exclusions, Refused, Scratch, ShapeState, has_classes};
 use crate::view::free::Free;
 use crate::view::{View, Want};
 
@@ -84,28 +84,28 @@ impl Fill<'_> {
     /// another where it is the dominant one.
     fn add_quota(
         &self,
-        looked: &Looked<'_>,
+        looked: &ExaminedClaim<'_>,
         shape: &ShapeState<'_>,
         fits: bool,
         entry: &mut Waiting,
     ) {
         let (view, task) = (self.view, shape.entry.charge.as_slice());
         let role = view.role_entries.find(&looked.claim.role);
-        let (Some(standing), Some((_, role))) = (&self.standing, role) else {
+        let (Some(role_table), Some((_, role))) = (&self.role_table, role) else {
             return;
         };
         let least = least_of(view, looked);
         let (terms, taken) = (&*looked.claim.terms, &self.scratch.taken);
-        entry.pass = standing.pass((role, task), terms, least);
+        entry.pass = role_table.pass((role, task), terms, least);
         let firm = [Code::FrameworkAway, Code::NoAgents, Code::Infeasible];
         if firm.contains(&entry.reason) {
             return;
         }
-        let under_limit = standing.room(role, task, Pass::Spill);
+        let under_limit = role_table.room(role, task, Pass::Spill);
         let (code, tight) = if under_limit.tasks < least {
             (Code::QuotaLimit, under_limit.tight)
         } else {
-            let spare = standing.spare((view, taken), (role, task), terms, entry.pass);
+            let spare = role_table.spare((view, taken), (role, task), terms, entry.pass);
             let mut is_kept_off = fits && spare < least;
             // Reserves are to blame only if the cluster has enough without them.
             let free = |kind| view.free.get(kind).saturating_sub(taken.get(kind));
@@ -116,12 +116,12 @@ impl Fill<'_> {
                 (entry.reason, entry.short) = (Code::NoCapacity, Some(short));
                 is_kept_off = false;
             }
-            let is_managed = |kind| standing.is_managed(kind);
+            let is_managed = |kind| role_table.is_managed(kind);
             let wants_room = entry.reason == Code::Order && !self.is_same_role(looked, entry)
                 || entry.reason == Code::NoCapacity
                     && (self.is_short(task, is_managed)
                         || self.is_short(&together(&shape.entry.counted, least), is_managed));
-            let has_say = standing.is_shared(role, task);
+            let has_say = role_table.is_shared(role, task);
             if entry.reason == Code::Offered || !(is_kept_off || wants_room && has_say) {
                 return;
             }
@@ -130,27 +130,27 @@ impl Fill<'_> {
                     if is_kept_off {
                         // What is free is the reserve of another role.
                         let left =
-                            |kind| standing.unreserved(view, taken, (role, kind), entry.pass);
+                            |kind| role_table.unreserved(view, taken, (role, kind), entry.pass);
                         entry.reason = Code::NoCapacity;
                         entry.short = self.shortage((task, least), left);
                     }
                     return;
                 }
-                Pass::Spill if !standing.is_within_target((role, task), least) || is_kept_off => {
-                    let shared = standing.room(role, task, Pass::Shared);
+                Pass::Spill if !role_table.is_within_target((role, task), least) || is_kept_off => {
+                    let shared = role_table.room(role, task, Pass::Shared);
                     (Code::QuotaBorrowExhausted, shared.tight)
                 }
                 Pass::Shared | Pass::Spill => {
-                    let owned = standing.room(role, task, Pass::Owned);
+                    let owned = role_table.room(role, task, Pass::Owned);
                     let tight = owned.tight;
-                    let tight = tight.or_else(|| standing.owns_nothing(role, task));
+                    let tight = tight.or_else(|| role_table.owns_nothing(role, task));
                     (Code::FairWait, tight)
                 }
             }
         };
         entry.reason = code;
         (entry.short, entry.behind) = (None, None);
-        entry.bound = tight.and_then(|tight| standing.bound(view, tight.times(least)));
+        entry.bound = tight.and_then(|tight| role_table.bound(view, tight.times(least)));
     }
 
     /// The first kind of which `least` tasks need more than is left.
@@ -165,7 +165,7 @@ impl Fill<'_> {
     }
 
     /// Whether the claim that went first is of the same role.
-    fn is_same_role(&self, looked: &Looked<'_>, entry: &Waiting) -> bool {
+    fn is_same_role(&self, looked: &ExaminedClaim<'_>, entry: &Waiting) -> bool {
         let first = entry.behind.as_ref();
         let first = first.and_then(|(framework, claim)| self.view.claim(*framework, claim));
         first.is_some_and(|first| first.role == looked.claim.role)
@@ -196,13 +196,13 @@ fn lacks_room(reason: Code) -> bool {
 fn kept_for(
     scratch: &mut Scratch<'_>,
     shape: &ShapeState<'_>,
-    (looked, fits): (&Looked<'_>, bool),
-    mut hidden: Hidden<'_>,
+    (looked, fits): (&ExaminedClaim<'_>, bool),
+    mut hidden: Exclusions<'_>,
 ) -> Option<(FrameworkId, ClaimId)> {
-    let asker = hidden.asker.take()?;
+    let requester = hidden.requester.take()?;
     let view = scratch.view;
     if looked.kept {
-        return view.any_in_the_way_of(&asker).cloned();
+        return view.any_in_the_way_of(&requester).cloned();
     }
     let found = scratch.search(shape, hidden).filter(|_| fits)?;
     let now = scratch.resources(&found.entry)?;
@@ -211,13 +211,13 @@ fn kept_for(
     let task = fit_on(shape.shape, &suitable, view.topology(agent)).ok()?;
     let mut left = now.into_owned();
     left.saturating_subtract(&task);
-    view.in_the_way_of(&asker, agent, &left).cloned()
+    view.in_the_way_of(&requester, agent, &left).cloned()
 }
 
 /// Sets reason and arithmetic; gives the number of the claim that went first, for `ORDER`.
 fn decide(
     scratch: &Scratch<'_>,
-    looked: &Looked<'_>,
+    looked: &ExaminedClaim<'_>,
     (number, shape, verdict): (usize, &ShapeState<'_>, &Verdict),
     hidden: Refused<'_>,
     entry: &mut Waiting,
@@ -255,7 +255,7 @@ fn decide(
 /// The pieces that are missing for the next task, or for all that have to start together.
 fn short_of_pieces(
     scratch: &Scratch<'_>,
-    looked: &Looked<'_>,
+    looked: &ExaminedClaim<'_>,
     shape: &ShapeState<'_>,
 ) -> Option<Short> {
     let view = scratch.view;
@@ -268,7 +268,7 @@ fn short_of_pieces(
 }
 
 /// How many tasks have to start together next.
-fn least_of(view: &View, looked: &Looked<'_>) -> u32 {
+fn least_of(view: &View, looked: &ExaminedClaim<'_>) -> u32 {
     if !looked.claim.terms.mind_others() || looked.placed > 0 {
         return 1;
     }
@@ -362,7 +362,7 @@ fn fits(view: &View, want: &Want, agent: AgentId, free: &Resources) -> bool {
 }
 
 fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verdict {
-    let fits = !shape.dead && scratch.search(shape, Hidden::NOTHING).is_some();
+    let fits = !shape.dead && scratch.search(shape, Exclusions::NOTHING).is_some();
     let mut bookers = Vec::new();
     each_fit_before(scratch, shape, None, |booker| {
         if !bookers.contains(&booker) {

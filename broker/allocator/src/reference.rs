@@ -247,9 +247,9 @@ pub fn accept_all(view: &mut View) {
 
 /// A xorshift generator, so that a seed gives the same cluster everywhere.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbers(u64);
+pub(crate) struct XorShift(u64);
 
-impl Numbers {
+impl XorShift {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
@@ -297,7 +297,7 @@ pub fn scenario_in_tree(
     frameworks: u32,
     seed: u64,
 ) -> View {
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     let mut view = View::new();
     for number in 0..agents {
         let agent = machine(&mut numbers);
@@ -393,7 +393,7 @@ pub fn promise(view: &mut View) {
 /// So many roles that are guaranteed something of ten kinds, and all want more than there is.
 #[must_use]
 pub fn contested_kinds(roles: u32, seed: u64) -> View {
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     let mut view = View::new();
     let mut total = Resources {
         cpu: MilliCpu(1_000_000),
@@ -478,7 +478,7 @@ fn class(number: u32) -> ClassPath {
     ClassPath::new(&format!("kind-{number}")).expect("a class")
 }
 
-fn machine(numbers: &mut Numbers) -> AgentView {
+fn machine(numbers: &mut XorShift) -> AgentView {
     let sizes: [(u64, u64); 4] = [(16, 64), (32, 128), (64, 256), (96, 384)];
     let pick = usize::try_from(numbers.below(4)).unwrap_or(0);
     let (cores, memory) = sizes.get(pick).copied().unwrap_or((16, 64));
@@ -512,7 +512,7 @@ fn device(number: u32) -> DeviceShare {
     }
 }
 
-fn a_shape(numbers: &mut Numbers) -> Shape {
+fn a_shape(numbers: &mut XorShift) -> Shape {
     let cpu = [500, 1000, 2000, 4000, 8000];
     let pick = usize::try_from(numbers.below(5)).unwrap_or(0);
     let cpu = cpu.get(pick).copied().unwrap_or(500);
@@ -536,7 +536,7 @@ fn a_shape(numbers: &mut Numbers) -> Shape {
 /// One change of a scenario: a task of half a machine ends on some agent. Patched, and said.
 pub fn one_change(view: &mut View, seed: u64) -> Dirty {
     let agents = u64::try_from(view.agents.len()).unwrap_or(0);
-    let number = u32::try_from(Numbers::new(seed).below(agents)).unwrap_or(0);
+    let number = u32::try_from(XorShift::new(seed).below(agents)).unwrap_or(0);
     let id = agent_id(number);
     let Some(mut agent) = view.agent(id).cloned() else {
         return Dirty::default();

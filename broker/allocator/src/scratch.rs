@@ -9,13 +9,13 @@ use mete_model::device::WHOLE;
 use mete_model::fit::{carve_on, fit_on};
 use mete_model::{AgentId, ClassPath, Resources, Shape};
 
-use crate::notes::Notes;
+use crate::exhausted::Exhausted;
 use crate::quota::Classes;
-use crate::spent::Spent;
+use crate::slot_map::SlotMap;
+use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
 use crate::view::kinds::Sums;
-use crate::view::tree::{Entry, Key, Tree};
-use crate::view::{AgentEntry, Asker, RefusalView, ShapeEntry, View, Want};
+use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want};
 
 /// Thousandths of a device in a tenth of one.
 const TENTH: i64 = 100;
@@ -25,21 +25,21 @@ pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
 /// What excludes a claim from agents where it fits: declines and backfill reservations.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Hidden<'a> {
+pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
     /// Who asks, where something is kept for others.
-    pub(crate) asker: Option<Asker<'a>>,
+    pub(crate) requester: Option<Requester<'a>>,
 }
 
-impl Hidden<'_> {
+impl Exclusions<'_> {
     /// Nothing does.
-    pub(crate) const NOTHING: Hidden<'static> = Hidden {
+    pub(crate) const NOTHING: Exclusions<'static> = Exclusions {
         refused: None,
-        asker: None,
+        requester: None,
     };
 
     pub(crate) fn is_nothing(&self) -> bool {
-        self.refused.is_none() && self.asker.is_none()
+        self.refused.is_none() && self.requester.is_none()
     }
 }
 
@@ -134,13 +134,13 @@ pub(crate) struct Scratch<'a> {
     pub(crate) view: &'a View,
     pub(crate) groups: Vec<(&'a [ClassPath], Cow<'a, Tree>)>,
     /// Agents that are in no tree any more.
-    pub(crate) spent: Spent,
+    pub(crate) exhausted: Exhausted,
     touched: Vec<Touched>,
     /// What the trees do not know yet.
     moves: Vec<Move>,
     /// Of agents that move; kept for its room.
     keys: Vec<Key>,
-    notes: Notes,
+    notes: SlotMap,
     pub(crate) drafts: Vec<Draft>,
     pub(crate) taken: Sums,
     pub(crate) taken_cores: u64,
@@ -173,11 +173,11 @@ impl<'a> Scratch<'a> {
         Self {
             view,
             groups,
-            spent: Spent::default(),
+            exhausted: Exhausted::default(),
             touched: Vec::new(),
             moves: Vec::new(),
             keys: Vec::new(),
-            notes: Notes::new(view.slots_end()),
+            notes: SlotMap::new(view.slots_end()),
             drafts: Vec::new(),
             taken: Sums::default(),
             taken_cores: 0,
@@ -218,7 +218,7 @@ impl<'a> Scratch<'a> {
         &self,
         (shape, classes): (&ShapeState<'_>, &[ClassPath]),
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<Score> {
         if self.is_closed(shape, entry, hidden)? {
             return None;
@@ -302,7 +302,7 @@ impl<'a> Scratch<'a> {
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<bool> {
         if !self.view.admits(&shape.want.terms, entry.agent) {
             return Some(true);
@@ -324,11 +324,11 @@ impl<'a> Scratch<'a> {
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
         most: u32,
     ) -> u32 {
-        let is_shaded = |_: &Asker<'_>| self.view.is_shaded(entry.agent);
-        let Some(asker) = hidden.asker.filter(is_shaded) else {
+        let is_shaded = |_: &Requester<'_>| self.view.is_shaded(entry.agent);
+        let Some(requester) = hidden.requester.filter(is_shaded) else {
             return most;
         };
         let Some(now) = self.resources(entry) else {
@@ -343,7 +343,7 @@ impl<'a> Scratch<'a> {
             let taken = carve_on(shape.shape, &free, topology, tasks).0;
             let mut left = Resources::clone(&now);
             left.saturating_subtract(&taken);
-            let other = self.view.in_the_way_of(&asker, entry.agent, &left);
+            let other = self.view.in_the_way_of(&requester, entry.agent, &left);
             other.is_none()
         };
         // The more it takes, the less is left.
@@ -507,7 +507,7 @@ impl<'a> Scratch<'a> {
                     free: *after,
                     ..*before
                 };
-                if !self.spent.takes(group, &left) {
+                if !self.exhausted.takes(group, &left) {
                     tree.insert(left);
                 }
             }

@@ -5,9 +5,9 @@
 
 use std::ops::ControlFlow;
 
-use crate::scratch::{Found, Hidden, Score, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Found, Score, Scratch, ShapeState};
+use crate::view::agent_tree::{Entry, Walk};
 use crate::view::free::Free;
-use crate::view::tree::{Entry, Walk};
 
 /// Agents that fit and are compared before the best of them is taken. The order of the trees is
 /// best fit already; comparing a few more balances CPU against memory.
@@ -17,7 +17,7 @@ const COMPARED_DEVICES: usize = 16;
 
 /// Agents of one group that were compared and not taken yet, in the order of the tree.
 #[derive(Debug, Default)]
-struct Side {
+struct GroupScan {
     group: usize,
     walk: Walk,
     /// There are no more.
@@ -31,7 +31,7 @@ struct Side {
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     /// By place in the shape's groups; kept for their room.
-    sides: Vec<Side>,
+    sides: Vec<GroupScan>,
     /// So many of them are in use.
     begun: usize,
     /// Nothing keeps the tasks off agents with room for them.
@@ -43,7 +43,7 @@ impl Search {
     pub(crate) fn begin(
         &mut self,
         scratch: &Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) {
         self.begun = 0;
         let is_usual = shape.want.terms.are_usual() && scratch.view.are_all_open();
@@ -55,7 +55,7 @@ impl Search {
     pub(crate) fn next(
         &mut self,
         scratch: &mut Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) -> Option<Found> {
         if scratch.view.tasks_with_pieces(shape.entry, &scratch.taken) == 0 {
             return None;
@@ -93,7 +93,7 @@ impl Search {
     /// Begins with one more group.
     fn open(&mut self, group: usize, walk: Walk) {
         if self.sides.len() <= self.begun {
-            self.sides.push(Side::default());
+            self.sides.push(GroupScan::default());
         }
         if let Some(side) = self.sides.get_mut(self.begun) {
             side.fits.clear();
@@ -108,7 +108,7 @@ impl Search {
         &mut self,
         scratch: &Scratch<'_>,
         at: usize,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) -> usize {
         let without_devices = shape.shape.devices.is_empty();
         let (most, is_open) = (compared(without_devices), self.is_open);
@@ -148,7 +148,11 @@ impl Search {
 
 impl Scratch<'_> {
     /// The best agent for one task of the shape, out of all.
-    pub(crate) fn search(&mut self, shape: &ShapeState<'_>, hidden: Hidden<'_>) -> Option<Found> {
+    pub(crate) fn search(
+        &mut self,
+        shape: &ShapeState<'_>,
+        hidden: Exclusions<'_>,
+    ) -> Option<Found> {
         debug_assert!(self.is_settled(), "the trees are out of date");
         let mut search = Search::default();
         search.begin(self, (shape, hidden));
@@ -160,7 +164,7 @@ impl Scratch<'_> {
         &mut self,
         agents: &[Found],
         shape: &ShapeState<'_>,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<Found> {
         let without_devices = shape.shape.devices.is_empty();
         let mut fitting: Vec<Found> = agents
@@ -221,11 +225,11 @@ mod tests {
             let shapes: Vec<_> = view.shapes.iter().collect();
             let (want, _, entry) = shapes.get(turn % shapes.len()).expect("a shape");
             let shape = going_on.shape(want, entry);
-            search.begin(&going_on, (&shape, Hidden::NOTHING));
+            search.begin(&going_on, (&shape, Exclusions::NOTHING));
             let mut left = 40;
             while left > 0 {
-                let next = search.next(&mut going_on, (&shape, Hidden::NOTHING));
-                let other = anew.search(&shape, Hidden::NOTHING);
+                let next = search.next(&mut going_on, (&shape, Exclusions::NOTHING));
+                let other = anew.search(&shape, Exclusions::NOTHING);
                 let key = |found: &Found| (found.group, found.entry.key());
                 assert_eq!(next.as_ref().map(key), other.as_ref().map(key), "{turn}");
                 let Some((next, other)) = next.zip(other) else {

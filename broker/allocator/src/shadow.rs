@@ -16,21 +16,23 @@ use mete_model::fit::carve_on;
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 
-use crate::place::{self, Asked};
+use crate::place::{self, PlacementRequest};
 use crate::quota::Targets;
-use crate::scratch::{Hidden, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
-use crate::view::{Change, ClaimView, InRole, RoleEntry, Shade, Shadow, View, place_in_role};
+use crate::view::{
+    Change, ClaimView, QuotaReservation, RoleEntry, Shade, Shadow, View, place_in_role,
+};
 
 /// Claims of one queue and shape that are looked at, beyond those that may have room kept.
-const OF_A_QUEUE: usize = 3;
+const EXTRA_CLAIMS_PER_QUEUE: usize = 3;
 /// Agents that are looked at roughly for one claim, and closely.
-const ROUGHLY: usize = 4096;
-const CLOSELY: usize = 64;
+const MAX_SCANNED_AGENTS: usize = 4096;
+const CANDIDATE_AGENTS: usize = 64;
 /// Claims for which places are looked for in one call; the others keep those that they have, and
 /// come next time.
-const SEARCHES: usize = 64;
+const MAX_SEARCHES: usize = 64;
 /// The end time of a run that declares none.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
 
@@ -151,7 +153,7 @@ fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<
                 .roles
                 .get(&queue.path)
                 .map_or(1, |role| role.quota.reserve_depth);
-            let most = OF_A_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
+            let most = EXTRA_CLAIMS_PER_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
             let firsts = queue.sources.iter();
             let firsts = firsts.flat_map(|source| source.places.iter().take(most));
             let due = firsts.filter_map(|place| {
@@ -278,7 +280,7 @@ impl<'a> Caster<'a> {
         let soon = view.now.after(quota.grace);
         let mut found = self.search(view, &head, &before);
         let is_soon = found.as_ref().is_some_and(|found| found.at <= soon);
-        if !is_soon && self.searches < SEARCHES {
+        if !is_soon && self.searches < MAX_SEARCHES {
             self.searches = self.searches.saturating_add(1);
             let closest = closest(view, &head, (&scratch, &before));
             let other = self.search(view, &head, &closest);
@@ -557,14 +559,14 @@ impl<'a> Caster<'a> {
         head: &Head<'_>,
         (places, until): (&BTreeMap<AgentId, u32>, Timestamp),
         soon: Timestamp,
-    ) -> Vec<InRole> {
+    ) -> Vec<QuotaReservation> {
         let is_wished = head.claim.terms.reserve_after.is_some();
         if until == NEVER || !is_wished && until > soon {
             return Vec::new();
         }
         let ended = self.ended_by((&head.claim.role, places), until);
         let charge = head.shape.entry.charge.iter();
-        let kept = charge.map(|(kind, task)| InRole {
+        let kept = charge.map(|(kind, task)| QuotaReservation {
             kind: *kind,
             wanted: task.saturating_mul(u64::from(head.least)),
             ended: view.kind_name(*kind).map_or(0, |name| ended.get(name)),
@@ -605,9 +607,9 @@ fn places_in(
             .first()
             .map(|(agent, _)| BTreeMap::from([(*agent, 1)]));
     }
-    let asked = Asked {
+    let asked = PlacementRequest {
         shape: head.shape,
-        hidden: Hidden::NOTHING,
+        hidden: Exclusions::NOTHING,
         members: view.members(head.key.0, &head.key.1),
         least: head.least,
         most: head.least,
@@ -653,7 +655,7 @@ fn closest(
         group.total.scan(need, |entry| {
             agents.push(entry.agent);
             looked = looked.saturating_add(1);
-            if looked < ROUGHLY {
+            if looked < MAX_SCANNED_AGENTS {
                 std::ops::ControlFlow::Continue(())
             } else {
                 std::ops::ControlFlow::Break(())
@@ -663,9 +665,9 @@ fn closest(
     let role = &head.claim.role;
     let rank = |agent: AgentId| {
         let known = view.agent(agent)?;
-        let asker = (head.key.0, role);
+        let requester = (head.key.0, role);
         let is_open = view.admits(&head.claim.terms, agent)
-            && !view.is_refused(asker, agent, Some(&head.claim.shape), &known.free);
+            && !view.is_refused(requester, agent, Some(&head.claim.shape), &known.free);
         let missing = std::cmp::Reverse(Free::of(&known.free).progress(need));
         is_open.then(|| (missing, !before.contains(&agent), agent))
     };
@@ -673,7 +675,7 @@ fn closest(
     ranks.sort_unstable();
     ranks.dedup();
     let least = usize::try_from(head.least).unwrap_or(usize::MAX);
-    let closely = CLOSELY.max(least.saturating_mul(2));
+    let closely = CANDIDATE_AGENTS.max(least.saturating_mul(2));
     let closest = ranks.into_iter().take(closely);
     closest.map(|(_, _, agent)| agent).collect()
 }

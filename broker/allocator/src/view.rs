@@ -6,7 +6,7 @@
 //! Patches may come in any order: a claim before its framework, or a framework before its role. An
 //! unknown role has weight 1.
 
-mod book;
+pub(crate) mod agent_tree;
 mod counted;
 pub(crate) mod free;
 pub(crate) mod kinds;
@@ -16,19 +16,19 @@ mod queues;
 mod roles;
 mod shadows;
 mod site;
+mod store;
 mod taints;
-pub(crate) mod tree;
 
-pub(crate) use book::AgentEntry;
-pub use book::View;
 pub use counted::CountedView;
 pub(crate) use patch::classes_of;
-pub(crate) use queues::{Place, Queue, ShapeEntry, urgency};
+pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
 pub(crate) use roles::RoleEntry;
-pub(crate) use shadows::{Asker, InRole, Kept, place_in_role};
+pub(crate) use shadows::{QuotaReservation, Requester, ReservedQuota, place_in_role};
 pub use shadows::{Shade, Shadow};
 pub use site::Site;
 pub(crate) use site::Want;
+pub(crate) use store::AgentEntry;
+pub use store::View;
 
 use std::collections::BTreeMap;
 

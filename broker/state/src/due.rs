@@ -17,7 +17,7 @@ pub const FAILOVER_TIMEOUT: &str = "failover timeout";
 
 /// A timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lapse {
+pub(crate) enum Timer {
     /// An agent that is gone, or unreachable and without runs, is forgotten.
     Agent(AgentId),
     /// A framework without a stream is torn down.
@@ -35,47 +35,47 @@ pub(crate) enum Lapse {
 
 /// All timers, ordered by deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Lapses {
-    when: CowMap<Lapse, Timestamp>,
-    order: CowMap<(Timestamp, Lapse), ()>,
+pub(crate) struct Timers {
+    when: CowMap<Timer, Timestamp>,
+    order: CowMap<(Timestamp, Timer), ()>,
     replaceable: CowMap<(Timestamp, AgentId), ()>,
 }
 
-impl Lapses {
-    fn set(&mut self, lapse: Lapse, when: Option<Timestamp>) {
-        if let Some(before) = self.when.remove(&lapse) {
-            match lapse {
-                Lapse::Runs(agent) => self.replaceable.remove(&(before, agent)),
-                Lapse::Agent(_)
-                | Lapse::Framework(_)
-                | Lapse::Tombstone(_)
-                | Lapse::Deactivation(_)
-                | Lapse::Ticket(_) => self.order.remove(&(before, lapse)),
+impl Timers {
+    fn set(&mut self, timer: Timer, when: Option<Timestamp>) {
+        if let Some(before) = self.when.remove(&timer) {
+            match timer {
+                Timer::Runs(agent) => self.replaceable.remove(&(before, agent)),
+                Timer::Agent(_)
+                | Timer::Framework(_)
+                | Timer::Tombstone(_)
+                | Timer::Deactivation(_)
+                | Timer::Ticket(_) => self.order.remove(&(before, timer)),
             };
         }
         if let Some(when) = when {
-            self.when.insert(lapse, when);
-            match lapse {
-                Lapse::Runs(agent) => self.replaceable.insert((when, agent), ()),
-                Lapse::Agent(_)
-                | Lapse::Framework(_)
-                | Lapse::Tombstone(_)
-                | Lapse::Deactivation(_)
-                | Lapse::Ticket(_) => self.order.insert((when, lapse), ()),
+            self.when.insert(timer, when);
+            match timer {
+                Timer::Runs(agent) => self.replaceable.insert((when, agent), ()),
+                Timer::Agent(_)
+                | Timer::Framework(_)
+                | Timer::Tombstone(_)
+                | Timer::Deactivation(_)
+                | Timer::Ticket(_) => self.order.insert((when, timer), ()),
             };
         }
     }
 
     /// Those that have lapsed, in order of time.
-    pub(crate) fn until(&self, now: Timestamp) -> impl Iterator<Item = Lapse> {
+    pub(crate) fn until(&self, now: Timestamp) -> impl Iterator<Item = Timer> {
         let lapsed = self.order.keys().take_while(move |(when, _)| *when <= now);
-        lapsed.map(|(_, lapse)| *lapse)
+        lapsed.map(|(_, timer)| *timer)
     }
 
     /// The first of a kind.
-    pub(crate) fn first(&self, kind: impl Fn(&Lapse) -> bool) -> Option<Lapse> {
-        let mut lapses = self.order.keys().map(|(_, lapse)| *lapse);
-        lapses.find(kind)
+    pub(crate) fn first(&self, kind: impl Fn(&Timer) -> bool) -> Option<Timer> {
+        let mut timers = self.order.keys().map(|(_, timer)| *timer);
+        timers.find(kind)
     }
 
     /// The agents whose runs may be replaced; the longest wait first.
@@ -96,16 +96,16 @@ impl State {
     pub fn due(&self, now: Timestamp) -> Vec<Command> {
         let mut due: Vec<Command> = Vec::new();
         let mut tick = self.history.next_due().is_some_and(|when| when <= now);
-        for lapse in self.lapses.until(now).take(DUE_AT_ONCE) {
-            match lapse {
-                Lapse::Framework(framework) => {
+        for timer in self.timers.until(now).take(DUE_AT_ONCE) {
+            match timer {
+                Timer::Framework(framework) => {
                     let known = self.frameworks.get(&framework);
                     due.extend(known.map(|known| Command::ExpireFramework {
                         framework,
                         incarnation: known.incarnation,
                     }));
                 }
-                Lapse::Ticket(ticket) => {
+                Timer::Ticket(ticket) => {
                     let open = self.tickets.open.get(&ticket);
                     due.extend(open.map(|open| {
                         if tickets::is_to_evict(open) {
@@ -115,7 +115,7 @@ impl State {
                         }
                     }));
                 }
-                Lapse::Agent(_) | Lapse::Tombstone(_) | Lapse::Deactivation(_) | Lapse::Runs(_) => {
+                Timer::Agent(_) | Timer::Tombstone(_) | Timer::Deactivation(_) | Timer::Runs(_) => {
                     tick = true
                 }
             }
@@ -130,29 +130,29 @@ impl State {
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {
         let history = self.history.next_due();
-        self.lapses.next().into_iter().chain(history).min()
+        self.timers.next().into_iter().chain(history).min()
     }
 
     /// When a framework without a stream is torn down.
     #[must_use]
     pub fn failover_deadline(&self, framework: FrameworkId) -> Option<Timestamp> {
-        self.lapses.when.get(&Lapse::Framework(framework)).copied()
+        self.timers.when.get(&Timer::Framework(framework)).copied()
     }
 
     /// Recomputes a timer. Call it after any change that the timer depends on.
-    pub(crate) fn refresh_lapse(&mut self, lapse: Lapse) {
-        if let Lapse::Tombstone(id) = lapse {
+    pub(crate) fn refresh_timer(&mut self, timer: Timer) {
+        if let Timer::Tombstone(id) = timer {
             self.settle(id);
         }
-        let when = self.lapse_of(lapse);
-        self.lapses.set(lapse, when);
+        let when = self.deadline_of(timer);
+        self.timers.set(timer, when);
     }
 
-    /// The same for all lapses of an agent.
+    /// The same for all timers of an agent.
     pub(crate) fn refresh_agent(&mut self, id: AgentId) {
-        self.refresh_lapse(Lapse::Agent(id));
-        self.refresh_lapse(Lapse::Runs(id));
-        self.refresh_lapse(Lapse::Deactivation(id));
+        self.refresh_timer(Timer::Agent(id));
+        self.refresh_timer(Timer::Runs(id));
+        self.refresh_timer(Timer::Deactivation(id));
     }
 
     /// A torn-down framework is settled when its last run has ended.
@@ -166,25 +166,25 @@ impl State {
         }
     }
 
-    fn lapse_of(&self, lapse: Lapse) -> Option<Timestamp> {
-        match lapse {
-            Lapse::Agent(id) => {
+    fn deadline_of(&self, timer: Timer) -> Option<Timestamp> {
+        match timer {
+            Timer::Agent(id) => {
                 let agent = self.agents.get(&id)?;
                 let holds = self.ledger.holdings(id);
                 let idle = holds.is_none_or(|holdings| holdings.runs.is_empty());
-                let lapses = match agent.condition {
+                let expires = match agent.condition {
                     AgentCondition::Ready => false,
                     AgentCondition::Unreachable => idle,
                     AgentCondition::Gone => true,
                 };
-                lapses.then(|| agent.since.after(TOMBSTONE_AGE))
+                expires.then(|| agent.since.after(TOMBSTONE_AGE))
             }
-            Lapse::Framework(id) => {
+            Timer::Framework(id) => {
                 let framework = self.frameworks.get(&id)?;
                 let timeout = framework.settings.failover_timeout?;
                 Some(framework.away?.after(timeout))
             }
-            Lapse::Runs(id) => {
+            Timer::Runs(id) => {
                 let agent = self.agents.get(&id)?;
                 if agent.condition != AgentCondition::Unreachable {
                     return None;
@@ -192,12 +192,12 @@ impl State {
                 let runs = self.runs_on(id);
                 runs.filter_map(|run| replace::when(run, agent.since)).min()
             }
-            Lapse::Deactivation(id) => {
+            Timer::Deactivation(id) => {
                 let agent = self.agents.get(&id)?;
                 let may_come_back = agent.condition != AgentCondition::Gone;
                 agent.deactivation().filter(|_| may_come_back)?.until
             }
-            Lapse::Ticket(id) => {
+            Timer::Ticket(id) => {
                 let ticket = self.tickets.open.get(&id)?;
                 if tickets::is_to_evict(ticket) {
                     Some(ticket.deadline)
@@ -205,26 +205,26 @@ impl State {
                     ticket.kept_until
                 }
             }
-            Lapse::Tombstone(id) => {
+            Timer::Tombstone(id) => {
                 let settled = self.tombstones.get(&id)?.settled?;
                 Some(settled.after(TOMBSTONE_AGE))
             }
         }
     }
 
-    /// Works out all lapses anew.
-    pub(crate) fn rebuilt_lapses(&self) -> Lapses {
-        let mut lapses = Lapses::default();
-        let agents = self.agents.keys().copied().map(Lapse::Agent);
-        let frameworks = self.frameworks.keys().copied().map(Lapse::Framework);
-        let tombstones = self.tombstones.keys().copied().map(Lapse::Tombstone);
-        let runs = self.agents.keys().copied().map(Lapse::Runs);
-        let pauses = self.agents.keys().copied().map(Lapse::Deactivation);
-        let tickets = self.tickets.open.keys().copied().map(Lapse::Ticket);
+    /// Works out all timers anew.
+    pub(crate) fn rebuilt_timers(&self) -> Timers {
+        let mut timers = Timers::default();
+        let agents = self.agents.keys().copied().map(Timer::Agent);
+        let frameworks = self.frameworks.keys().copied().map(Timer::Framework);
+        let tombstones = self.tombstones.keys().copied().map(Timer::Tombstone);
+        let runs = self.agents.keys().copied().map(Timer::Runs);
+        let pauses = self.agents.keys().copied().map(Timer::Deactivation);
+        let tickets = self.tickets.open.keys().copied().map(Timer::Ticket);
         let of_agents = agents.chain(runs).chain(pauses).chain(tickets);
-        for lapse in of_agents.chain(frameworks).chain(tombstones) {
-            lapses.set(lapse, self.lapse_of(lapse));
+        for timer in of_agents.chain(frameworks).chain(tombstones) {
+            timers.set(timer, self.deadline_of(timer));
         }
-        lapses
+        timers
     }
 }

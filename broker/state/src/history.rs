@@ -17,13 +17,13 @@ use crate::record::{EndedRun, Run};
 type Number = u64;
 
 #[derive(Clone, Debug)]
-struct Shelf<T> {
+struct RunLog<T> {
     next: Number,
     entries: CowMap<Number, T>,
     numbers: BTreeMap<FrameworkId, CowMap<RunId, Number>>,
 }
 
-impl<T> Default for Shelf<T> {
+impl<T> Default for RunLog<T> {
     fn default() -> Self {
         Self {
             next: 0,
@@ -33,7 +33,7 @@ impl<T> Default for Shelf<T> {
     }
 }
 
-impl<T: Clone> Shelf<T> {
+impl<T: Clone> RunLog<T> {
     fn get(&self, framework: FrameworkId, run: &RunId) -> Option<&T> {
         let number = self.numbers.get(&framework)?.get(run)?;
         self.entries.get(number)
@@ -66,9 +66,9 @@ impl<T: Clone> Shelf<T> {
 /// Ended runs, whole and by name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    whole: Shelf<Arc<Run>>,
+    whole: RunLog<Arc<Run>>,
     order: BTreeMap<FrameworkId, CowMap<Number, ()>>,
-    names: Shelf<EndedRun>,
+    names: RunLog<EndedRun>,
 }
 
 impl History {

@@ -58,10 +58,10 @@ impl fmt::Display for Violation {
 }
 
 /// One check of the whole state.
-type Look = fn(&State, &mut Found);
+type Check = fn(&State, &mut Found);
 
 /// All checks, of the records and of the data derived from them.
-const LOOKS: [Look; 10] = [
+const CHECKS: [Check; 10] = [
     names_and_amounts,
     runs,
     claims,
@@ -79,21 +79,21 @@ const LOOKS: [Look; 10] = [
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut found = Found::default();
-    for look in LOOKS {
-        look(state, &mut found);
+    for check in CHECKS {
+        check(state, &mut found);
     }
     found.0
 }
 
 /// Maximum violations reported, since one bug may affect every record.
-const MOST: usize = 1_000;
+const MAX_VIOLATIONS: usize = 1_000;
 
 #[derive(Default)]
 struct Found(Vec<Violation>);
 
 impl Found {
     fn expect(&mut self, holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
-        if !holds && self.0.len() < MOST {
+        if !holds && self.0.len() < MAX_VIOLATIONS {
             let detail = detail();
             self.0.push(Violation { invariant, detail });
         }
@@ -453,7 +453,7 @@ fn indexes(state: &State, found: &mut Found) {
     found.expect(equal, "I6", || {
         "the index of framework names is inconsistent".to_owned()
     });
-    let equal = state.rebuilt_lapses() == state.lapses;
+    let equal = state.rebuilt_timers() == state.timers;
     found.expect(equal, "I6", || "the timers are inconsistent".to_owned());
     let mut all: u64 = 0;
     for (framework, store) in &state.stores {

@@ -8,7 +8,7 @@
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, GrantId, Timestamp};
 
-use crate::apply::{Turn, drain};
+use crate::apply::{ApplyContext, drain};
 use crate::command::AgentCondition;
 use crate::effect::Change;
 use crate::record::{Agent, Restored};
@@ -85,13 +85,13 @@ impl State {
             framework.revision = revision;
         }
         // Drains continue with new tickets. The first leader recomputes their effects.
-        let mut turn = Turn::new(revision, clock);
+        let mut ctx = ApplyContext::new(revision, clock);
         let drained = self.agents().filter(|agent| agent.drain().is_some());
         for agent in drained {
-            turn.changed(Change::Agent(agent.id));
+            ctx.changed(Change::Agent(agent.id));
         }
-        drain::cover(&mut self, &mut turn);
-        self.lapses = self.rebuilt_lapses();
+        drain::cover(&mut self, &mut ctx);
+        self.timers = self.rebuilt_timers();
         self
     }
 }

@@ -140,7 +140,7 @@ impl State {
         for part in parts {
             state.restore(part)?;
         }
-        state.lapses = state.rebuilt_lapses();
+        state.timers = state.rebuilt_timers();
         Ok(state)
     }
 

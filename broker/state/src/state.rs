@@ -11,13 +11,13 @@ use mete_model::{
 };
 
 use crate::apply::{
-    Plan, Turn, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks, kill,
-    launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
+    ApplyContext, Plan, acknowledge, agents, answer, calls, deactivate, demand, drain, frameworks,
+    kill, launch, masters, replace, resize, roles, settle, status, store, teardown, tick, tickets,
     time_limit,
 };
 use crate::command::{Command, Stamped};
 use crate::cow_map::CowMap;
-use crate::due::Lapses;
+use crate::due::Timers;
 use crate::edits::Edits;
 use crate::effect::{Outcome, Verdict};
 use crate::history::History;
@@ -87,7 +87,7 @@ pub struct State {
     pub(crate) by_key: CowMap<NodeKey, AgentId>,
     pub(crate) by_node: CowMap<String, AgentId>,
     pub(crate) by_name: CowMap<(String, String), FrameworkId>,
-    pub(crate) lapses: Lapses,
+    pub(crate) timers: Timers,
     pub(crate) specs: Specs,
 }
 
@@ -339,16 +339,16 @@ impl State {
             });
         }
         let at = self.meta.clock.max(stamped.at);
-        let mut turn = Turn::new(revision, at);
+        let mut ctx = ApplyContext::new(revision, at);
         let verdict = plan!(self, at, command, plan => {
             // Nothing below can fail.
             self.meta.revision = revision;
             self.meta.clock = at;
-            plan.write(self, &mut turn)
+            plan.write(self, &mut ctx)
         });
-        settle::settle(self, &mut turn);
+        settle::settle(self, &mut ctx);
         calls::remember(self, command, revision, &verdict);
-        Ok(turn.into_outcome(verdict))
+        Ok(ctx.into_outcome(verdict))
     }
 
     /// Says what [`State::apply`] would do now; changes nothing.

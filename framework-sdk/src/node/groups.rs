@@ -22,7 +22,7 @@ use tokio_stream::{StreamExt, once};
 use tonic::transport::Channel;
 
 use super::NodeClient;
-use super::sessions::{LONGEST_PIECE, MOST_PIECES, down, reference, refused, up};
+use super::sessions::{MAX_CHUNK_BYTES, MAX_QUEUED_CHUNKS, down, reference, refused, up};
 use crate::core::Backoff;
 use crate::error::{Error, Reason, Result};
 
@@ -216,7 +216,7 @@ impl NodeClient {
             run: Some(reference(framework_id, run)),
             to: Some(to),
         });
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let data = ReceiverStream::new(receiver).map(pb::tunnel_request::What::Data);
         let requests = once(begin).chain(data);
         let requests = requests.map(|what| pb::TunnelRequest { what: Some(what) });
@@ -231,7 +231,7 @@ impl NodeClient {
                 "the agent opened a tunnel without a URL".to_owned(),
             ));
         };
-        let (stream, ours) = duplex(LONGEST_PIECE);
+        let (stream, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
         tokio::spawn(async move { tokio::join!(up(reading, sender), down(outputs, writing)) });
         Ok(Opened { url, stream })

@@ -20,10 +20,10 @@ use crate::error::{Error, Reason, Result};
 use crate::wire;
 
 /// Pieces on their way to the node at the most.
-pub(super) const MOST_PIECES: usize = 16;
+pub(super) const MAX_QUEUED_CHUNKS: usize = 16;
 
 /// The longest piece, in bytes.
-pub(super) const LONGEST_PIECE: usize = 64 << 10;
+pub(super) const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl SessionInput {
     /// # Errors
     /// [`Error::Unavailable`] if the session has ended.
     pub async fn stdin(&self, bytes: &[u8]) -> Result<()> {
-        for piece in bytes.chunks(LONGEST_PIECE) {
+        for piece in bytes.chunks(MAX_CHUNK_BYTES) {
             let piece = piece.to_vec().into();
             self.send(pb::session_input::What::Stdin(piece)).await?;
         }
@@ -271,13 +271,13 @@ impl NodeClient {
             run: Some(reference(framework_id, run)),
             port: port.into(),
         });
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let data = ReceiverStream::new(receiver).map(pb::forward_request::What::Data);
         let inputs = once(begin).chain(data);
         let requests = inputs.map(|what| pb::ForwardRequest { what: Some(what) });
         let answer = self.client().await?.forward(requests).await;
         let outputs = answer.map_err(|status| refused(&status))?.into_inner();
-        let (theirs, ours) = duplex(LONGEST_PIECE);
+        let (theirs, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
         tokio::spawn(async move { tokio::join!(up(reading, sender), down(outputs, writing)) });
         Ok(theirs)
@@ -296,7 +296,7 @@ fn inputs<T: Send + 'static>(
     begin: T,
     input: fn(pb::SessionInput) -> T,
 ) -> (SessionInput, impl Stream<Item = T> + Send + 'static) {
-    let (sender, receiver) = mpsc::channel(MOST_PIECES);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let inputs = ReceiverStream::new(receiver).map(input);
     (SessionInput(sender), once(begin).chain(inputs))
 }
@@ -323,7 +323,7 @@ async fn open(
 
 /// Ends when nobody writes any more, or the connection is over.
 pub(super) async fn up(mut from: ReadHalf<DuplexStream>, sender: mpsc::Sender<Bytes>) {
-    let mut bytes = vec![0; LONGEST_PIECE];
+    let mut bytes = vec![0; MAX_CHUNK_BYTES];
     while let Ok(read @ 1..) = from.read(&mut bytes).await {
         let piece = bytes.get(..read).unwrap_or_default().to_vec();
         if sender.send(piece.into()).await.is_err() {

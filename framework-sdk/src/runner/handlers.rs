@@ -28,10 +28,10 @@ const UPDATES_AT_ONCE: usize = 4_096;
 const REFUSALS_WAITING: usize = 1_024;
 
 /// How long offers are refused after a handler fails, to avoid a tight loop.
-const AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
+const REFUSE_AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
 
 /// How long a handler may go on after the process was told to stop.
-const FINISH_WITHIN: Duration = Duration::from_secs(5);
+const HANDLER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What came of calling a handler.
 enum Outcome {
@@ -88,7 +88,7 @@ impl<F: Framework> Handlers<F> {
         let mut stop = pin!(stop);
         let session = self.session.clone();
         // A runner that is dropped leaves no stream behind on which nobody listens.
-        let _ended = Sever(session.clone());
+        let _ended = SeverOnDrop(session.clone());
         let closed = loop {
             let step = tokio::select! {
                 biased;
@@ -104,7 +104,7 @@ impl<F: Framework> Handlers<F> {
                 over = &mut deal => over,
                 () = &mut stop => {
                     // A handler may finish what it does, but cannot keep the process from ending.
-                    let _ = tokio::time::timeout(FINISH_WITHIN, &mut deal).await;
+                    let _ = tokio::time::timeout(HANDLER_STOP_TIMEOUT, &mut deal).await;
                     session.disconnect().await;
                     return Ok(());
                 }
@@ -225,10 +225,12 @@ impl<F: Framework> Handlers<F> {
         warn_when_close(&offers, began);
         match outcome {
             Outcome::Done => {}
-            Outcome::Failed => offers.decline("the framework's handler failed", AFTER_FAILURE),
+            Outcome::Failed => {
+                offers.decline("the framework's handler failed", REFUSE_AFTER_FAILURE)
+            }
             Outcome::Panicked => {
                 offers.forget_launches();
-                offers.decline("the framework's handler panicked", AFTER_FAILURE);
+                offers.decline("the framework's handler panicked", REFUSE_AFTER_FAILURE);
             }
         }
         self.note(&outcome);
@@ -310,9 +312,9 @@ impl<F: Framework> Handlers<F> {
 }
 
 /// Closes the session when the runner ends, in whatever way; after a polite end it changes nothing.
-struct Sever(Session);
+struct SeverOnDrop(Session);
 
-impl Drop for Sever {
+impl Drop for SeverOnDrop {
     fn drop(&mut self) {
         self.0.sever();
     }

@@ -10,10 +10,10 @@ use super::{GroupStatus, end_text, works};
 use crate::task::TaskUpdate;
 
 /// A run that lasts this long resets the restart backoff.
-const LONG_ENOUGH: Duration = Duration::from_secs(30);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-enum Place {
+enum IndexState {
     Empty {
         /// `None` = at once.
         due: Option<Instant>,
@@ -52,7 +52,7 @@ pub(super) enum Away {
 #[derive(Debug, Default)]
 pub(super) struct Group {
     count: u32,
-    places: BTreeMap<u32, Place>,
+    places: BTreeMap<u32, IndexState>,
     by_run: BTreeMap<RunId, u32>,
     /// Runs that lost their place because they may be replaced, oldest first: they may live, and
     /// come back.
@@ -66,13 +66,13 @@ impl Group {
     pub(super) fn resize(&mut self, count: u32) {
         self.count = count;
         for index in 0..count {
-            self.places.entry(index).or_insert(Place::Empty {
+            self.places.entry(index).or_insert(IndexState::Empty {
                 due: None,
                 failures: 0,
             });
         }
         self.places
-            .retain(|index, place| *index < count || matches!(place, Place::Taken { .. }));
+            .retain(|index, place| *index < count || matches!(place, IndexState::Taken { .. }));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -86,10 +86,10 @@ impl Group {
         let away = away.flat_map(|(_, runs)| runs.iter().cloned());
         surplus
             .filter_map(|(_, place)| match place {
-                Place::Taken { run, phase, .. } if *phase != TaskPhase::Finishing => {
+                IndexState::Taken { run, phase, .. } if *phase != TaskPhase::Finishing => {
                     Some(run.clone())
                 }
-                Place::Taken { .. } | Place::Empty { .. } => None,
+                IndexState::Taken { .. } | IndexState::Empty { .. } => None,
             })
             .chain(away)
             .collect()
@@ -99,8 +99,8 @@ impl Group {
         self.places
             .range(..self.count)
             .filter(move |(_, place)| match place {
-                Place::Empty { due, .. } => due.is_none_or(|due| due <= now),
-                Place::Taken { .. } => false,
+                IndexState::Empty { due, .. } => due.is_none_or(|due| due <= now),
+                IndexState::Taken { .. } => false,
             })
             .map(|(index, _)| *index)
     }
@@ -117,17 +117,19 @@ impl Group {
     /// A launch may still be refused: its place is due again then.
     pub(super) fn may_be_refused(&self) -> bool {
         self.places.values().any(
-            |place| matches!(place, Place::Taken { phase, .. } if *phase == TaskPhase::Staging),
+            |place| matches!(place, IndexState::Taken { phase, .. } if *phase == TaskPhase::Staging),
         )
     }
 
     pub(super) fn started(&mut self, index: u32, run: RunId) {
         let failures = match self.places.get(&index) {
-            Some(Place::Empty { failures, .. } | Place::Taken { failures, .. }) => *failures,
+            Some(IndexState::Empty { failures, .. } | IndexState::Taken { failures, .. }) => {
+                *failures
+            }
             None => 0,
         };
         self.by_run.insert(run.clone(), index);
-        let place = Place::Taken {
+        let place = IndexState::Taken {
             run,
             phase: TaskPhase::Staging,
             since: None,
@@ -141,7 +143,7 @@ impl Group {
         let Some(index) = self.by_run.get(run).copied() else {
             return false;
         };
-        let Some(Place::Taken { failures, .. }) = self.places.get(&index) else {
+        let Some(IndexState::Taken { failures, .. }) = self.places.get(&index) else {
             return false;
         };
         let failures = *failures;
@@ -150,7 +152,8 @@ impl Group {
             self.by_run.remove(run);
             self.away.entry(index).or_default().push(run.clone());
             let due = None;
-            self.places.insert(index, Place::Empty { due, failures });
+            self.places
+                .insert(index, IndexState::Empty { due, failures });
         }
         true
     }
@@ -178,7 +181,10 @@ impl Group {
     pub(super) fn settle_away(&mut self, how: impl Fn(&RunId) -> Away) {
         for (index, mut runs) in std::mem::take(&mut self.away) {
             runs.retain(|run| how(run) != Away::Over);
-            let empty = matches!(self.places.get(&index), None | Some(Place::Empty { .. }));
+            let empty = matches!(
+                self.places.get(&index),
+                None | Some(IndexState::Empty { .. })
+            );
             let back = runs.iter().position(|run| how(run) == Away::Back);
             if let (true, Some(at)) = (empty, back) {
                 let run = runs.remove(at);
@@ -193,14 +199,14 @@ impl Group {
     /// A snapshot has this run at this index.
     pub(super) fn find(&mut self, index: u32, found: &RunId, found_phase: TaskPhase) -> Found {
         match self.places.get_mut(&index) {
-            Some(Place::Taken { run, phase, .. }) if run == found => {
+            Some(IndexState::Taken { run, phase, .. }) if run == found => {
                 *phase = found_phase;
                 Found::Placed
             }
-            Some(Place::Taken { .. }) => Found::Another,
-            Some(Place::Empty { .. }) | None => {
+            Some(IndexState::Taken { .. }) => Found::Another,
+            Some(IndexState::Empty { .. }) | None => {
                 self.started(index, found.clone());
-                if let Some(Place::Taken { phase, since, .. }) = self.places.get_mut(&index) {
+                if let Some(IndexState::Taken { phase, since, .. }) = self.places.get_mut(&index) {
                     *phase = found_phase;
                     *since = works(found_phase).then(Instant::now);
                 }
@@ -216,12 +222,12 @@ impl Group {
             .places
             .values()
             .filter_map(|place| match place {
-                Place::Taken {
+                IndexState::Taken {
                     run,
                     phase: TaskPhase::Staging,
                     ..
                 } if !is_known(run) => Some(run.clone()),
-                Place::Taken { .. } | Place::Empty { .. } => None,
+                IndexState::Taken { .. } | IndexState::Empty { .. } => None,
             })
             .collect();
         for run in unsent {
@@ -240,7 +246,7 @@ impl Group {
         let Some(index) = self.by_run.get(run).copied() else {
             return false;
         };
-        let Some(Place::Taken {
+        let Some(IndexState::Taken {
             phase,
             since,
             failures,
@@ -256,12 +262,12 @@ impl Group {
             }
             return true;
         }
-        let long = since.is_some_and(|since| now.duration_since(since) >= LONG_ENOUGH);
+        let long = since.is_some_and(|since| now.duration_since(since) >= BACKOFF_RESET_AFTER);
         let failures = if long { 0 } else { *failures };
         self.by_run.remove(run);
         self.restarts += 1;
         self.last_end = end_text(run, update);
-        let place = Place::Empty {
+        let place = IndexState::Empty {
             due: Some(now + pause_after(failures, pause)),
             failures: failures.saturating_add(1),
         };
@@ -274,10 +280,11 @@ impl Group {
         let Some(index) = self.by_run.remove(run) else {
             return;
         };
-        if let Some(Place::Taken { failures, .. }) = self.places.get(&index) {
+        if let Some(IndexState::Taken { failures, .. }) = self.places.get(&index) {
             let failures = *failures;
             let due = None;
-            self.places.insert(index, Place::Empty { due, failures });
+            self.places
+                .insert(index, IndexState::Empty { due, failures });
         }
     }
 
@@ -291,10 +298,10 @@ impl Group {
         };
         for place in self.places.values() {
             let counter = match place {
-                Place::Taken { phase, .. } if works(*phase) => &mut status.running,
-                Place::Taken { .. } => &mut status.moving,
-                Place::Empty { due: Some(due), .. } if *due > now => &mut status.pausing,
-                Place::Empty { .. } => &mut status.waiting,
+                IndexState::Taken { phase, .. } if works(*phase) => &mut status.running,
+                IndexState::Taken { .. } => &mut status.moving,
+                IndexState::Empty { due: Some(due), .. } if *due > now => &mut status.pausing,
+                IndexState::Empty { .. } => &mut status.waiting,
             };
             *counter += 1;
         }
@@ -349,7 +356,7 @@ mod tests {
             group.started(0, id.clone());
             group.heard(&id, &says(&id, TaskPhase::Running), PAUSE, now);
             if attempt == 4 {
-                now += LONG_ENOUGH;
+                now += BACKOFF_RESET_AFTER;
             }
             group.heard(&id, &says(&id, TaskPhase::Failed), PAUSE, now);
             let mut waited = Duration::ZERO;

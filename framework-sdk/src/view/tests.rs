@@ -121,7 +121,7 @@ fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
     view.launched(&run("late#1"), 90);
     view.launched(&run("old#1"), 10);
 
-    let open = view.restore(Arrived {
+    let open = view.restore(ReceivedSnapshot {
         runs: vec![SnapshotRun {
             info: launch("in#1", "c"),
             acknowledged: 0,
@@ -129,7 +129,7 @@ fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
         }],
         claims: vec![claim("c", 9, 2)],
         revision: 50,
-        ..Arrived::default()
+        ..ReceivedSnapshot::default()
     });
 
     // `old` was committed before the snapshot and is not in it; `late` came after it.
@@ -157,11 +157,11 @@ fn a_snapshot_of_changes_only_takes_no_run_away_and_names_every_claim() {
     view.launching([launch("t#1", "c")]);
     view.launched(&run("t#1"), 10);
     assert_eq!((view.live(), view.wanted()), (1, 4));
-    let open = view.restore(Arrived {
+    let open = view.restore(ReceivedSnapshot {
         revision: 50,
         changes_only: true,
         claims: vec![claim("c", 2, 1)],
-        ..Arrived::default()
+        ..ReceivedSnapshot::default()
     });
     assert!(open.is_empty());
     assert_eq!(

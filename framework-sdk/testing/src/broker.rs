@@ -45,7 +45,7 @@ const MASTER: &str = "master:7443";
 const START: Timestamp = Timestamp(1_767_225_600_000);
 
 /// The timeout for the cluster to become ready, in virtual time.
-const STANDS_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configures a test broker.
 #[derive(Clone, Debug)]
@@ -289,7 +289,7 @@ impl TestBroker {
     /// # Panics
     /// On timeout.
     pub async fn until(&self, what: &str, condition: impl FnMut() -> bool) {
-        wait::until(what, STANDS_WITHIN, condition).await;
+        wait::until(what, READY_TIMEOUT, condition).await;
     }
 
     /// Simulates a power cut and restarts the master from the same disk. Unflushed writes are lost
@@ -410,7 +410,7 @@ impl TestBroker {
             agent.run_playing(unsaid, state, forever).await;
         });
         let linked = seen.clone();
-        wait::until(&format!("node {name} to connect"), STANDS_WITHIN, || {
+        wait::until(&format!("node {name} to connect"), READY_TIMEOUT, || {
             linked.borrow().linked
         })
         .await;

@@ -24,7 +24,7 @@ use crate::node::NodeBuilder;
 use crate::wait;
 
 /// A timeout that allows for real disks and a loaded machine.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A master's stop signal and task.
 type Master = (oneshot::Sender<()>, JoinHandle<Result<(), RunError>>);
@@ -162,7 +162,7 @@ impl Cluster {
             agent.run_playing(unsaid, state, forever).await;
         }));
         let what = format!("node {name} to connect");
-        wait::until(&what, WITHIN, || seen.borrow().linked).await;
+        wait::until(&what, TIMEOUT, || seen.borrow().linked).await;
     }
 }
 

@@ -24,7 +24,7 @@ pub use scripts::{SCRIPTS, Script};
 pub use witness::{Failures, Log, Witness};
 
 /// How long a framework may take to converge after the last fault.
-const REST_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a framework that keeps tasks running must leave them alone.
 const STEADY_FOR: Duration = Duration::from_secs(30);
@@ -103,9 +103,9 @@ trait Subject: Send + Sync {
 }
 
 /// A factory for a [`Framework`], called once per process.
-struct Made<M>(M);
+struct FromFactory<M>(M);
 
-impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
+impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for FromFactory<M> {
     fn start(&self, broker: &TestBroker, log: &Log) -> Running {
         broker.run_as(NAME, Witness::new((self.0)(), log.clone()))
     }
@@ -116,9 +116,9 @@ impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
 }
 
 /// A framework with its own event loop.
-struct Own<S>(S);
+struct WithOwnLoop<S>(S);
 
-impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for Own<S> {
+impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for WithOwnLoop<S> {
     fn start(&self, broker: &TestBroker, _: &Log) -> Running {
         (self.0)(broker)
     }
@@ -184,7 +184,7 @@ impl<'a> Trial<'a> {
 
     /// Waits until this holds.
     async fn until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<(), String> {
-        wait::try_until(what, REST_WITHIN, condition)
+        wait::try_until(what, CONVERGE_TIMEOUT, condition)
             .await
             .map_err(|late| format!("{late}\n{}", self.picture()))
     }
@@ -304,7 +304,7 @@ where
     F: Framework,
     M: Fn() -> F + Send + Sync,
 {
-    all(&Made(make), expect).await;
+    all(&FromFactory(make), expect).await;
 }
 
 /// Runs a framework with its own event loop through the scripts. `start` must start one process
@@ -316,7 +316,7 @@ pub async fn conformance_of<S>(start: S, expect: Expect)
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,
 {
-    all(&Own(start), expect).await;
+    all(&WithOwnLoop(start), expect).await;
 }
 
 async fn all(subject: &dyn Subject, expect: Expect) {
@@ -348,7 +348,7 @@ where
     F: Framework,
     M: Fn() -> F + Send + Sync,
 {
-    try_one(script, &Made(make), expect).await
+    try_one(script, &FromFactory(make), expect).await
 }
 
 /// Runs a framework with its own event loop through one script.
@@ -359,7 +359,7 @@ pub async fn conform_process_to<S>(script: Script, start: S, expect: Expect) -> 
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,
 {
-    try_one(script, &Own(start), expect).await.map(drop)
+    try_one(script, &WithOwnLoop(start), expect).await.map(drop)
 }
 
 async fn try_one(script: Script, subject: &dyn Subject, expect: Expect) -> Result<Log, String> {

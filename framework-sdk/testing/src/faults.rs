@@ -55,7 +55,7 @@ pub enum Resumes {
 
 /// What happens to one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fate {
+pub(crate) struct CallFaults {
     pub(crate) delay: Duration,
     pub(crate) refuse: Option<Code>,
     pub(crate) lose_request: bool,
@@ -75,7 +75,7 @@ struct Rules {
     delay_updates: Duration,
     resumes: Resumes,
     /// The snapshot that each framework last received.
-    openings: BTreeMap<String, Told>,
+    openings: BTreeMap<String, SentSnapshot>,
     /// The first `STATUSES_KEPT` forwarded statuses, with their frameworks.
     statuses: Vec<(String, fw::Event)>,
     tasks: Tasks,
@@ -89,7 +89,7 @@ const STATUSES_KEPT: usize = 10_000;
 
 /// The snapshot sent to a framework at one revision.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct SentSnapshot {
     revision: u64,
     runs: BTreeMap<RunId, fw::RunStatus>,
 }
@@ -98,8 +98,8 @@ struct Told {
 #[derive(Debug, Default)]
 pub(crate) struct Opening {
     /// Only what differs from this is passed on.
-    before: Option<Told>,
-    now: Told,
+    before: Option<SentSnapshot>,
+    now: SentSnapshot,
     /// The broker itself tells only what changed.
     changes_only: bool,
 }
@@ -238,10 +238,10 @@ impl Faults {
         self.rules().offers.iter().copied().collect()
     }
 
-    pub(crate) fn fate(&self, method: Method) -> Fate {
+    pub(crate) fn fate(&self, method: Method) -> CallFaults {
         let mut rules = self.rules();
         *rules.calls.entry(method).or_default() += 1;
-        Fate {
+        CallFaults {
             delay: rules.delays.get(&method).copied().unwrap_or_default(),
             refuse: take_refusal(&mut rules.refuse, method),
             lose_request: take_one(&mut rules.lose_requests, method),

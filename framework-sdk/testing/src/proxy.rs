@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::faults::{Faults, Method, Opening};
 
 /// Events on their way to one framework.
-const EVENTS_ON_THE_WAY: usize = 1_024;
+const EVENT_BUFFER: usize = 1_024;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Proxy {
@@ -79,7 +79,7 @@ macro_rules! proxied {
                 let resume = request.resume_revision;
                 request.resume_revision = self.faults.resume_revision(resume);
                 let stream = broker.subscribe(request).await?.into_inner();
-                let (sender, receiver) = mpsc::channel(EVENTS_ON_THE_WAY);
+                let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
                 let faults = self.faults.clone();
                 tokio::spawn(forward(stream, sender, faults, resume));
                 Ok(Response::new(ReceiverStream::new(receiver)))

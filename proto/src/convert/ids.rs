@@ -25,13 +25,13 @@ pub fn read_framework(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Fra
 }
 
 /// Characters of a framework's name at the most.
-const LONGEST_FRAMEWORK_NAME: usize = 128;
+const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 
 /// Checks a framework's name by the masters' rule.
 pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
     let characters = name.chars().count();
-    if !(1..=LONGEST_FRAMEWORK_NAME).contains(&characters) {
-        let most = LONGEST_FRAMEWORK_NAME;
+    if !(1..=MAX_FRAMEWORK_NAME_LEN).contains(&characters) {
+        let most = MAX_FRAMEWORK_NAME_LEN;
         faults.add(
             at,
             format_args!("{characters} characters are not within 1 to {most}"),

@@ -12,7 +12,7 @@ use super::topology::{read_topology, write_topology};
 use crate::types::v1 as wire;
 
 /// Kinds of enforcement that one agent may name.
-const MOST_KINDS: usize = 64;
+const MAX_KINDS: usize = 64;
 
 /// Reads an inventory. Every device of the total must be described, with the same class.
 pub fn read_inventory(
@@ -105,11 +105,11 @@ pub fn read_enforcement(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<BTreeMap<String, Enforcement>> {
-    if enforcement.len() > MOST_KINDS {
+    if enforcement.len() > MAX_KINDS {
         faults.add(
             at,
             format_args!(
-                "{} kinds are more than the {MOST_KINDS} permitted",
+                "{} kinds are more than the {MAX_KINDS} permitted",
                 enforcement.len()
             ),
         );

@@ -13,7 +13,7 @@ use super::quantity::read_amount;
 use crate::types::v1 as wire;
 
 /// Kinds of one list of amounts.
-const MOST_KINDS: usize = 256;
+const MAX_KINDS: usize = 256;
 
 /// One role of a change, as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,11 +157,11 @@ pub(super) fn read_amounts(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<AmountsPatch> {
-    if amounts.len() > MOST_KINDS {
+    if amounts.len() > MAX_KINDS {
         let count = amounts.len();
         faults.add(
             at,
-            format_args!("{count} kinds, at most {MOST_KINDS} are permitted"),
+            format_args!("{count} kinds, at most {MAX_KINDS} are permitted"),
         );
         return None;
     }

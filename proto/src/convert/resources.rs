@@ -11,7 +11,7 @@ use super::topology::{read_local, write_local};
 use crate::types::v1 as wire;
 
 /// Maximum length of a CPU list in bytes: enough to list every second one of 8192 CPUs.
-const LONGEST_CORES: usize = 32 * 1024;
+const MAX_CORES_LEN: usize = 32 * 1024;
 
 /// Reads resources. An absent message is nothing at all. The cpu amount includes 1000 for each
 /// named core; less is a fault.
@@ -54,11 +54,11 @@ pub fn read_resources(
 }
 
 fn read_cores(text: &str, at: At<'_>, faults: &mut Faults) -> Option<CpuSet> {
-    if text.len() > LONGEST_CORES {
+    if text.len() > MAX_CORES_LEN {
         faults.add(
             at,
             format_args!(
-                "{} bytes are more than the {LONGEST_CORES} permitted",
+                "{} bytes are more than the {MAX_CORES_LEN} permitted",
                 text.len()
             ),
         );

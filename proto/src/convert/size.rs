@@ -11,7 +11,7 @@ use super::text::read_name;
 use crate::types::v1 as wire;
 
 /// Of a container's name, in bytes.
-const LONGEST_NAME: usize = 63;
+const MAX_NAME_LEN: usize = 63;
 
 /// Reads a size. [`Size::fault`] checks whether a given run may take it.
 pub fn read_size(size: Option<wire::Size>, at: At<'_>, faults: &mut Faults) -> Option<Size> {
@@ -22,7 +22,7 @@ pub fn read_size(size: Option<wire::Size>, at: At<'_>, faults: &mut Faults) -> O
         size.restart,
         at.field("restart"),
         faults,
-        |name, at, faults| read_name(name, LONGEST_NAME, at, faults),
+        |name, at, faults| read_name(name, MAX_NAME_LEN, at, faults),
     );
     Some(Size {
         resources: resources?,
@@ -70,7 +70,7 @@ fn each<W, T>(
 }
 
 fn read_one(size: wire::ContainerSize, at: At<'_>, faults: &mut Faults) -> Option<ContainerSize> {
-    let name = read_name(size.name, LONGEST_NAME, at.field("name"), faults);
+    let name = read_name(size.name, MAX_NAME_LEN, at.field("name"), faults);
     let cpu = read_cpu(size.cpu_milli, at.field("cpu_milli"), faults);
     let limit = read_cpu(size.cpu_limit_milli, at.field("cpu_limit_milli"), faults);
     let memory = read_bytes(size.memory_bytes, at.field("memory_bytes"), faults);

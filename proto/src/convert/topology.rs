@@ -14,13 +14,13 @@ use super::text::read_text;
 use crate::types::v1 as wire;
 
 /// NUMA nodes of one machine; the kernel's own limit.
-const MOST_NODES: usize = 1024;
+const MAX_NODES: usize = 1024;
 
 /// Sizes of huge pages that one machine has; architectures have up to eight.
-const MOST_SIZES: usize = 16;
+const MAX_SIZES: usize = 16;
 
 /// Physical cores of one machine.
-const MOST_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
+const MAX_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
 
 fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bool {
     if count > most {
@@ -43,7 +43,7 @@ pub(super) fn read_local(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Local> {
-    if is_too_long(amounts.len(), MOST_NODES * MOST_SIZES, at, faults) {
+    if is_too_long(amounts.len(), MAX_NODES * MAX_SIZES, at, faults) {
         return None;
     }
     let mut read: BTreeMap<NodeMemory, u64> = BTreeMap::new();
@@ -75,7 +75,7 @@ pub(super) fn write_local(local: &Local) -> Vec<wire::LocalAmount> {
 
 /// Reads huge pages: each size once, a power of two, with a count above zero.
 pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults) -> Option<Pages> {
-    if is_too_long(pages.len(), MOST_SIZES, at, faults) {
+    if is_too_long(pages.len(), MAX_SIZES, at, faults) {
         return None;
     }
     let mut read: BTreeMap<Bytes, u64> = BTreeMap::new();
@@ -143,8 +143,8 @@ pub fn read_topology(
         return Some(None);
     };
     let lists = [
-        (topology.cores.len(), MOST_CORES, "cores"),
-        (topology.nodes.len(), MOST_NODES, "nodes"),
+        (topology.cores.len(), MAX_CORES, "cores"),
+        (topology.nodes.len(), MAX_NODES, "nodes"),
         (topology.devices.len(), MOST_DEVICES, "devices"),
         (topology.links.len(), MOST_DEVICES, "links"),
         (topology.disks.len(), MOST_DEVICES, "disks"),
@@ -169,7 +169,7 @@ pub fn read_topology(
     for (index, device) in topology.devices.into_iter().enumerate() {
         let here = list.index(index);
         let id = parsed(DeviceId::new(&device.id), here.field("id"), faults)?;
-        if is_too_long(device.nodes.len(), MOST_NODES, here.field("nodes"), faults) {
+        if is_too_long(device.nodes.len(), MAX_NODES, here.field("nodes"), faults) {
             return None;
         }
         devices.insert(id, device.nodes);
@@ -227,7 +227,7 @@ fn read_core(core: &wire::Core, at: At<'_>, faults: &mut Faults) -> Option<Core>
 fn read_node(node: wire::NumaNode, at: At<'_>, faults: &mut Faults) -> Option<Node> {
     if is_too_long(
         node.distances.len(),
-        MOST_NODES,
+        MAX_NODES,
         at.field("distances"),
         faults,
     ) {

@@ -8,20 +8,20 @@ use mete_model::{ClaimId, FrameworkId, Span};
 
 use super::Fill;
 use crate::contend::{Contender, Next};
-use crate::view::{Asker, ClaimView, Place, View};
+use crate::view::{ClaimView, QueueKey, Requester, View};
 
 /// Claims that are put in order at one time.
 const WINDOW: usize = 256;
 
 /// The contender's first claim with a requested reservation, and the time until that starts.
-pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(Place, Span)> {
+pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(QueueKey, Span)> {
     let own = view.shadows_of(&contender.queue.path);
     let own = own.filter(|(framework, _)| *framework == contender.framework);
     let holes = own.filter_map(|(framework, id)| {
         let claim = view.claim(*framework, id)?;
         claim.terms.reserve_after?;
         let start = view.shadow(*framework, id)?.start?;
-        Some((Place::of(id, claim), start.since(view.now)))
+        Some((QueueKey::of(id, claim), start.since(view.now)))
     });
     holes.min().filter(|(_, hole)| *hole > Span::ZERO)
 }
@@ -68,20 +68,21 @@ impl Fill<'_> {
                 .looked
                 .get(draft.to)
                 .filter(|it| it.claim.terms.shortest.is_some())?;
-            let asker = looked.hidden(self.view, self.pass).asker?;
+            let requester = looked.hidden(self.view, self.pass).requester?;
             let left = self
                 .scratch
                 .resources(&self.scratch.find(draft.agent)?.entry)?;
-            let (_, role) = self.view.role_entries.find(asker.role)?;
+            let (_, role) = self.view.role_entries.find(requester.role)?;
             let task = (role, self.shapes.get(looked.shape)?.entry.charge.as_slice());
-            let lacks_quota = |whole: &Asker<'_>| {
-                self.standing
+            let lacks_quota = |whole: &Requester<'_>| {
+                self.role_table
                     .iter()
-                    .any(|it| it.beside_first(self.view, (whole, &self.served), task) == 0)
+                    .any(|it| it.after_reservations(self.view, (whole, &self.served), task) == 0)
             };
             Some((
                 looked,
-                self.view.hole(&asker, (draft.agent, &left), lacks_quota)?,
+                self.view
+                    .hole(&requester, (draft.agent, &left), lacks_quota)?,
             ))
         });
         for (looked, hole) in found {
@@ -117,7 +118,7 @@ impl Fill<'_> {
         contender.queue.sources.iter().any(|source| {
             let mut passed = source
                 .places
-                .range::<Place, _>((Excluded(front), Excluded(own)));
+                .range::<QueueKey, _>((Excluded(front), Excluded(own)));
             let passed = passed.next();
             let passed = passed.and_then(|it| self.view.claim(contender.framework, &it.claim));
             passed.is_some_and(|claim| self.view.is_due(claim))
@@ -125,7 +126,7 @@ impl Fill<'_> {
     }
 
     /// Whether a claim brings a gang that runs back to its minimum.
-    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &Place) -> bool {
+    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &QueueKey) -> bool {
         let Some(members) = view.members(contender.framework, &place.claim) else {
             return false;
         };

@@ -1,11 +1,11 @@
 //! Places a claim's tasks on agents during a turn, and charges them to the role and framework.
 
-use super::{Fill, Looked};
-use crate::contend::{Domain, Stay, add_times};
-use crate::place::{self, Apart, Asked};
+use super::{ExaminedClaim, Fill};
+use crate::contend::{Domain, Occupancy, add_times};
+use crate::place::{self, GangShortfall, PlacementRequest};
 use crate::round::Pass;
-use crate::scratch::{Found, Hidden, ShapeState};
-use crate::view::{Asker, View};
+use crate::scratch::{Exclusions, Found, ShapeState};
+use crate::view::{Requester, View};
 
 /// Which part of a bundle a claim is. A set takes its minimum alone, to leave room for the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,18 +15,18 @@ pub(super) enum Part {
     FurtherSet,
 }
 
-impl<'a> Looked<'a> {
+impl<'a> ExaminedClaim<'a> {
     /// What keeps the claim off agents in a pass.
-    pub(crate) fn hidden(&self, view: &'a View, pass: Pass) -> Hidden<'a> {
-        let asker = Asker {
+    pub(crate) fn hidden(&self, view: &'a View, pass: Pass) -> Exclusions<'a> {
+        let requester = Requester {
             framework: self.framework,
             role: &self.claim.role,
             claim: Some((self.id, self.claim)),
             pass,
         };
-        Hidden {
+        Exclusions {
             refused: view.refusals_of(self.framework, &self.claim.role),
-            asker: view.has_shadows().then_some(asker),
+            requester: view.has_shadows().then_some(requester),
         }
     }
 }
@@ -43,9 +43,9 @@ impl Fill<'_> {
         };
         let hidden = looked.hidden(self.view, self.pass);
         // What a role may have now can lie elsewhere than what has changed.
-        let everywhere = looked.domain == Domain::All || self.standing.is_some();
+        let everywhere = looked.domain == Domain::All || self.role_table.is_some();
         // What is kept for others is looked at task after task.
-        let is_simple = everywhere && hidden.asker.is_none();
+        let is_simple = everywhere && hidden.requester.is_none();
         let mut search = std::mem::take(&mut self.search);
         search.begin(&self.scratch, (&shape, hidden));
         let mut is_full = false;
@@ -78,10 +78,10 @@ impl Fill<'_> {
     fn search_anew(
         &mut self,
         shape: &ShapeState<'_>,
-        (hidden, everywhere): (Hidden<'_>, bool),
+        (hidden, everywhere): (Exclusions<'_>, bool),
     ) -> Option<Found> {
         let (scratch, dirty) = (&mut self.scratch, &self.dirty);
-        let mut search = |hidden: Hidden<'_>| {
+        let mut search = |hidden: Exclusions<'_>| {
             if everywhere {
                 scratch.search(shape, hidden)
             } else {
@@ -89,9 +89,9 @@ impl Fill<'_> {
             }
         };
         // Avoid reserved capacity if possible, even where the claim may use it.
-        let undue = hidden.asker.and_then(Asker::undue);
-        let around = undue.map(|asker| Hidden {
-            asker: Some(asker),
+        let undue = hidden.requester.and_then(Requester::undue);
+        let around = undue.map(|requester| Exclusions {
+            requester: Some(requester),
             ..hidden
         });
         around.and_then(&mut search).or_else(|| search(hidden))
@@ -101,7 +101,7 @@ impl Fill<'_> {
     fn note_full(
         &mut self,
         (number, head): (usize, usize),
-        (hidden, everywhere): (Hidden<'_>, bool),
+        (hidden, everywhere): (Exclusions<'_>, bool),
     ) {
         let (Some(contender), Some(looked)) =
             (self.contenders.get_mut(number), self.looked.get(head))
@@ -112,18 +112,18 @@ impl Fill<'_> {
             return;
         };
         let (scratch, dirty) = (&mut self.scratch, &self.dirty);
-        let is_kept = hidden.asker.is_some()
+        let is_kept = hidden.requester.is_some()
             && if everywhere {
-                scratch.search(shape, Hidden::NOTHING).is_some()
+                scratch.search(shape, Exclusions::NOTHING).is_some()
             } else {
-                let found = scratch.search_among(dirty, shape, Hidden::NOTHING);
+                let found = scratch.search_among(dirty, shape, Exclusions::NOTHING);
                 found.is_some()
             };
         if is_kept {
-            let stay = Stay::of(looked.claim);
+            let stay = Occupancy::of(looked.claim);
             contender.failed.insert(looked.shape, stay);
         } else if hidden.refused.is_some() {
-            contender.failed.insert(looked.shape, Stay::NONE);
+            contender.failed.insert(looked.shape, Occupancy::NONE);
         } else {
             shape.dead_dirty = true;
             shape.dead |= everywhere;
@@ -134,7 +134,7 @@ impl Fill<'_> {
     fn book(
         &mut self,
         (number, head): (usize, usize),
-        (found, hidden): (Found, Hidden<'_>),
+        (found, hidden): (Found, Exclusions<'_>),
         most: u32,
     ) -> u32 {
         let (Some(contender), Some(looked)) =
@@ -146,9 +146,9 @@ impl Fill<'_> {
             return 0;
         };
         let most = self.scratch.beside(shape, &found.entry, hidden, most);
-        let standing = self.standing.as_ref();
+        let role_table = self.role_table.as_ref();
         let role = contender.queue.role;
-        let classes = standing.and_then(|it| it.classes(self.view, role, shape.shape));
+        let classes = role_table.and_then(|it| it.classes(self.view, role, shape.shape));
         let (count, named) = self.scratch.book(found, shape, (head, most), classes);
         looked.placed = looked.placed.saturating_add(count);
         if self.view.shadow(looked.framework, looked.id).is_some() {
@@ -174,8 +174,8 @@ impl Fill<'_> {
             return;
         };
         add_times(&mut contender.held, charge, times);
-        if let Some(standing) = &mut self.standing {
-            standing.hold(contender.queue.role, charge, times);
+        if let Some(role_table) = &mut self.role_table {
+            role_table.hold(contender.queue.role, charge, times);
         }
         if let Some(out) = self.out.get_mut(contender.out) {
             add_times(&mut out.amounts, charge, times);
@@ -188,7 +188,7 @@ impl Fill<'_> {
     /// Places a claim with gang, affinity or spread terms. It gets a single turn per round.
     pub(super) fn place_together(&mut self, number: usize, head: usize, part: Part) {
         let due = self.due(number, head);
-        let due = self.beside_first(number, head, due);
+        let due = self.after_reservations(number, head, due);
         let (Some(contender), Some(looked)) =
             (self.contenders.get_mut(number), self.looked.get_mut(head))
         else {
@@ -214,7 +214,7 @@ impl Fill<'_> {
             return;
         }
         let hidden = looked.hidden(view, self.pass);
-        let mut asked = Asked {
+        let mut asked = PlacementRequest {
             shape,
             hidden,
             members,
@@ -225,7 +225,7 @@ impl Fill<'_> {
             Ok(chosen) => chosen,
             Err(apart) => {
                 looked.apart = Some(apart);
-                if asked.hidden.asker.take().is_some() {
+                if asked.hidden.requester.take().is_some() {
                     looked.kept = place::choose(&mut self.scratch, &asked).is_ok();
                 }
                 return;
@@ -235,7 +235,7 @@ impl Fill<'_> {
         let all = chosen.iter().map(|(_, tasks)| *tasks);
         let all = all.fold(0, u32::saturating_add);
         if all < asked.most {
-            looked.apart = Some(Apart::ONE);
+            looked.apart = Some(GangShortfall::ONE);
         } else {
             // The rest waits until this is answered: one turn is all it has in a round.
             looked.capped = all < looked.claim.remaining;

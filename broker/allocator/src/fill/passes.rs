@@ -6,7 +6,7 @@
 use mete_model::FrameworkId;
 
 use super::{Contender, Fill, Line};
-use crate::quota::Room;
+use crate::quota::Allowance;
 use crate::round::Pass;
 use crate::view::Queue;
 
@@ -15,14 +15,14 @@ impl<'a> Fill<'a> {
     pub(crate) fn run(&mut self) {
         self.gather();
         self.gathered = self.scratch.examined;
-        if self.standing.is_some() {
+        if self.role_table.is_some() {
             for pass in [Pass::Owned, Pass::Shared] {
                 self.run_pass(pass);
                 self.keep_due(pass);
             }
         }
         self.run_pass(Pass::Spill);
-        if self.standing.is_some() && !self.unfinished {
+        if self.role_table.is_some() && !self.unfinished {
             self.finish_served();
         }
     }
@@ -57,10 +57,10 @@ impl<'a> Fill<'a> {
     }
 
     /// Tasks of a shape that the role with this number in the view may still get in this pass.
-    pub(super) fn room(&self, role: usize, shape: usize) -> Room {
-        let known = self.standing.as_ref().zip(self.shapes.get(shape));
-        known.map_or(Room::WIDE, |(standing, shape)| {
-            standing.room(role, &shape.entry.charge, self.pass)
+    pub(super) fn room(&self, role: usize, shape: usize) -> Allowance {
+        let known = self.role_table.as_ref().zip(self.shapes.get(shape));
+        known.map_or(Allowance::WIDE, |(role_table, shape)| {
+            role_table.room(role, &shape.entry.charge, self.pass)
         })
     }
 
@@ -79,8 +79,8 @@ impl<'a> Fill<'a> {
                 }
             }
         }
-        if let Some(standing) = &mut self.standing {
-            standing.keep_all(view);
+        if let Some(role_table) = &mut self.role_table {
+            role_table.keep_all(view);
         }
     }
 
@@ -109,11 +109,11 @@ impl<'a> Fill<'a> {
             if shape.dead || !is_capped {
                 continue;
             }
-            if let Some(standing) = &mut self.standing {
+            if let Some(role_table) = &mut self.role_table {
                 let task = &shape.entry.charge;
-                let due = standing.room(queue.role, task, pass).tasks;
+                let due = role_table.room(queue.role, task, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                standing.keep(queue.role, task, due.min(waiting));
+                role_table.keep(queue.role, task, due.min(waiting));
             }
         }
     }

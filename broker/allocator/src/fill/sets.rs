@@ -3,9 +3,9 @@
 use super::Fill;
 use super::booking::Part;
 use crate::contend::Domain;
-use crate::place::Apart;
+use crate::place::GangShortfall;
 use crate::round::Pass;
-use crate::view::Place;
+use crate::view::QueueKey;
 
 impl Fill<'_> {
     /// Places a gang together with the other sets that it needs to start.
@@ -26,7 +26,7 @@ impl Fill<'_> {
         let (role, out) = (contender.role, contender.out);
         let booked = (
             self.scratch.clone(),
-            self.standing.clone(),
+            self.role_table.clone(),
             self.served.clone(),
         );
         let counted = (
@@ -53,7 +53,7 @@ impl Fill<'_> {
         }
 
         let examined = self.scratch.examined;
-        (self.scratch, self.standing, self.served) = booked;
+        (self.scratch, self.role_table, self.served) = booked;
         // The copy is work too, and the round is bounded by that.
         self.scratch.examined = examined.saturating_add(self.scratch.drafts.len());
         (
@@ -66,7 +66,7 @@ impl Fill<'_> {
         }
         // In an earlier pass it may have been the quota, which is wider in the next.
         if self.pass == Pass::Spill {
-            self.looked.get_mut(head)?.apart = Some(Apart::sets(missing, have));
+            self.looked.get_mut(head)?.apart = Some(GangShortfall::sets(missing, have));
         }
         None
     }
@@ -78,7 +78,7 @@ impl Fill<'_> {
         let mut sets = vec![head];
         for (id, claim) in view.waiting_sets(framework, own).filter(|it| it.0 != own) {
             let contender = self.contenders.get(number)?;
-            let (queue, place) = (contender.queue, Place::of(id, claim));
+            let (queue, place) = (contender.queue, QueueKey::of(id, claim));
             let place = queue.sources.iter().find_map(|it| it.places.get(&place))?;
             let known = contender.known.get(place).copied();
             let set = known.or_else(|| self.note(framework, place, (Domain::All, None), false))?;

@@ -14,9 +14,9 @@ use mete_model::constraints::{NODE, Together};
 use mete_model::{AgentId, fit};
 
 use crate::round::Short;
-use crate::scratch::{Found, Hidden, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Found, Scratch, ShapeState};
+use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
-use crate::view::tree::{Entry, Tree};
 use crate::view::{ClaimView, View};
 
 /// Where tasks that start together are placed if their claim does not say: as near one another as
@@ -30,9 +30,9 @@ static NEAR: LazyLock<Vec<Together>> = LazyLock::new(|| {
 });
 
 /// What is to be placed.
-pub(crate) struct Asked<'a> {
+pub(crate) struct PlacementRequest<'a> {
     pub(crate) shape: &'a ShapeState<'a>,
-    pub(crate) hidden: Hidden<'a>,
+    pub(crate) hidden: Exclusions<'a>,
     /// Where other tasks of the claim are.
     pub(crate) members: Option<&'a BTreeMap<AgentId, u32>>,
     /// So many tasks, or none.
@@ -43,14 +43,14 @@ pub(crate) struct Asked<'a> {
 
 /// How many tasks or sets must start together, and how many fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Apart {
+pub(crate) struct GangShortfall {
     /// What is counted: tasks, or sets of them.
     of: &'static str,
     want: u32,
     have: u32,
 }
 
-impl Apart {
+impl GangShortfall {
     /// There is no room for one more.
     pub(crate) const ONE: Self = Self::tasks(1, 0);
 
@@ -97,9 +97,9 @@ pub(crate) fn least(claim: &ClaimView, members: Option<&BTreeMap<AgentId, u32>>)
 /// Chooses agents, and how many tasks go to each. Nothing is booked.
 pub(crate) fn choose(
     scratch: &mut Scratch<'_>,
-    asked: &Asked<'_>,
-) -> Result<Vec<(Found, u32)>, Apart> {
-    let mut apart = Apart::tasks(asked.least, 0);
+    asked: &PlacementRequest<'_>,
+) -> Result<Vec<(Found, u32)>, GangShortfall> {
+    let mut apart = GangShortfall::tasks(asked.least, 0);
     if asked.most < asked.least {
         apart.have = asked.most;
         return Err(apart);
@@ -146,7 +146,7 @@ pub(crate) fn choose(
 /// Chooses among agents with room for so many tasks each.
 pub(crate) fn of_rooms(
     view: &View,
-    asked: &Asked<'_>,
+    asked: &PlacementRequest<'_>,
     rooms: &[(AgentId, u32)],
 ) -> Option<BTreeMap<AgentId, u32>> {
     let room = |(agent, tasks): &(AgentId, u32)| {
@@ -172,11 +172,11 @@ pub(crate) fn of_rooms(
 }
 
 /// Whether the minimum of a claim could start if nothing else ran.
-pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(), Apart> {
+pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(), GangShortfall> {
     let least = shape.want.terms.min;
-    let asked = Asked {
+    let asked = PlacementRequest {
         shape,
-        hidden: Hidden::NOTHING,
+        hidden: Exclusions::NOTHING,
         members: None,
         least,
         most: least,
@@ -195,7 +195,7 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
     let trees = trees.map(|(at, group)| (at, &group.total));
     let (rooms, _) = rooms(trees, shape, tasks);
     let chosen = among(view, &asked, &rooms).map(|_| ());
-    chosen.map_err(|have| Apart::tasks(least, have))
+    chosen.map_err(|have| GangShortfall::tasks(least, have))
 }
 
 /// All agents of some trees with room for a task, and how many were looked at.
@@ -223,7 +223,11 @@ fn rooms<'a>(
 }
 
 /// Chooses among agents with room, level by level; else gives how many tasks find room together.
-fn among(view: &View, asked: &Asked<'_>, rooms: &[Room]) -> Result<Vec<(Found, u32)>, u32> {
+fn among(
+    view: &View,
+    asked: &PlacementRequest<'_>,
+    rooms: &[Room],
+) -> Result<Vec<(Found, u32)>, u32> {
     let constraints = &asked.shape.want.terms.constraints;
     let says_where = constraints.mind_others();
     let levels = if says_where {
@@ -260,7 +264,7 @@ fn sum_of(domain: &[&Room]) -> u64 {
 /// then the largest of the others. Where some tasks of the claim are already, only their domains.
 fn domains<'a>(
     view: &View,
-    asked: &Asked<'_>,
+    asked: &PlacementRequest<'_>,
     rooms: &'a [Room],
     label: &str,
 ) -> Vec<Vec<&'a Room>> {

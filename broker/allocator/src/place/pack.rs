@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::AgentId;
 use mete_model::constraints::Spread;
 
-use super::{Asked, Room};
+use super::{PlacementRequest, Room};
 use crate::scratch::Found;
 use crate::view::View;
 
@@ -13,7 +13,7 @@ use crate::view::View;
 /// fewer than must start together.
 pub(super) fn pack(
     view: &View,
-    asked: &Asked<'_>,
+    asked: &PlacementRequest<'_>,
     domain: &[&Room],
 ) -> Result<Vec<(Found, u32)>, u32> {
     let chosen = match &asked.shape.want.terms.constraints.spread {
@@ -60,7 +60,7 @@ struct Part {
 /// Task after task where the fewest are, up to as many in one part as are permitted.
 fn spread_out(
     view: &View,
-    asked: &Asked<'_>,
+    asked: &PlacementRequest<'_>,
     domain: &[&Room],
     spread: &Spread,
 ) -> Vec<(Found, u32)> {

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
 
-use super::Standing;
+use super::RoleTable;
 use crate::view::View;
 
 /// One narrower class, in thousandths of devices.
@@ -29,7 +29,7 @@ pub(crate) struct Classes {
     narrow: Vec<Narrow>,
 }
 
-impl Standing {
+impl RoleTable {
     /// The choice that a role has for a shape; `None` where nobody owns anything narrower than what
     /// is wanted: then any device is as good as another.
     pub(crate) fn classes(&self, view: &View, role: usize, shape: &Shape) -> Option<Classes> {

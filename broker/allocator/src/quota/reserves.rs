@@ -3,7 +3,7 @@
 //! A reserve is an amount, not a place. A role may use the reserves on its own path. All others
 //! stay free, both in the cluster and under every limit above them.
 
-use super::standing::{Rows, Standing};
+use super::role_table::{RoleTable, Rows};
 use crate::view::View;
 use crate::view::kinds::{Amounts, add, amount};
 
@@ -27,7 +27,7 @@ pub(crate) fn beside_reserves(available: u64, idle: u64, own: u64) -> u64 {
 impl Reserves {
     /// The reserves now, once the victims of open tickets have left, and once their claims have
     /// started. A task must respect all of them. Empty if no role has a reserve.
-    pub(super) fn of(tree: &Standing, view: &View) -> Vec<Self> {
+    pub(super) fn of(tree: &RoleTable, view: &View) -> Vec<Self> {
         if tree.reserve.is_zero() {
             return Vec::new();
         }
@@ -46,7 +46,7 @@ impl Reserves {
         all
     }
 
-    fn beside(tree: &Standing, held: &Rows) -> Self {
+    fn beside(tree: &RoleTable, held: &Rows) -> Self {
         let rows = Rows::new(tree.places().len(), tree.kinds);
         let mut reserves = Self {
             unused: rows.clone(),
@@ -70,7 +70,7 @@ impl Reserves {
     }
 
     /// Books an amount for a place, which uses up the reserves on its path from the bottom.
-    pub(super) fn take(&mut self, tree: &Standing, place: usize, (kind, amount): (usize, u64)) {
+    pub(super) fn take(&mut self, tree: &RoleTable, place: usize, (kind, amount): (usize, u64)) {
         let mut used: u64 = 0;
         for place in tree.path(place) {
             let unused = self.unused.get(place, kind);
@@ -88,7 +88,7 @@ impl Reserves {
     /// What a place may take when `free` is free in the cluster; `None` if no reserve is idle.
     pub(super) fn room(
         &self,
-        tree: &Standing,
+        tree: &RoleTable,
         place: Option<usize>,
         (kind, free): (usize, u64),
     ) -> Option<u64> {

@@ -6,7 +6,7 @@ use mete_model::fraction::Fraction;
 use mete_model::quota::Band;
 
 use super::judge::Judge;
-use super::planner::Standing;
+use super::planner::Ownership;
 use super::trial::Trial;
 
 /// Compared field by field; the smaller set is taken. Sizes are thousandths of a task of the claim.
@@ -52,10 +52,10 @@ pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
         for &place in pick {
             let unit = judge.planner.unit(place);
             let size = judge.size(&trial.contest.short, |kind| judge.amount(place, kind));
-            match judge.standing(place, &trial.contest) {
-                Standing::Owned => cost.owned = cost.owned.saturating_add(size),
-                Standing::Shared => cost.shared = cost.shared.saturating_add(size),
-                Standing::Spill => {}
+            match judge.ownership(place, &trial.contest) {
+                Ownership::Owned => cost.owned = cost.owned.saturating_add(size),
+                Ownership::Shared => cost.shared = cost.shared.saturating_add(size),
+                Ownership::Spill => {}
             }
             cost.band = cost.band.max(unit.band);
             let is_remote = trial.tasks_on(unit.agent) == 0;

@@ -8,7 +8,7 @@ use mete_model::fraction::Fraction;
 use mete_model::quota::{Band, Cause};
 
 use super::judge::{Judge, Refusal};
-use super::short::Short;
+use super::shortage::Short;
 use super::trial::Trial;
 use crate::quota::companions::{brings, is_in_proportion, rank};
 

@@ -1,7 +1,7 @@
 //! The per-claim context of the preemption rules: every role's usage, guarantee, target, limit and
 //! reserves, in the kinds that concern the claim.
 //!
-//! [`super::entitlement`] has the rules for the claimant and [`super::victims`] those for victims.
+//! [`super::entitlement`] has the rules for the claimant and [`super::victim_rules`] those for victims.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use mete_model::fit::{Miss, carve_on, fit_on};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, Shape};
 
-use super::answer::{Bound, Lump, NoPlan};
+use super::outcome::{Bound, Lump, NoPlan};
 use super::planner::Planner;
 use super::problem::{Claimant, Role};
 use super::trial::Trial;

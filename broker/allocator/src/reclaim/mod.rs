@@ -12,38 +12,38 @@
 //!   better. `R2L` also lets a large claim exceed its target. Both need [`Rules`] to allow them and
 //!   are limited by the [`Pace`].
 //!
-//! Only kinds that are short, on the chosen agents or under a limit, are considered. `search`
-//! chooses agents, `clear` chooses victims and `cost` ranks them. `entitlement` and `victims` hold
+//! Only kinds that are short, on the chosen agents or under a limit, are considered. `agent_search`
+//! chooses agents, `victim_search` chooses victims and `cost` ranks them. `entitlement` and `victim_rules` hold
 //! the rules, which are checked as a victim set grows and again after it is trimmed.
 //!
 //! If enough is idle but fragmented, [`Planner::move_for`] finds units that can restart elsewhere.
 //! Build one [`Planner`] per round, or call [`plan`] for a single claim.
 
-mod answer;
-mod clear;
+mod agent_search;
 mod cost;
-mod enforce;
 mod entitlement;
 mod judge;
+mod lowered_limit;
 mod moves;
+mod outcome;
 mod planner;
 mod problem;
 pub mod reference;
-mod search;
-mod short;
+mod shortage;
 mod trial;
-mod victims;
+mod victim_rules;
+mod victim_search;
 
 use mete_model::quota::{Band, Cause};
 
-pub use answer::{Bound, Lump, NoPlan, Place, Plan};
-pub use enforce::over_limit;
+pub use lowered_limit::over_limit;
+pub use outcome::{Bound, Lump, NoPlan, Place, Plan};
 pub use planner::Planner;
 pub use problem::{Agent, Claimant, Cluster, Ending, Pace, Role, Rules, Spread, Unit};
 
+use agent_search::{AgentSearch, agents_for, answer, fill};
 use entitlement::is_by_right;
 use judge::{Judge, Refusal};
-use search::{Search, agents_for, answer, fill};
 use trial::Trial;
 
 /// Most tasks that one plan places; what remains of a larger claim is planned next time.
@@ -95,7 +95,7 @@ impl Planner<'_> {
                 continue;
             }
             for &scope in if is_by_right(rule) { &scopes[..] } else { &[0] } {
-                let mut search = Search::new(&judge, &agents, &idle, (rule, scope));
+                let mut search = AgentSearch::new(&judge, &agents, &idle, (rule, scope));
                 if search.take_back() {
                     return Ok(answer(&judge, &search.into_needed()));
                 }
@@ -142,7 +142,7 @@ impl Planner<'_> {
 
 /// What owners would lose, if that alone is in the way: the search again without that rule.
 fn lump(judge: &Judge<'_>, agents: &[usize], idle: &Trial, scope: usize) -> Option<NoPlan> {
-    let mut search = Search::new(judge, agents, idle, (Cause::R1L, scope)).without_net();
+    let mut search = AgentSearch::new(judge, agents, idle, (Cause::R1L, scope)).without_net();
     if !search.take_back() {
         return None;
     }

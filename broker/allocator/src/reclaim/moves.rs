@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{Resources, Shape};
 
-use super::answer::{Place, Plan};
+use super::agent_search::agents_for;
 use super::judge::Judge;
+use super::outcome::{Place, Plan};
 use super::planner::Planner;
 use super::problem::Claimant;
-use super::search::agents_for;
 
 /// Agents that are looked at closely.
-const CLOSE_LOOKS: usize = 64;
+const CANDIDATE_AGENTS: usize = 64;
 
 /// Agents that are asked for a place for what moves, in one plan.
-const PLACES: u32 = 100_000;
+const MAX_DESTINATIONS: u32 = 100_000;
 
 impl Planner<'_> {
     /// Finds an agent where one task of the claim has room once some units have begun again
@@ -45,8 +45,8 @@ impl Planner<'_> {
             }
         }
         close.sort_unstable();
-        close.truncate(CLOSE_LOOKS);
-        let mut looks = PLACES;
+        close.truncate(CANDIDATE_AGENTS);
+        let mut looks = MAX_DESTINATIONS;
         let mut agents = close.into_iter().map(|(_, agent)| agent);
         agents.find_map(|agent| self.move_from(agent, &judge, &mut looks))
     }

@@ -9,7 +9,7 @@ use mete_model::fit::carve_on;
 use mete_model::quota::{Amounts, Band, Cause, Charge, Kind};
 use mete_model::{Resources, Shape};
 
-use super::answer::{NoPlan, Plan};
+use super::outcome::{NoPlan, Plan};
 use super::problem::{Claimant, Cluster, Pace, Role, Unit};
 
 /// Plans preemptions for successive claims on one cluster.
@@ -49,7 +49,7 @@ type Edges = BTreeMap<Kind, [Option<Rank>; 2]>;
 
 /// How firmly a role holds a unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum Ownership {
     /// Beyond the target.
     #[default]
     Spill,
@@ -269,15 +269,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Ownership is positional: what fits the guarantee is owned, up to the target shared.
-    pub(super) fn standing(&self, place: usize, kind: &Kind) -> Standing {
+    pub(super) fn ownership(&self, place: usize, kind: &Kind) -> Ownership {
         let role = self.unit(place).role;
         let edges = self.edges[role].get_or_init(|| self.find_edges(role));
         let rank = self.rank(place);
         let within = |edge: &Option<Rank>| edge.as_ref().is_none_or(|edge| rank < *edge);
         match edges.get(kind) {
-            Some([owned, _]) if within(owned) => Standing::Owned,
-            Some([_, shared]) if within(shared) => Standing::Shared,
-            _ => Standing::Spill,
+            Some([owned, _]) if within(owned) => Ownership::Owned,
+            Some([_, shared]) if within(shared) => Ownership::Shared,
+            _ => Ownership::Spill,
         }
     }
 

@@ -8,7 +8,7 @@ use mete_model::fit::carve;
 use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
-use crate::reference::Numbers;
+use crate::reference::XorShift;
 
 use super::{Agent, Claimant, Cluster, Problem, Role, Unit};
 
@@ -49,7 +49,7 @@ pub fn scenario(agents: u32, gang: u32, seed: u64) -> (Cluster<'static>, Claiman
         target: owned,
         ..Role::default()
     });
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     for agent in 0..cluster.agents.len() {
         for _ in 0..UNITS {
             let role = usize::try_from(numbers.below(BORROWERS)).unwrap_or(0);

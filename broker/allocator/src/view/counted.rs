@@ -3,9 +3,9 @@
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, Counts, FrameworkId};
 
-use super::book::View;
 use super::kinds::Sums;
 use super::queues::ShapeEntry;
+use super::store::View;
 
 /// Cluster-wide counted resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_model::Resources;
 use mete_model::quota::{Charge, Kind};
 
-use super::book::View;
+use super::store::View;
 
 /// Every kind that the view has met. Numbers are never given again.
 #[derive(Clone, Debug, Default)]

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, ClassPath, Counts, FrameworkId, Resources, RolePath};
 
-use super::book::{AgentEntry, FrameworkEntry, View};
+use super::agent_tree::Entry;
 use super::free::Free;
-use super::tree::Entry;
+use super::store::{AgentEntry, FrameworkEntry, View};
 use super::{AgentView, Change, ClaimView, FrameworkView, RefusalView, RoleView, Site};
 
 /// What a framework holds, by role.

@@ -7,32 +7,32 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Band, Charge};
 use mete_model::{ClaimId, FrameworkId, RolePath};
 
-use super::book::View;
 use super::free::Free;
 use super::kinds::{Amounts, add};
+use super::store::View;
 use super::{ClaimView, Want};
 
 /// What a point of priority is worth, in milliseconds of waiting: after so long a claim goes before
 /// new ones with a point more.
-const POINT: i64 = 10 * 60 * 1000;
+const PRIORITY_POINT_MS: i64 = 10 * 60 * 1000;
 
 /// How urgent a claim is inside its role; the smallest goes first. Claims age all at the same rate,
 /// so that their order never changes while they wait.
 pub(crate) fn urgency(claim: &ClaimView) -> (Reverse<Band>, i64) {
-    let worth = i64::from(claim.priority).saturating_mul(POINT);
+    let worth = i64::from(claim.priority).saturating_mul(PRIORITY_POINT_MS);
     let submitted = i64::try_from(claim.submitted).unwrap_or(i64::MAX);
     (Reverse(claim.terms.band), submitted.saturating_sub(worth))
 }
 
 /// A claim's sort key in its framework's queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct QueueKey {
     pub(crate) urgency: (Reverse<Band>, i64),
     pub(crate) submitted: u64,
     pub(crate) claim: ClaimId,
 }
 
-impl Place {
+impl QueueKey {
     pub(crate) fn of(claim: &ClaimId, view: &ClaimView) -> Self {
         Self {
             urgency: urgency(view),
@@ -74,7 +74,7 @@ pub(crate) struct Source {
     pub(crate) shape: usize,
     /// Tasks of all of them together.
     pub(crate) remaining: u64,
-    pub(crate) places: BTreeSet<Place>,
+    pub(crate) places: BTreeSet<QueueKey>,
 }
 
 impl View {
@@ -139,7 +139,7 @@ impl View {
             place
         });
         if let Some(source) = queue.sources.get_mut(place) {
-            source.places.insert(Place::of(id, claim));
+            source.places.insert(QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_add(u64::from(claim.remaining));
         }
     }
@@ -208,7 +208,7 @@ impl View {
             return;
         };
         if let Some(source) = queue.sources.get_mut(of) {
-            source.places.remove(&Place::of(id, claim));
+            source.places.remove(&QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_sub(u64::from(claim.remaining));
             if !source.places.is_empty() {
                 return;

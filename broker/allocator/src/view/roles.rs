@@ -4,8 +4,8 @@
 use mete_model::quota::{Amounts as Set, Kind, RoleQuota};
 use mete_model::{ClassPath, RolePath, Span};
 
-use super::book::View;
 use super::kinds::{Amounts, Sums};
+use super::store::View;
 use crate::share::Weight;
 
 /// A role of the tree.

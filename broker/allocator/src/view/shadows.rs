@@ -28,7 +28,7 @@ pub struct Shadow {
     /// When the role's quota has room for the tasks.
     pub(crate) due: Timestamp,
     /// The role quota that is reserved in addition to the agents.
-    pub(crate) in_role: Vec<InRole>,
+    pub(crate) in_role: Vec<QuotaReservation>,
     /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
     /// backfill.
     pub back_within: Option<Span>,
@@ -36,7 +36,7 @@ pub struct Shadow {
 
 /// The role quota of one kind that a reservation holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InRole {
+pub(crate) struct QuotaReservation {
     /// The view's number of the kind.
     pub(crate) kind: usize,
     /// What the claim's tasks take.
@@ -47,13 +47,13 @@ pub(crate) struct InRole {
 
 /// The quota that reservations hold in a role.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct ReservedQuota {
     wanted: Amounts,
     /// What the role holds now and will have ended when the first of them starts.
     ended: Amounts,
 }
 
-impl Kept {
+impl ReservedQuota {
     /// What is left of `most` for tasks that are still there when those claims start.
     pub(crate) fn left(&self, kind: usize, most: u64, held: u64) -> u64 {
         let then = held.saturating_sub(amount(&self.ended, kind));
@@ -113,7 +113,7 @@ pub(crate) struct Shadows {
 
 /// The framework, claim and pass on whose behalf a placement is checked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct Requester<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) role: &'a RolePath,
     /// `None` for plain offers.
@@ -121,7 +121,7 @@ pub(crate) struct Asker<'a> {
     pub(crate) pass: Pass,
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     /// The same requester in the spill pass; `None` if it already is.
     pub(crate) fn undue(self) -> Option<Self> {
         (self.pass != Pass::Spill).then_some(Self {
@@ -247,7 +247,7 @@ impl View {
     #[must_use]
     pub fn position(&self, framework: FrameworkId, id: &ClaimId) -> Option<(usize, usize)> {
         let claim = self.claim(framework, id).filter(|it| it.remaining > 0)?;
-        let own = super::Place::of(id, claim);
+        let own = super::QueueKey::of(id, claim);
         let queues = self
             .queues
             .keys()
@@ -342,7 +342,7 @@ impl View {
     /// The claim whose reservation would be delayed if only `left` stayed free on an agent.
     pub(crate) fn in_the_way_of(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         agent: AgentId,
         left: &Resources,
     ) -> Option<&(FrameworkId, ClaimId)> {
@@ -353,7 +353,7 @@ impl View {
             let Some(shadow) = self.shadows.by_claim.get(key) else {
                 continue;
             };
-            if self.may_stand_in(asker, key, shadow) {
+            if self.may_stand_in(requester, key, shadow) {
                 continue;
             }
             let mut rest = left.clone();
@@ -366,8 +366,8 @@ impl View {
                 self.planned_end(other, &shadow.role)
                     .is_some_and(|end| end <= shadow.until)
             };
-            let mut others = others.filter(|other| !asker.is(other) && !is_over(*other));
-            if others.any(|other| !self.leaves_its_part(asker, other, (agent, &mut rest))) {
+            let mut others = others.filter(|other| !requester.is(other) && !is_over(*other));
+            if others.any(|other| !self.leaves_its_part(requester, other, (agent, &mut rest))) {
                 return Some(key);
             }
         }
@@ -375,9 +375,9 @@ impl View {
     }
 
     /// Whether a requester would delay a claim's reservation.
-    fn is_in_the_way(&self, asker: &Asker<'_>, key: &Key) -> bool {
+    fn is_in_the_way(&self, requester: &Requester<'_>, key: &Key) -> bool {
         let shadow = self.shadows.by_claim.get(key);
-        shadow.is_some_and(|shadow| !self.may_stand_in(asker, key, shadow))
+        shadow.is_some_and(|shadow| !self.may_stand_in(requester, key, shadow))
     }
 
     /// Whether any role keeps something of its due.
@@ -386,9 +386,9 @@ impl View {
     }
 
     /// What a role and those below it keep in all, whatever ends until then.
-    pub(crate) fn all_kept_in(&self, role: &RolePath) -> Kept {
+    pub(crate) fn all_kept_in(&self, role: &RolePath) -> ReservedQuota {
         let wanted = self.shadows.in_roles.get(role);
-        Kept {
+        ReservedQuota {
             wanted: wanted.cloned().unwrap_or_default(),
             ended: Amounts::new(),
         }
@@ -398,11 +398,11 @@ impl View {
     /// in `served`.
     pub(crate) fn kept_in(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         role: &RolePath,
         served: &[(FrameworkId, &ClaimId)],
-    ) -> Kept {
-        let mut kept = Kept::default();
+    ) -> ReservedQuota {
+        let mut kept = ReservedQuota::default();
         if !self.shadows.in_roles.contains_key(role) {
             return kept;
         }
@@ -414,7 +414,8 @@ impl View {
             let shadow = self.shadows.by_claim.get(key);
             let is_served = served.contains(&(key.0, &key.1));
             let shadow = shadow.filter(|it| !it.in_role.is_empty() && !is_served);
-            if let Some(shadow) = shadow.filter(|shadow| !self.may_stand_in(asker, key, shadow)) {
+            if let Some(shadow) = shadow.filter(|shadow| !self.may_stand_in(requester, key, shadow))
+            {
                 kept.count(shadow);
             }
         }
@@ -426,13 +427,13 @@ impl View {
     pub fn kept_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
         let claim = self.claim(framework, id);
         let kept = claim.map(|claim| {
-            let asker = Asker {
+            let requester = Requester {
                 framework,
                 role: &claim.role,
                 claim: Some((id, claim)),
                 pass: Pass::Spill,
             };
-            self.kept_in(&asker, &claim.role, &[])
+            self.kept_in(&requester, &claim.role, &[])
         });
         let kept = kept.unwrap_or_default();
         self.charge_of(|kind| kept.beyond_ends(kind))
@@ -442,11 +443,11 @@ impl View {
     /// than its runtime: the time until a reservation needs the agent or the role's quota.
     pub(crate) fn hole(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         (agent, left): (AgentId, &Resources),
-        lacks_quota: impl FnOnce(&Asker<'_>) -> bool,
+        lacks_quota: impl FnOnce(&Requester<'_>) -> bool,
     ) -> Option<Span> {
-        let (id, claim) = asker.claim?;
+        let (id, claim) = requester.claim?;
         let shortest = claim.terms.shortest?;
         let terms = ClaimTerms {
             shortest: None,
@@ -456,31 +457,34 @@ impl View {
             terms: terms.into(),
             ..claim.clone()
         };
-        let asker = Asker {
+        let requester = Requester {
             claim: Some((id, &whole)),
-            ..*asker
+            ..*requester
         };
         let shadow = |key| self.shadows.by_claim.get(key);
-        let all = lacks_quota(&asker)
+        let all = lacks_quota(&requester)
             .then_some(&self.shadows.by_claim)
             .into_iter()
             .flatten();
         let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
         let in_role = all.filter(|(key, it)| {
             !it.in_role.is_empty()
-                && top(&it.role) == top(asker.role)
-                && !self.may_stand_in(&asker, key, it)
+                && top(&it.role) == top(requester.role)
+                && !self.may_stand_in(&requester, key, it)
         });
         let in_role = in_role.map(|(_, shadow)| shadow);
-        let here = self.in_the_way_of(&asker, agent, left).and_then(shadow);
+        let here = self.in_the_way_of(&requester, agent, left).and_then(shadow);
         let holes = in_role.chain(here).map(|it| it.until.since(self.now));
         holes.filter(|hole| *hole >= shortest).min()
     }
 
     /// Some claim whose reservation the requester would delay, preferably in its own role.
-    pub(crate) fn any_in_the_way_of(&self, asker: &Asker<'_>) -> Option<&(FrameworkId, ClaimId)> {
-        let is_in_the_way = |key: &&Key| self.is_in_the_way(asker, key);
-        let mut of_role = self.shadows_of(asker.role);
+    pub(crate) fn any_in_the_way_of(
+        &self,
+        requester: &Requester<'_>,
+    ) -> Option<&(FrameworkId, ClaimId)> {
+        let is_in_the_way = |key: &&Key| self.is_in_the_way(requester, key);
+        let mut of_role = self.shadows_of(requester.role);
         let first = of_role.find(is_in_the_way);
         first.or_else(|| self.shadows.by_claim.keys().find(is_in_the_way))
     }
@@ -489,7 +493,7 @@ impl View {
     /// Those can be missing because nobody knows when their holders end.
     fn leaves_its_part(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         key: &Key,
         (agent, rest): (AgentId, &mut Resources),
     ) -> bool {
@@ -500,7 +504,7 @@ impl View {
         let shadow = self.shadows.by_claim.get(key);
         let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
         let (Some(shade), Some(claim), Some((_, own))) =
-            (shade, self.claim(key.0, &key.1), asker.claim)
+            (shade, self.claim(key.0, &key.1), requester.claim)
         else {
             return false;
         };
@@ -542,37 +546,37 @@ impl View {
     }
 
     /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
-    fn may_stand_in(&self, asker: &Asker<'_>, key: &Key, shadow: &Shadow) -> bool {
+    fn may_stand_in(&self, requester: &Requester<'_>, key: &Key, shadow: &Shadow) -> bool {
         let waits = |head: &&ClaimView| head.remaining > 0;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };
         if head.terms.reserve_in_role
-            && *asker.role != head.role
+            && *requester.role != head.role
             && self.now < self.binds_others_since(head)
         {
             return true;
         }
-        let Some((id, claim)) = asker.claim else {
+        let Some((id, claim)) = requester.claim else {
             return false;
         };
         let is_gone = claim.stays().map(|lasts| self.now.after(lasts));
-        if asker.is(key) || is_gone.is_some_and(|end| end <= shadow.until) {
+        if requester.is(key) || is_gone.is_some_and(|end| end <= shadow.until) {
             return true;
         }
-        if *asker.role == head.role {
-            let own = place_in_role(asker.framework, id, claim);
+        if *requester.role == head.role {
+            let own = place_in_role(requester.framework, id, claim);
             return own < place_in_role(key.0, &key.1, head);
         }
         let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
         let stops = stops.zip(shadow.back_within);
-        asker.pass != Pass::Spill
+        requester.pass != Pass::Spill
             || claim.terms.band > head.terms.band
             || stops.is_some_and(|(stop, within)| stop <= within)
     }
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     /// Whether this is the requester's own claim or a set of its super-gang.
     fn is(&self, (framework, claim): &Key) -> bool {
         let is_own = self.claim.is_some_and(|(id, own)| {

@@ -3,7 +3,7 @@
 use mete_model::{Code, FrameworkId, RunId};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::effect::{ItemVerdict, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
 use crate::rejection::Rejection;
@@ -64,10 +64,10 @@ impl Plan for Acknowledgement<'_> {
         preview_of(self.changes, &Verdict::Acknowledged(self.verdicts.clone()))
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         for ((run, sequence), verdict) in self.items.iter().zip(&self.verdicts) {
             if verdict.code == Code::Ok {
-                runs::acknowledge(state, turn, self.framework, run, *sequence);
+                runs::acknowledge(state, ctx, self.framework, run, *sequence);
             }
         }
         Verdict::Acknowledged(self.verdicts)

@@ -11,7 +11,7 @@ use mete_model::text::check_node_name;
 use mete_model::{AgentId, Code, FrameworkId, Inventory, Resources, RunId, Status, StatusSource};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, replace, runs};
+use super::{ApplyContext, Plan, preview_of, replace, runs};
 use crate::command::{AdmitAgent, AgentCondition, HeldRun};
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::AGENTS;
@@ -251,22 +251,22 @@ impl Plan for Admission<'_> {
         preview_of(self.changes, &self.verdict())
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let verdict = self.verdict();
         if !self.changes {
             return verdict;
         }
         let (id, admit) = (self.agent, self.admit);
-        let was_ready = put_agent(state, turn, id, admit);
+        let was_ready = put_agent(state, ctx, id, admit);
         for (framework, status) in self.told_before {
-            runs::record(state, turn, framework, status);
+            runs::record(state, ctx, framework, status);
         }
         for (framework, run, (reason, message)) in &self.ends {
-            runs::lose(state, turn, *framework, run, *reason, message);
+            runs::lose(state, ctx, *framework, run, *reason, message);
         }
-        replace::settle(state, turn, id, Some(&admit.held));
+        replace::settle(state, ctx, id, Some(&admit.held));
         if !was_ready {
-            tell_frameworks(state, turn, id, AgentCondition::Ready);
+            tell_frameworks(state, ctx, id, AgentCondition::Ready);
         }
         // A run that the agent has needs no start, though nothing was reported of it yet.
         let held = admit.held.iter().map(|held| (held.framework, &held.run));
@@ -275,7 +275,7 @@ impl Plan for Admission<'_> {
             let begun = matches!(&effect, Effect::StartTask { framework, run, .. }
                 if held.contains(&(*framework, run)));
             if !begun {
-                turn.owe(effect);
+                ctx.owe(effect);
             }
         }
         state.refresh_agent(id);
@@ -284,16 +284,16 @@ impl Plan for Admission<'_> {
 }
 
 /// Writes the agent's record. Returns whether it was already known and ready.
-fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent) -> bool {
+fn put_agent(state: &mut State, ctx: &mut ApplyContext, id: AgentId, admit: &AdmitAgent) -> bool {
     let before = state.agents.get(&id);
     let was_ready = before.is_some_and(|agent| agent.condition == AgentCondition::Ready);
     let since = before
         .filter(|_| was_ready)
-        .map_or(turn.at, |agent| agent.since);
+        .map_or(ctx.at, |agent| agent.since);
     let is_resized = before.is_none_or(|agent| {
         agent.condition == AgentCondition::Gone || agent.inventory.total != admit.inventory.total
     });
-    let admitted = before.map_or(turn.at, |agent| agent.admitted);
+    let admitted = before.map_or(ctx.at, |agent| agent.admitted);
     let activity = before.map_or_else(Default::default, |agent| agent.activity.clone());
     let draining = before.map_or_else(Default::default, |agent| agent.draining.clone());
     if let Some(before) = before {
@@ -305,7 +305,7 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
     state.by_node.insert(admit.node_name.clone(), id);
     state.ledger.set_total(id, &admit.inventory.total);
     if is_resized {
-        super::percent::refresh(state, turn);
+        super::percent::refresh(state, ctx);
     }
     state.agents.insert(
         id,
@@ -319,17 +319,22 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
             admitted,
             activity,
             draining,
-            revision: turn.revision,
+            revision: ctx.revision,
         },
     );
-    turn.changed(Change::Agent(id));
+    ctx.changed(Change::Agent(id));
     was_ready
 }
 
 /// Notifies the frameworks that have runs on the agent of its condition.
-fn tell_frameworks(state: &State, turn: &mut Turn, agent: AgentId, condition: AgentCondition) {
+fn tell_frameworks(
+    state: &State,
+    ctx: &mut ApplyContext,
+    agent: AgentId,
+    condition: AgentCondition,
+) {
     for framework in state.frameworks_on(agent) {
-        turn.owe(Effect::TellAgent {
+        ctx.owe(Effect::TellAgent {
             framework,
             agent,
             condition,
@@ -380,19 +385,19 @@ impl Plan for Condition {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Some(agent) = state.agents.get_mut(&self.agent).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         agent.condition = self.condition;
-        agent.since = turn.at;
-        agent.revision = turn.revision;
-        turn.changed(Change::Agent(self.agent));
-        tell_frameworks(state, turn, self.agent, self.condition);
+        agent.since = ctx.at;
+        agent.revision = ctx.revision;
+        ctx.changed(Change::Agent(self.agent));
+        tell_frameworks(state, ctx, self.agent, self.condition);
         if self.condition == AgentCondition::Ready {
-            replace::settle(state, turn, self.agent, None);
+            replace::settle(state, ctx, self.agent, None);
             for effect in state.owed_to_agent(self.agent) {
-                turn.owe(effect);
+                ctx.owe(effect);
             }
         }
         state.refresh_agent(self.agent);
@@ -420,17 +425,17 @@ impl Plan for Remove {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.agent;
         let Some(agent) = state.agents.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         agent.condition = AgentCondition::Gone;
-        agent.since = turn.at;
-        agent.revision = turn.revision;
+        agent.since = ctx.at;
+        agent.revision = ctx.revision;
         let name = agent.node_name.clone();
         state.by_node.remove(&name);
-        turn.changed(Change::Agent(id));
+        ctx.changed(Change::Agent(id));
         let frameworks = state.frameworks_on(id);
         let lost: Vec<(FrameworkId, RunId)> = state
             .runs_on(id)
@@ -438,20 +443,20 @@ impl Plan for Remove {
             .collect();
         for (framework, run) in &lost {
             let message = "an operator removed its agent for good";
-            runs::lose(state, turn, *framework, run, Code::GoneByOperator, message);
+            runs::lose(state, ctx, *framework, run, Code::GoneByOperator, message);
         }
         // Its capacity counts no more.
         state.ledger.set_total(id, &Resources::default());
-        super::percent::refresh(state, turn);
+        super::percent::refresh(state, ctx);
         for framework in frameworks {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition: AgentCondition::Gone,
             });
         }
         state.refresh_agent(id);
-        state.drop_surplus_agents(turn);
+        state.drop_surplus_agents(ctx);
         Verdict::Done
     }
 }

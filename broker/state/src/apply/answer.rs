@@ -13,10 +13,10 @@ use mete_model::{
 };
 
 use super::freed_quota::shortfall;
-use super::settle::{finish, look_again};
+use super::settle::{finish, reconcile_ticket};
 use super::tickets::victims;
 use super::validate::Faults;
-use super::{Plan, Turn, launch};
+use super::{ApplyContext, Plan, launch};
 use crate::effect::Verdict;
 use crate::limits::ITEMS_OF_A_CALL;
 use crate::record::Run;
@@ -326,7 +326,7 @@ impl Plan for Answering {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let (framework, id) = (self.framework, self.ticket);
         let Some(before) = state.tickets.open.get(&id).cloned() else {
             return Verdict::Done;
@@ -340,14 +340,14 @@ impl Plan for Answering {
             .retain(|answer| answer.framework != framework);
         ticket.answers.push(Answer {
             framework,
-            at: turn.at,
+            at: ctx.at,
             said: self.said,
         });
-        ticket.revision = turn.revision;
-        look_again(state, turn, &mut ticket);
+        ticket.revision = ctx.revision;
+        reconcile_ticket(state, ctx, &mut ticket);
         let own = ticket.live().filter(|(_, it)| it.framework == framework);
         let own = own.map(|(_, victim)| victim.run.clone()).collect();
-        finish(state, turn, ticket, &before);
+        finish(state, ctx, ticket, &before);
         Verdict::ReclaimAnswered(own)
     }
 }

@@ -3,7 +3,7 @@
 use mete_model::{AgentId, Code, FrameworkId, Span, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, agents, masters, preview_of};
+use super::{ApplyContext, Plan, agents, masters, preview_of};
 use crate::command::AgentCondition;
 use crate::deactivation::{Activity, Deactivation};
 use crate::effect::{Change, Effect, Verdict};
@@ -97,9 +97,9 @@ impl Plan for Activate {
         preview_of(self.becomes.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if let Some(activity) = self.becomes {
-            state.set_activity(turn, self.agent, activity);
+            state.set_activity(ctx, self.agent, activity);
         }
         Verdict::Done
     }
@@ -107,25 +107,25 @@ impl Plan for Activate {
 
 impl State {
     /// Ends a temporary deactivation that has expired.
-    pub(crate) fn end_deactivation(&mut self, turn: &mut Turn, id: AgentId) {
+    pub(crate) fn end_deactivation(&mut self, ctx: &mut ApplyContext, id: AgentId) {
         if let Some(agent) = self.agents.get(&id) {
-            let activity = ended(agent, turn.at);
-            self.set_activity(turn, id, activity);
+            let activity = ended(agent, ctx.at);
+            self.set_activity(ctx, id, activity);
         }
     }
 
-    fn set_activity(&mut self, turn: &mut Turn, id: AgentId, activity: Activity) {
+    fn set_activity(&mut self, ctx: &mut ApplyContext, id: AgentId, activity: Activity) {
         let Some(agent) = self.agents.get_mut(&id) else {
             return;
         };
         agent.activity = activity;
-        agent.revision = turn.revision;
+        agent.revision = ctx.revision;
         let condition = agent.condition;
-        turn.changed(Change::Agent(id));
+        ctx.changed(Change::Agent(id));
         // Whoever has work there may want to have it elsewhere.
         let frameworks: Vec<FrameworkId> = self.frameworks_on(id);
         for framework in frameworks {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition,

@@ -8,7 +8,7 @@ use mete_model::{Claim, ClaimId, ClaimTerms, Code, FrameworkId, RolePath, Terms}
 
 use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
-use super::{Plan, Turn, calls, preview_of};
+use super::{ApplyContext, Plan, calls, preview_of};
 use crate::effect::{Change, Verdict};
 use crate::limits::{CLAIMS_OF_A_FRAMEWORK, ITEMS_OF_A_CALL};
 use crate::record::ClaimRecord;
@@ -177,40 +177,40 @@ impl Plan for Update<'_> {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.framework;
         let Some(framework) = state.frameworks.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         framework.demand_version = self.version;
-        framework.revision = turn.revision;
-        turn.changed(Change::Framework(id));
+        framework.revision = ctx.revision;
+        ctx.changed(Change::Framework(id));
         let roles = &framework.settings.roles;
         let claims = state.claims.entry(id).or_default();
         for gone in self.remove {
             if let Some(record) = claims.remove(gone) {
-                turn.changed(Change::Claim(id, gone.clone()));
+                ctx.changed(Change::Claim(id, gone.clone()));
                 // A role shows how much waits in it.
-                turn.changed(Change::Role(record.claim.role));
+                ctx.changed(Change::Role(record.claim.role));
             }
         }
         for mut claim in self.puts {
-            turn.changed(Change::Claim(id, claim.id.clone()));
+            ctx.changed(Change::Claim(id, claim.id.clone()));
             // One copy of the role's text for all that name it.
             if let Ok(at) = roles.binary_search(&claim.role)
                 && let Some(role) = roles.get(at)
             {
                 claim.role = role.clone();
             }
-            turn.changed(Change::Role(claim.role.clone()));
+            ctx.changed(Change::Role(claim.role.clone()));
             match claims.get_mut(&claim.id) {
                 Some(record) => {
                     claim.id = record.claim.id.clone();
                     if record.claim.role != claim.role {
-                        turn.changed(Change::Role(record.claim.role.clone()));
+                        ctx.changed(Change::Role(record.claim.role.clone()));
                     }
                     record.claim = claim;
-                    record.revision = turn.revision;
+                    record.revision = ctx.revision;
                 }
                 None => {
                     // The sets of a super-gang wait in the place of the first.
@@ -218,7 +218,7 @@ impl Plan for Update<'_> {
                     let sets = sets.filter_map(|id| claims.get(id));
                     let sets = sets
                         .filter(|it| it.launched == 0 && it.claim.terms.sets == claim.terms.sets);
-                    let submitted = sets.map(|it| it.submitted).min().unwrap_or(turn.at);
+                    let submitted = sets.map(|it| it.submitted).min().unwrap_or(ctx.at);
                     claims.insert(
                         claim.id.clone(),
                         ClaimRecord {
@@ -226,8 +226,8 @@ impl Plan for Update<'_> {
                             claim,
                             launched: 0,
                             submitted,
-                            declared: turn.revision,
-                            revision: turn.revision,
+                            declared: ctx.revision,
+                            revision: ctx.revision,
                         },
                     );
                 }

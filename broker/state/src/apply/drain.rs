@@ -7,7 +7,7 @@ use mete_model::quota::Cause;
 use mete_model::{AgentId, Code, FrameworkId, Resources, RunId, Span, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, agents, preview_of, roles, tickets};
+use super::{ApplyContext, Plan, agents, preview_of, roles, tickets};
 use crate::command::AgentCondition;
 use crate::drain::{Drain, Draining};
 use crate::effect::{Change, Effect, Verdict};
@@ -18,7 +18,7 @@ use crate::ticket::{Place, Ticket, TicketPhase};
 
 /// A drain begun, changed or ended.
 #[derive(Debug)]
-pub(crate) struct Redrain {
+pub(crate) struct DrainChange {
     agent: AgentId,
     /// `None` = nothing changes.
     becomes: Option<Option<Drain>>,
@@ -30,7 +30,7 @@ pub(crate) fn drain(
     agent: AgentId,
     (within, kill_grace): (Span, Span),
     actor: &str,
-) -> Result<Redrain, Rejection> {
+) -> Result<DrainChange, Rejection> {
     let known = ready_for(state, agent, actor)?;
     roles::known_to_all(state)?;
     let before = known.drain();
@@ -42,15 +42,19 @@ pub(crate) fn drain(
         kill_grace,
         actor: actor.to_owned(),
     };
-    Ok(Redrain {
+    Ok(DrainChange {
         agent,
         becomes: (before != Some(&drain)).then_some(Some(drain)),
     })
 }
 
-pub(crate) fn end_drain(state: &State, agent: AgentId, actor: &str) -> Result<Redrain, Rejection> {
+pub(crate) fn end_drain(
+    state: &State,
+    agent: AgentId,
+    actor: &str,
+) -> Result<DrainChange, Rejection> {
     let known = ready_for(state, agent, actor)?;
-    Ok(Redrain {
+    Ok(DrainChange {
         agent,
         becomes: known.drain().map(|_| None),
     })
@@ -72,12 +76,12 @@ fn ready_for<'a>(
     Ok(known)
 }
 
-impl Plan for Redrain {
+impl Plan for DrainChange {
     fn preview(&self) -> Preview {
         preview_of(self.becomes.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let (Some(becomes), id) = (self.becomes, self.agent) else {
             return Verdict::Done;
         };
@@ -86,10 +90,10 @@ impl Plan for Redrain {
         };
         let condition = agent.condition;
         agent.draining = Draining::from(becomes.clone());
-        agent.revision = turn.revision;
-        turn.changed(Change::Agent(id));
+        agent.revision = ctx.revision;
+        ctx.changed(Change::Agent(id));
         for framework in state.frameworks_on(id) {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition,
@@ -105,7 +109,7 @@ impl Plan for Redrain {
             "the drain was ended"
         };
         for ticket in own {
-            tickets::end(state, turn, ticket, TicketPhase::Cancelled, reason);
+            tickets::end(state, ctx, ticket, TicketPhase::Cancelled, reason);
         }
         Verdict::Done
     }
@@ -113,8 +117,8 @@ impl Plan for Redrain {
 
 /// Opens tickets for uncovered runs on the draining agents that the command changed: all runs at
 /// first, and later those that another ticket spares.
-pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
-    let drained = turn.changes().filter_map(|change| {
+pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
+    let drained = ctx.changes().filter_map(|change| {
         let Change::Agent(agent) = change else {
             return None;
         };
@@ -141,8 +145,8 @@ pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
                 places: vec![place],
                 frees_quota: crate::QuotaKinds::default(),
                 phase: TicketPhase::Planned,
-                opened: turn.at,
-                deadline: drain.deadline.max(turn.at),
+                opened: ctx.at,
+                deadline: drain.deadline.max(ctx.at),
                 kill_grace: drain.kill_grace,
                 evicted: None,
                 kept_until: None,
@@ -151,9 +155,9 @@ pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
                 targets: 0,
                 answers: Vec::new(),
                 reason: String::new(),
-                revision: turn.revision,
+                revision: ctx.revision,
             };
-            tickets::begin(state, turn, ticket);
+            tickets::begin(state, ctx, ticket);
         }
     }
 }

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use mete_model::{ClaimId, Code, FrameworkId, RolePath};
 
 use super::validate::Faults;
-use super::{Plan, Turn, calls, preview_of};
+use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{FrameworkSettings, Subscribe};
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{
     FRAMEWORKS, LONGEST_FRAMEWORK_NAME, LONGEST_NAME, NEVER, ROLES_OF_A_FRAMEWORK,
@@ -138,7 +138,7 @@ impl Plan for Subscription<'_> {
         preview_of(self.changes, &self.verdict())
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let verdict = self.verdict();
         if !self.changes {
             return verdict;
@@ -151,11 +151,11 @@ impl Plan for Subscription<'_> {
                 name: subscribe.name.clone(),
                 incarnation: self.incarnation,
                 settings: FrameworkSettings::default(),
-                subscribed: turn.at,
+                subscribed: ctx.at,
                 away: None,
                 demand_version: 0,
                 answered: 0,
-                revision: turn.revision,
+                revision: ctx.revision,
             };
             state.frameworks.insert(self.framework, new);
         }
@@ -167,21 +167,21 @@ impl Plan for Subscription<'_> {
             framework.incarnation = self.incarnation;
             framework.answered = 0;
             state.calls.remove(&self.framework);
-            turn.owe(Effect::Fence {
+            ctx.owe(Effect::Fence {
                 framework: self.framework,
                 incarnation: self.incarnation,
             });
         }
         let key = (subscribe.principal.clone(), subscribe.name.clone());
         state.by_name.insert(key, self.framework);
-        put_settings(state, turn, self.framework, self.settings);
+        put_settings(state, ctx, self.framework, self.settings);
         verdict
     }
 }
 
 /// New settings for a framework.
 #[derive(Debug)]
-pub(crate) struct Settle {
+pub(crate) struct SettingsChange {
     framework: FrameworkId,
     settings: FrameworkSettings,
     changes: bool,
@@ -191,10 +191,10 @@ pub(crate) fn update(
     state: &State,
     framework: FrameworkId,
     given: &FrameworkSettings,
-) -> Result<Settle, Rejection> {
+) -> Result<SettingsChange, Rejection> {
     let present = calls::find(state, framework)?;
     let settings = settings(state, Faults::default(), given)?;
-    Ok(Settle {
+    Ok(SettingsChange {
         framework,
         changes: present.settings != settings,
         settings,
@@ -206,7 +206,7 @@ pub(crate) fn suppress(
     framework: FrameworkId,
     roles: &[RolePath],
     suppressed: bool,
-) -> Result<Settle, Rejection> {
+) -> Result<SettingsChange, Rejection> {
     let (suppress, revive): (&[RolePath], &[RolePath]) = if suppressed {
         (roles, &[])
     } else {
@@ -229,7 +229,7 @@ pub(crate) fn suppress_by_operator(
     suppress: &[RolePath],
     revive: &[RolePath],
     actor: &str,
-) -> Result<Settle, Rejection> {
+) -> Result<SettingsChange, Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", actor);
     if let Some(at) = revive.iter().position(|role| suppress.contains(role)) {
@@ -246,7 +246,7 @@ fn flag(
     suppress: &[RolePath],
     revive: &[RolePath],
     fields: [&str; 2],
-) -> Result<Settle, Rejection> {
+) -> Result<SettingsChange, Rejection> {
     let present = calls::find(state, framework)?;
     let mut faults = Faults::default();
     for (field, roles) in fields.into_iter().zip([suppress, revive]) {
@@ -264,21 +264,21 @@ fn flag(
     settings.suppressed.extend(suppress.iter().cloned());
     settings.suppressed.sort();
     settings.suppressed.dedup();
-    Ok(Settle {
+    Ok(SettingsChange {
         framework,
         changes: present.settings != settings,
         settings,
     })
 }
 
-impl Plan for Settle {
+impl Plan for SettingsChange {
     fn preview(&self) -> Preview {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
-            put_settings(state, turn, self.framework, self.settings);
+            put_settings(state, ctx, self.framework, self.settings);
         }
         Verdict::Done
     }
@@ -310,17 +310,17 @@ impl Plan for Leave {
         preview_of(self.framework.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
-        let since = turn.at;
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        let since = ctx.at;
         #[cfg(debug_assertions)]
         let since = crate::broken::away_since(state.level(), since);
         if let Some(id) = self.framework
             && let Some(framework) = state.frameworks.get_mut(&id)
         {
             framework.away = Some(since);
-            framework.revision = turn.revision;
-            state.refresh_lapse(Lapse::Framework(id));
-            turn.changed(Change::Framework(id));
+            framework.revision = ctx.revision;
+            state.refresh_timer(Timer::Framework(id));
+            ctx.changed(Change::Framework(id));
         }
         Verdict::Done
     }
@@ -376,19 +376,24 @@ fn settings(
 
 /// Puts settings. Claims of roles that were left are withdrawn in the same commit; runs stay and
 /// stay charged.
-fn put_settings(state: &mut State, turn: &mut Turn, id: FrameworkId, settings: FrameworkSettings) {
+fn put_settings(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    id: FrameworkId,
+    settings: FrameworkSettings,
+) {
     let Some(framework) = state.frameworks.get_mut(&id) else {
         return;
     };
     let before = std::mem::replace(&mut framework.settings, settings);
-    framework.revision = turn.revision;
-    turn.changed(Change::Framework(id));
+    framework.revision = ctx.revision;
+    ctx.changed(Change::Framework(id));
     // A role shows who holds it.
     let (old, new) = (&before.roles, &framework.settings.roles);
     let left = old.iter().filter(|role| new.binary_search(role).is_err());
     let taken = new.iter().filter(|role| old.binary_search(role).is_err());
     for role in left.chain(taken) {
-        turn.changed(Change::Role(role.clone()));
+        ctx.changed(Change::Role(role.clone()));
     }
     if let Some(claims) = state.claims.get_mut(&id) {
         let roles = &framework.settings.roles;
@@ -397,11 +402,11 @@ fn put_settings(state: &mut State, turn: &mut Turn, id: FrameworkId, settings: F
         let left: Vec<ClaimId> = left.map(|record| record.claim.id.clone()).collect();
         for claim in left {
             claims.remove(&claim);
-            turn.changed(Change::Claim(id, claim));
+            ctx.changed(Change::Claim(id, claim));
         }
         if claims.is_empty() {
             state.claims.remove(&id);
         }
     }
-    state.refresh_lapse(Lapse::Framework(id));
+    state.refresh_timer(Timer::Framework(id));
 }

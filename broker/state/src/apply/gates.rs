@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 
 use mete_model::{AgentId, FrameworkId, RunId};
 
-use super::Turn;
+use super::ApplyContext;
 use crate::effect::Effect;
 use crate::ledger::Stage;
 use crate::record::Run;
 use crate::state::State;
 
 /// Handles a task that became ready, and opens the gate if enough are.
-pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: &RunId) {
+pub(crate) fn ready(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
     let run = state.run(framework, id);
     let Some((run, claim)) = run.and_then(|run| Some((run, run.claim.as_ref()?))) else {
         return;
@@ -25,7 +25,7 @@ pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: 
         .gate(framework, claim)
         .has_just_opened(run.terms.min)
     {
-        turn.owed(state.owed_gate(run));
+        ctx.owed(state.owed_gate(run));
         return;
     }
     let agents = state.places_of(framework, claim).into_iter().flatten();
@@ -35,12 +35,12 @@ pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: 
     for agent in agents {
         let own = |run: &&Run| run.framework == framework && run.claim.as_ref() == Some(claim);
         for run in state.runs_on(agent).filter(own) {
-            turn.owed(state.owed_gate(run));
+            ctx.owed(state.owed_gate(run));
         }
     }
 }
 
-impl Turn {
+impl ApplyContext {
     fn owed(&mut self, effect: Option<Effect>) {
         if let Some(effect) = effect {
             self.owe(effect);

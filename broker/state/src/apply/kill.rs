@@ -5,7 +5,7 @@ use mete_model::{Code, FrameworkId, RunId, Span};
 
 use super::gangs::useless_without;
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs, tickets};
+use super::{ApplyContext, Plan, preview_of, runs, tickets};
 use crate::command::AgentCondition;
 use crate::effect::{ItemVerdict, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
@@ -18,7 +18,7 @@ use crate::state::{Preview, State};
 pub(crate) struct Killing<'a> {
     runs: Vec<(FrameworkId, &'a RunId)>,
     verdicts: Vec<ItemVerdict>,
-    wish: Kill,
+    request: Kill,
     changes: bool,
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn by_framework<'a>(
     plan(
         state,
         runs,
-        wish(grace, reason, Code::KilledByFramework, ""),
+        request(grace, reason, Code::KilledByFramework, ""),
     )
 }
 
@@ -51,11 +51,11 @@ pub(crate) fn by_operator<'a>(
     plan(
         state,
         runs,
-        wish(grace, reason, Code::KilledByOperator, actor),
+        request(grace, reason, Code::KilledByOperator, actor),
     )
 }
 
-fn wish(grace: Option<Span>, reason: &str, by: Code, actor: &str) -> Kill {
+fn request(grace: Option<Span>, reason: &str, by: Code, actor: &str) -> Kill {
     Kill {
         // Set when it is written.
         since: mete_model::Timestamp::default(),
@@ -70,12 +70,12 @@ fn wish(grace: Option<Span>, reason: &str, by: Code, actor: &str) -> Kill {
 fn plan<'a>(
     state: &State,
     runs: Vec<(FrameworkId, &'a RunId)>,
-    wish: Kill,
+    request: Kill,
 ) -> Result<Killing<'a>, Rejection> {
     let mut faults = Faults::default();
     faults.list("runs", runs.len(), ITEMS_OF_A_CALL);
-    faults.words("reason", &wish.reason);
-    faults.words("actor", &wish.actor);
+    faults.words("reason", &request.reason);
+    faults.words("actor", &request.actor);
     faults.result()?;
     let verdicts = runs
         .iter()
@@ -83,12 +83,12 @@ fn plan<'a>(
         .collect();
     let changes = runs.iter().any(|(framework, run)| {
         let live = state.run(*framework, run);
-        live.is_some_and(|live| runs::kill_changes(live, wish.grace))
+        live.is_some_and(|live| runs::kill_changes(live, request.grace))
     });
     Ok(Killing {
         runs,
         verdicts,
-        wish,
+        request,
         changes,
     })
 }
@@ -135,17 +135,17 @@ impl Plan for Killing<'_> {
         preview_of(self.changes, &Verdict::Killed(self.verdicts.clone()))
     }
 
-    fn write(mut self, state: &mut State, turn: &mut Turn) -> Verdict {
-        self.wish.since = turn.at;
-        let useless = if self.wish.by == Code::KilledByFramework {
+    fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        self.request.since = ctx.at;
+        let useless = if self.request.by == Code::KilledByFramework {
             useless_without(state, &self.runs)
         } else {
             Vec::new()
         };
         for (framework, run) in &self.runs {
-            runs::kill(state, turn, *framework, run, &self.wish);
+            runs::kill(state, ctx, *framework, run, &self.request);
         }
-        tickets::evict_early(state, turn, &useless);
+        tickets::evict_early(state, ctx, &useless);
         Verdict::Killed(self.verdicts)
     }
 }

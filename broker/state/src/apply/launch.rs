@@ -16,7 +16,7 @@ use mete_model::{
 
 use super::role_tree::{self, Limit};
 use super::validate::{Faults, bytes_of};
-use super::{Plan, Turn, calls, gangs, preview_of, replace, tickets};
+use super::{ApplyContext, Plan, calls, gangs, preview_of, replace, tickets};
 use crate::command::{AgentCondition, Caller, Launch, LaunchTask, LaunchTogether};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, LaunchVerdict, Verdict};
@@ -178,7 +178,7 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
 }
 
 /// One agent's resources after the launch's earlier tasks.
-struct Here<'a> {
+struct AgentResources<'a> {
     /// Why no task can pass at all.
     unavailable: Option<(Code, String)>,
     total: Resources,
@@ -188,7 +188,7 @@ struct Here<'a> {
     kept: BTreeMap<&'a ClaimId, Resources>,
 }
 
-impl<'a> Here<'a> {
+impl<'a> AgentResources<'a> {
     fn of(state: &'a State, launch: &Launch) -> Self {
         let holdings = state.ledger.holdings(launch.agent);
         Self {
@@ -204,9 +204,9 @@ impl<'a> Here<'a> {
 struct Judge<'a> {
     state: &'a State,
     launch: &'a Launch,
-    here: Here<'a>,
+    here: AgentResources<'a>,
     /// The launch's other agents.
-    elsewhere: BTreeMap<AgentId, Here<'a>>,
+    elsewhere: BTreeMap<AgentId, AgentResources<'a>>,
     claimed: BTreeMap<&'a ClaimId, u32>,
     /// Runs that earlier tasks replace.
     replaced: BTreeSet<&'a RunId>,
@@ -230,7 +230,7 @@ impl<'a> Judge<'a> {
         Self {
             state,
             launch,
-            here: Here::of(state, launch),
+            here: AgentResources::of(state, launch),
             elsewhere: BTreeMap::new(),
             claimed: BTreeMap::new(),
             replaced: BTreeSet::new(),
@@ -248,7 +248,7 @@ impl<'a> Judge<'a> {
     fn go_to(&mut self, launch: &'a Launch) {
         if launch.agent != self.launch.agent {
             let there = self.elsewhere.remove(&launch.agent);
-            let there = there.unwrap_or_else(|| Here::of(self.state, launch));
+            let there = there.unwrap_or_else(|| AgentResources::of(self.state, launch));
             let left = std::mem::replace(&mut self.here, there);
             self.elsewhere.insert(self.launch.agent, left);
         }
@@ -511,12 +511,12 @@ impl Plan for Launching<'_> {
         preview_of(self.passes, &Verdict::Launched(self.verdicts.clone()))
     }
 
-    fn write(mut self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let launches = self.launches.into_iter();
         let tasks = launches.flat_map(|launch| launch.tasks.iter().map(move |task| (launch, task)));
         for ((launch, task), verdict) in tasks.zip(&mut self.verdicts) {
             if verdict.code == Code::Ok {
-                verdict.grant = Some(book(state, turn, launch, task));
+                verdict.grant = Some(book(state, ctx, launch, task));
             }
         }
         Verdict::Launched(self.verdicts)
@@ -524,7 +524,7 @@ impl Plan for Launching<'_> {
 }
 
 /// Grants the task what it names, counts its claim down, and stages it.
-fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) -> GrantId {
+fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &LaunchTask) -> GrantId {
     let framework = launch.caller.framework;
     let grant = GrantId(state.meta.last_grant.0.saturating_add(1));
     state.meta.last_grant = grant;
@@ -545,8 +545,8 @@ fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) 
         environment: Texts::from(&task.environment),
         labels: Texts::from(&task.labels),
         phase: mete_model::TaskPhase::Staging,
-        launched: turn.at,
-        launched_at: turn.revision,
+        launched: ctx.at,
+        launched_at: ctx.revision,
         started: None,
         ended: None,
         sequence: 0,
@@ -558,27 +558,27 @@ fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) 
             replaces: task.replaces.clone(),
             ..Places::default()
         }),
-        revision: turn.revision,
+        revision: ctx.revision,
     };
     let claims = state.claims.get_mut(&framework);
     if let Some(id) = &run.claim
         && let Some(record) = claims.and_then(|claims| claims.get_mut(id))
     {
         record.launched = record.launched.saturating_add(1);
-        record.revision = turn.revision;
-        turn.changed(Change::Claim(framework, id.clone()));
+        record.revision = ctx.revision;
+        ctx.changed(Change::Claim(framework, id.clone()));
     }
-    tickets::launched(state, turn, &run);
-    turn.holdings_changed(&run);
-    turn.changed(Change::Run(framework, run.id.clone()));
-    turn.owe(Effect::StartTask {
+    tickets::launched(state, ctx, &run);
+    ctx.holdings_changed(&run);
+    ctx.changed(Change::Run(framework, run.id.clone()));
+    ctx.owe(Effect::StartTask {
         agent: run.agent,
         framework,
         run: run.id.clone(),
     });
     state.put_run(run);
     if let Some(old) = &task.replaces {
-        replace::replaced(state, turn, framework, old, &task.run);
+        replace::replaced(state, ctx, framework, old, &task.run);
     }
     grant
 }

@@ -6,7 +6,7 @@
 use mete_model::Code;
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of};
+use super::{ApplyContext, Plan, preview_of};
 use crate::command::{AddMaster, SetMaster};
 use crate::effect::{Change, Verdict};
 use crate::limits::{LONGEST_ADDRESS, MASTERS};
@@ -44,7 +44,7 @@ impl Plan for Add<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Self { add, node } = self;
         state.masters.insert(
             node,
@@ -53,13 +53,13 @@ impl Plan for Add<'_> {
                 address: add.address.clone(),
                 seat: add.seat,
                 replaces: add.replaces,
-                added: turn.at,
-                revision: turn.revision,
+                added: ctx.at,
+                revision: ctx.revision,
                 birth: 0,
             },
         );
         state.meta.last_master = node;
-        turn.changed(Change::Master(node));
+        ctx.changed(Change::Master(node));
         Verdict::MasterAdded { node }
     }
 }
@@ -183,20 +183,20 @@ impl Plan for Set {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Self {
             mut master,
             changes,
         } = self;
         if changes {
             let node = master.node;
-            master.revision = turn.revision;
+            master.revision = ctx.revision;
             if !state.masters.contains_key(&node) {
-                master.added = turn.at;
+                master.added = ctx.at;
             }
             state.masters.insert(node, master);
             state.meta.last_master = state.meta.last_master.max(node);
-            turn.changed(Change::Master(node));
+            ctx.changed(Change::Master(node));
         }
         Verdict::Done
     }
@@ -226,14 +226,14 @@ impl Plan for Remove {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         state.masters.remove(&self.node);
-        turn.changed(Change::Master(self.node));
+        ctx.changed(Change::Master(self.node));
         for master in state.masters.values_mut() {
             if master.replaces == self.node {
                 master.replaces = 0;
-                master.revision = turn.revision;
-                turn.changed(Change::Master(master.node));
+                master.revision = ctx.revision;
+                ctx.changed(Change::Master(master.node));
             }
         }
         Verdict::Done
@@ -269,7 +269,7 @@ impl Plan for RaiseLevel {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, _turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, _turn: &mut ApplyContext) -> Verdict {
         if self.changes {
             state.meta.level = self.level;
         }

@@ -48,19 +48,19 @@ pub(crate) trait Plan {
     fn preview(&self) -> Preview;
 
     /// Changes the state, which must be the one that the plan was made for.
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict;
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict;
 }
 
 /// Collects the effects and changes of the command being applied.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct ApplyContext {
     pub(crate) revision: u64,
     pub(crate) at: Timestamp,
     effects: Vec<Effect>,
     changes: BTreeSet<Change>,
 }
 
-impl Turn {
+impl ApplyContext {
     pub(crate) fn new(revision: u64, at: Timestamp) -> Self {
         Self {
             revision,

@@ -11,7 +11,7 @@ use mete_model::quantity::LARGEST;
 use mete_model::quota::{HUNDRED_PERCENT, Kind, Percentages, RoleQuota, RootQuota};
 use mete_model::{Code, RolePath};
 
-use super::Turn;
+use super::ApplyContext;
 use super::validate::Faults;
 use crate::effect::Change;
 use crate::rejection::Rejection;
@@ -30,7 +30,7 @@ pub(super) fn tree(state: &State) -> Tree<'_> {
 }
 
 /// Rewrites the amounts that no longer match their percentages.
-pub(super) fn refresh(state: &mut State, turn: &mut Turn) {
+pub(super) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     if state.roles().all(|role| role.extras.percent.is_empty()) {
         return;
     }
@@ -42,9 +42,9 @@ pub(super) fn refresh(state: &mut State, turn: &mut Turn) {
     });
     for (path, quota) in stale.collect::<Vec<_>>() {
         if let Some(role) = state.roles.get_mut(&path) {
-            (role.quota, role.revision) = (quota, turn.revision);
+            (role.quota, role.revision) = (quota, ctx.revision);
         }
-        turn.changed(Change::Role(path));
+        ctx.changed(Change::Role(path));
     }
 }
 

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use mete_model::{AgentId, Code, FrameworkId, Keep, RunId, Span, TaskPhase, Timestamp};
 
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::{AgentCondition, HeldRun};
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Places, Run};
 use crate::rejection::Rejection;
@@ -46,15 +46,15 @@ impl Plan for Mark {
         preview_of(!self.runs.is_empty(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
-        let at = turn.at;
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        let at = ctx.at;
         for (framework, run) in &self.runs {
-            put(state, turn, *framework, run, |places| {
+            put(state, ctx, *framework, run, |places| {
                 places.replaceable = Some(at);
             });
-            tell(state, turn, *framework, run);
+            tell(state, ctx, *framework, run);
         }
-        state.refresh_lapse(Lapse::Runs(self.agent));
+        state.refresh_timer(Timer::Runs(self.agent));
         Verdict::Done
     }
 }
@@ -62,7 +62,7 @@ impl Plan for Mark {
 /// Changes a run's replacement record.
 fn put(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     id: &RunId,
     change: impl FnOnce(&mut Places),
@@ -71,18 +71,18 @@ fn put(
     if let Some(run) = runs.and_then(|runs| runs.get_mut(id)) {
         let run = std::sync::Arc::make_mut(run);
         run.replacement.change(change);
-        run.revision = turn.revision;
-        turn.changed(Change::Run(framework, id.clone()));
+        run.revision = ctx.revision;
+        ctx.changed(Change::Run(framework, id.clone()));
     }
 }
 
 /// Tells the framework that a run of it may be replaced, if it may.
-pub(crate) fn tell(state: &State, turn: &mut Turn, framework: FrameworkId, id: &RunId) {
+pub(crate) fn tell(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
     let Some(run) = state.run(framework, id) else {
         return;
     };
     if state.frameworks.contains_key(&framework) && state.is_replaceable(run) {
-        turn.owe(Effect::TellReplaceable {
+        ctx.owe(Effect::TellReplaceable {
             framework,
             agent: run.agent,
             run: id.clone(),
@@ -93,12 +93,12 @@ pub(crate) fn tell(state: &State, turn: &mut Turn, framework: FrameworkId, id: &
 /// A run was booked that takes the place of another.
 pub(crate) fn replaced(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     old: &RunId,
     new: &RunId,
 ) {
-    put(state, turn, framework, old, |places| {
+    put(state, ctx, framework, old, |places| {
         places.replaced_by = Some(new.clone());
     });
 }
@@ -106,7 +106,12 @@ pub(crate) fn replaced(
 /// Applies the `keep` policy to the replaced runs of a returning agent, and unmarks the others.
 /// `held` lists the agent's runs, if known. A run that has ended there needs no decision, and one
 /// that never started is not kept.
-pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: Option<&[HeldRun]>) {
+pub(crate) fn settle(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    agent: AgentId,
+    held: Option<&[HeldRun]>,
+) {
     let touched = state.runs_on(agent).filter(|run| {
         let places = run.replacement.places();
         places.replaceable.is_some() || places.replaced_by.is_some()
@@ -128,7 +133,7 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: O
         })
         .collect();
     for (framework, old, new, stays) in touched {
-        put(state, turn, framework, &old, |places| {
+        put(state, ctx, framework, &old, |places| {
             places.replaceable = None;
             if stays != Stays::Newest {
                 places.replaced_by = None;
@@ -136,10 +141,10 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: O
         });
         match (new, stays) {
             (None, _) | (_, Stays::WhatLives) => {}
-            (Some(new), Stays::Newest) => end(state, turn, framework, &old, &new, "took its place"),
+            (Some(new), Stays::Newest) => end(state, ctx, framework, &old, &new, "took its place"),
             (Some(new), Stays::Oldest) => {
                 for new in chain(state, framework, new) {
-                    end(state, turn, framework, &new, &old, "is back");
+                    end(state, ctx, framework, &new, &old, "is back");
                 }
             }
         }
@@ -194,21 +199,21 @@ fn chain(state: &State, framework: FrameworkId, first: RunId) -> Vec<RunId> {
 
 fn end(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     run: &RunId,
     other: &RunId,
     why: &str,
 ) {
-    let wish = Kill {
-        since: turn.at,
+    let request = Kill {
+        since: ctx.at,
         grace: None,
         by: Code::Replaced,
         actor: String::new(),
         reason: format!("{other} {why}"),
         reclaimed: None,
     };
-    runs::kill(state, turn, framework, run, &wish);
+    runs::kill(state, ctx, framework, run, &request);
 }
 
 impl State {
@@ -266,7 +271,7 @@ impl State {
     /// Agents with runs that have waited past the time at which they may be replaced; the longest
     /// wait first.
     pub fn replaceable_agents(&self, now: Timestamp) -> impl Iterator<Item = AgentId> {
-        self.lapses.replaceable(now)
+        self.timers.replaceable(now)
     }
 
     /// The longest `stop_if_silent` among the agent's runs that are due for replacement at `now`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_model::{Code, FrameworkId, GroupSize, Resources, RunId, Size, TaskPhase};
 
 use super::validate::Faults;
-use super::{Plan, Turn, launch, masters};
+use super::{ApplyContext, Plan, launch, masters};
 use crate::command::Caller;
 use crate::effect::{Change, Effect, Verdict};
 use crate::ledger::{Ledger, Stage};
@@ -81,7 +81,7 @@ impl Plan for Resize<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let runs = state.runs.get_mut(&self.framework);
         let Some(run) = runs.and_then(|runs| runs.get_mut(self.run)) else {
             return Verdict::Done;
@@ -89,14 +89,14 @@ impl Plan for Resize<'_> {
         let run = Arc::make_mut(run);
         let mut both = run.resources.clone();
         both.add(&self.size.growth(&run.resources));
-        regrant(&mut state.ledger, turn, run, both);
+        regrant(&mut state.ledger, ctx, run, both);
         if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
             self.size.group.apply(group);
         }
-        run.resizing = Resizing::to(turn.revision, self.size.clone());
-        run.revision = turn.revision;
-        turn.changed(Change::Run(self.framework, run.id.clone()));
-        turn.owe(Effect::ResizeTask {
+        run.resizing = Resizing::to(ctx.revision, self.size.clone());
+        run.revision = ctx.revision;
+        ctx.changed(Change::Run(self.framework, run.id.clone()));
+        ctx.owe(Effect::ResizeTask {
             agent: run.agent,
             framework: self.framework,
             run: run.id.clone(),
@@ -107,18 +107,18 @@ impl Plan for Resize<'_> {
 
 /// Handles the agent's confirmation of resize `number`. Only the latest resize frees resources,
 /// because the agent may still apply any that came after an earlier one.
-pub(super) fn confirm(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, number: u64) {
+pub(super) fn confirm(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, number: u64) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
-        regrant(ledger, turn, run, grant);
+        regrant(ledger, ctx, run, grant);
         run.resizing = Resizing::default();
     }
 }
 
-fn regrant(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, grant: Resources) {
+fn regrant(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, grant: Resources) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
     run.resources = grant;
     ledger.book(run);
-    turn.holdings_changed(run);
+    ctx.holdings_changed(run);
 }

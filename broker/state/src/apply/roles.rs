@@ -10,7 +10,7 @@ use mete_model::quota::{
 use mete_model::{Code, RolePath, Span};
 
 use super::validate::Faults;
-use super::{Plan, Turn, masters, percent, preview_of, role_tree};
+use super::{ApplyContext, Plan, masters, percent, preview_of, role_tree};
 use crate::EXTRAS_LEVEL;
 use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
@@ -27,7 +27,7 @@ use crate::state::{Preview, State};
 pub(crate) const QUOTA_LEVEL: u32 = 1;
 
 /// Frameworks named in a refusal.
-const NAMED: usize = 3;
+const MAX_NAMED_FRAMEWORKS: usize = 3;
 
 /// A validated change of the role tree, reduced to what differs.
 #[derive(Debug)]
@@ -249,12 +249,12 @@ impl Plan for Changing {
         preview_of(changes, &self.verdict)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // Older masters do not record this, so it is gated on the level to keep replicas equal.
         let changes = !self.puts.is_empty() || !self.removes.is_empty() || self.root.is_some();
         if changes && state.meta.level >= QUOTA_LEVEL {
-            state.meta.tree_changed = turn.revision;
-            self.note(state, turn);
+            state.meta.tree_changed = ctx.revision;
+            self.note(state, ctx);
         }
         for (path, quota, extras) in self.puts {
             let present = state.roles.get(&path);
@@ -262,30 +262,30 @@ impl Plan for Changing {
                 path: path.clone(),
                 quota,
                 extras,
-                created: present.map_or(turn.at, |role| role.created),
-                revision: turn.revision,
+                created: present.map_or(ctx.at, |role| role.created),
+                revision: ctx.revision,
             };
             state.roles.insert(path.clone(), role);
-            turn.changed(Change::Role(path));
+            ctx.changed(Change::Role(path));
         }
         for path in self.removes {
             state.roles.remove(&path);
-            turn.changed(Change::Role(path));
+            ctx.changed(Change::Role(path));
         }
         if let Some(root) = self.root {
             (state.meta.root, state.meta.root_extras) = root;
             for ticket in state.tickets_with_counted().collect::<Vec<_>>() {
-                turn.changed(Change::Ticket(ticket));
+                ctx.changed(Change::Ticket(ticket));
             }
         }
-        percent::refresh(state, turn);
+        percent::refresh(state, ctx);
         self.verdict
     }
 }
 
 impl Changing {
     /// Appends the change to the audit history.
-    fn note(&self, state: &mut State, turn: &Turn) {
+    fn note(&self, state: &mut State, ctx: &ApplyContext) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
         let puts = self.puts.iter();
         let puts = puts.map(|(path, after, extras)| (path, Some(after.clone()), extras.clone()));
@@ -308,8 +308,8 @@ impl Changing {
         });
         for (what, extras) in root.chain(roles).collect::<Vec<_>>() {
             state.edits.put(RoleEdit {
-                revision: turn.revision,
-                at: turn.at,
+                revision: ctx.revision,
+                at: ctx.at,
                 actor: self.actor.clone(),
                 what,
                 extras,
@@ -347,7 +347,7 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
         .values()
         .filter(|framework| framework.settings.roles.contains(path))
         .map(|framework| framework.name.as_str());
-    let named: Vec<&str> = holders.by_ref().take(NAMED).collect();
+    let named: Vec<&str> = holders.by_ref().take(MAX_NAMED_FRAMEWORKS).collect();
     if !named.is_empty() {
         let more = holders.count();
         let more = if more > 0 {

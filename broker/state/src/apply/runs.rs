@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use mete_model::{Code, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
-use super::{Turn, gates, replace, resize};
-use crate::due::Lapse;
+use super::{ApplyContext, gates, replace, resize};
+use crate::due::Timer;
 use crate::effect::{Change, Effect};
 use crate::ledger::Stage;
 use crate::limits::STATUSES_OF_A_RUN;
@@ -18,7 +18,12 @@ use crate::state::State;
 use crate::ticket::Ticket;
 
 /// Records a status that is newer than all others of a live run.
-pub(crate) fn record(state: &mut State, turn: &mut Turn, framework: FrameworkId, status: Status) {
+pub(crate) fn record(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    framework: FrameworkId,
+    status: Status,
+) {
     let ended_framework = state.tombstones.contains_key(&framework);
     let runs = state.runs.get_mut(&framework);
     let Some(run) = runs.and_then(|runs| runs.get_mut(&status.run)) else {
@@ -26,44 +31,44 @@ pub(crate) fn record(state: &mut State, turn: &mut Turn, framework: FrameworkId,
     };
     let (id, sequence) = (run.id.clone(), status.sequence);
     let run = Arc::make_mut(run);
-    resize::confirm(&mut state.ledger, turn, run, status.resized);
+    resize::confirm(&mut state.ledger, ctx, run, status.resized);
     let before = Stage::of(run);
-    let over = note(run, turn, status);
+    let over = note(run, ctx, status);
     state.ledger.pass_gate(run, before, Stage::of(run));
     if over {
         state.ledger.release(run);
-        turn.holdings_changed(run);
+        ctx.holdings_changed(run);
     }
     let is_ready = before != Stage::of(run) && Stage::of(run) == Some(Stage::Ready);
-    turn.changed(Change::Run(framework, id.clone()));
+    ctx.changed(Change::Run(framework, id.clone()));
     let agent = run.agent;
     let ready = id.clone();
     let replaces = run.replacement.places().replaces.clone();
     if ended_framework {
         // Nobody is left to be told.
-        acknowledge(state, turn, framework, &id, sequence);
-        state.refresh_lapse(Lapse::Tombstone(framework));
+        acknowledge(state, ctx, framework, &id, sequence);
+        state.refresh_timer(Timer::Tombstone(framework));
     } else {
-        turn.owe(Effect::TellStatus {
+        ctx.owe(Effect::TellStatus {
             framework,
             run: id,
             sequence,
         });
     }
     if is_ready {
-        gates::ready(state, turn, framework, &ready);
+        gates::ready(state, ctx, framework, &ready);
     }
     if over {
         state.refresh_agent(agent);
         // Its place is free again, if that other run is still away.
         if let Some(old) = replaces {
-            replace::tell(state, turn, framework, &old);
+            replace::tell(state, ctx, framework, &old);
         }
     }
 }
 
 /// Applies a status to the run. Returns whether it is terminal.
-fn note(run: &mut Run, turn: &Turn, mut status: Status) -> bool {
+fn note(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
     // Only forward: a status that was on its way when a kill moved the run on keeps its number.
     if !status.phase.is_terminal() {
         status.phase = status.phase.max(run.phase);
@@ -81,14 +86,14 @@ fn note(run: &mut Run, turn: &Turn, mut status: Status) -> bool {
     status.coalesced |= status.sequence > run.sequence.saturating_add(1);
     status.run = run.id.clone();
     if status.phase >= TaskPhase::Running && run.started.is_none() && was_started(&status) {
-        run.started = Some(turn.at);
+        run.started = Some(ctx.at);
     }
     run.phase = status.phase;
     run.sequence = status.sequence;
-    run.revision = turn.revision;
+    run.revision = ctx.revision;
     let over = status.phase.is_terminal();
     if over {
-        run.ended = Some(turn.at);
+        run.ended = Some(ctx.at);
         run.replacement.change(|places| places.replaceable = None);
     }
     run.statuses.push(status);
@@ -109,7 +114,7 @@ fn was_started(status: &Status) -> bool {
 /// Ends a live run as `Lost` on behalf of the master or an operator.
 pub(crate) fn lose(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     run: &RunId,
     reason: Code,
@@ -130,19 +135,19 @@ pub(crate) fn lose(
         reason: Some(reason),
         message: message.to_owned(),
         source,
-        at: turn.at,
+        at: ctx.at,
         exit: None,
         usage: None,
         coalesced: false,
         resized: 0,
     };
-    record(state, turn, framework, status);
+    record(state, ctx, framework, status);
 }
 
 /// Takes the acknowledgement of 1 … `sequence`; a run that is over goes to history with its last.
 pub(crate) fn acknowledge(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     id: &RunId,
     sequence: u64,
@@ -156,7 +161,7 @@ pub(crate) fn acknowledge(
     if sequence > run.acknowledged {
         let run = Arc::make_mut(run);
         run.acknowledged = sequence.min(run.sequence);
-        run.revision = turn.revision;
+        run.revision = ctx.revision;
         let (acknowledged, last) = (run.acknowledged, run.sequence);
         run.statuses.retain(|status| {
             let is_told = status.sequence <= acknowledged;
@@ -165,14 +170,14 @@ pub(crate) fn acknowledge(
             !is_told || holds || status.phase.is_terminal()
         });
         run.statuses.shrink_to_fit();
-        turn.changed(Change::Run(framework, id.clone()));
+        ctx.changed(Change::Run(framework, id.clone()));
     }
     if run.phase.is_terminal() && run.acknowledged >= run.sequence {
         if let Some(run) = runs.get_mut().remove(id) {
             // It shows how many of its runs are not over and done with.
-            turn.changed(Change::Framework(framework));
+            ctx.changed(Change::Framework(framework));
             for (framework, run) in state.history.put(run) {
-                turn.changed(Change::Run(framework, run));
+                ctx.changed(Change::Run(framework, run));
             }
         }
         if runs.get().is_empty() {
@@ -192,13 +197,13 @@ pub(crate) fn kill_changes(run: &Run, grace: Option<mete_model::Span>) -> bool {
 /// Stores a kill request on a live run and notifies its agent.
 pub(crate) fn kill(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     id: &RunId,
-    wish: &Kill,
+    request: &Kill,
 ) {
     // A framework that ends a run which is to make room hands it back.
-    let reclaimed = (wish.by == Code::KilledByFramework)
+    let reclaimed = (request.by == Code::KilledByFramework)
         .then(|| state.ticket_of_run(framework, id))
         .flatten()
         .map(Ticket::reclaim);
@@ -206,29 +211,32 @@ pub(crate) fn kill(
     let Some(run) = runs.and_then(|runs| runs.get_mut(id)) else {
         return;
     };
-    if !kill_changes(run, wish.grace) {
+    if !kill_changes(run, request.grace) {
         return;
     }
     let run = Arc::make_mut(run);
     let before = Stage::of(run);
     match &mut run.kill {
-        Some(kill) => kill.grace = wish.grace,
+        Some(kill) => kill.grace = request.grace,
         None => {
             state.ledger.leave(run);
-            let reclaimed = wish.reclaimed.or(reclaimed);
-            let wish = wish.clone();
-            run.kill = Some(Box::new(Kill { reclaimed, ..wish }));
+            let reclaimed = request.reclaimed.or(reclaimed);
+            let request = request.clone();
+            run.kill = Some(Box::new(Kill {
+                reclaimed,
+                ..request
+            }));
         }
     }
     run.phase = run.phase.max(TaskPhase::Finishing);
     state.ledger.pass_gate(run, before, Stage::of(run));
-    run.revision = turn.revision;
-    turn.changed(Change::Run(framework, id.clone()));
+    run.revision = ctx.revision;
+    ctx.changed(Change::Run(framework, id.clone()));
     if let Some(claim) = run.claim.clone().filter(|_| run.terms.is_gang()) {
         // How many have to start together is another number now.
-        turn.changed(Change::Claim(framework, claim));
+        ctx.changed(Change::Claim(framework, claim));
     }
-    turn.owe(Effect::KillTask {
+    ctx.owe(Effect::KillTask {
         agent: run.agent,
         framework,
         run: run.id.clone(),

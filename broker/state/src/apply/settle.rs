@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Cause, TicketId};
 use mete_model::{AgentId, Code, Counts, FrameworkId, Resources};
 
-use super::Turn;
+use super::ApplyContext;
 use super::freed_quota::FreedQuota;
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Effect};
 use crate::limits::EARMARK;
 use crate::record::Run;
@@ -19,12 +19,12 @@ use crate::state::State;
 use crate::ticket::{Claimant, Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 
 /// Reconciles every open ticket that the command affected.
-pub(crate) fn settle(state: &mut State, turn: &mut Turn) {
-    super::drain::cover(state, turn);
+pub(crate) fn settle(state: &mut State, ctx: &mut ApplyContext) {
+    super::drain::cover(state, ctx);
     if state.tickets.open.is_empty() {
         return;
     }
-    let mut touched = touched(state, turn);
+    let mut touched = touched(state, ctx);
     // Record ended victims first, so that no ticket treats another's freed capacity as idle.
     let mut as_before = BTreeMap::new();
     for id in &touched {
@@ -44,12 +44,12 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn) {
         let Some(mut ticket) = state.tickets.take(id) else {
             continue;
         };
-        look_again(state, turn, &mut ticket);
+        reconcile_ticket(state, ctx, &mut ticket);
         let changed = ticket != *before;
         if changed {
-            ticket.revision = turn.revision;
+            ticket.revision = ctx.revision;
         }
-        finish(state, turn, ticket, &before);
+        finish(state, ctx, ticket, &before);
         if changed {
             for place in &before.places {
                 let others = state.tickets_on(place.agent).map(|other| other.id);
@@ -60,13 +60,13 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn) {
             }
         }
     }
-    super::drain::cover(state, turn);
+    super::drain::cover(state, ctx);
 }
 
-fn touched(state: &State, turn: &Turn) -> BTreeSet<TicketId> {
+fn touched(state: &State, ctx: &ApplyContext) -> BTreeSet<TicketId> {
     let mut touched = BTreeSet::new();
     let index = &state.tickets.index;
-    for change in turn.changes() {
+    for change in ctx.changes() {
         match change {
             Change::Agent(agent) => touched.extend(index.by_agent.get(agent).into_iter().flatten()),
             Change::Run(framework, run) => {
@@ -120,7 +120,7 @@ fn note_ends(state: &State, ticket: &mut Ticket) {
 }
 
 /// Updates a ticket that has been taken out of the state.
-pub(crate) fn look_again(state: &State, turn: &Turn, ticket: &mut Ticket) {
+pub(crate) fn reconcile_ticket(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     note_ends(state, ticket);
     // Before its places are looked at: from here on it keeps what is idle there, unless a later
     // ticket was given that meanwhile.
@@ -146,7 +146,7 @@ pub(crate) fn look_again(state: &State, turn: &Turn, ticket: &mut Ticket) {
         }
         spare(state, ticket);
     }
-    move_on(state, turn, ticket);
+    move_on(state, ctx, ticket);
 }
 
 /// How a victim ended and what it freed; `None` if it is live.
@@ -358,7 +358,7 @@ fn is_of_a_gang(run: &Run) -> bool {
 }
 
 /// Moves the phase as far as the facts allow.
-fn move_on(state: &State, turn: &Turn, ticket: &mut Ticket) {
+fn move_on(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     let none_left = ticket.live().next().is_none();
     if ticket.claimant.is_none() {
         if none_left {
@@ -369,7 +369,7 @@ fn move_on(state: &State, turn: &Turn, ticket: &mut Ticket) {
         if ticket.phase < TicketPhase::Earmarked {
             spare_rest(state, ticket);
             ticket.phase = TicketPhase::Earmarked;
-            let mut from = turn.at;
+            let mut from = ctx.at;
             if state.is_for_a_set(ticket.claimant.as_ref()) {
                 // Room for the other sets may come at the last moment.
                 from = from.max(ticket.deadline.after(ticket.kill_grace));
@@ -404,9 +404,14 @@ pub(crate) fn is_told(state: &State, ticket: &Ticket) -> bool {
 }
 
 /// Puts a ticket back into the state and notifies the affected frameworks.
-pub(crate) fn finish(state: &mut State, turn: &mut Turn, mut ticket: Ticket, before: &Ticket) {
+pub(crate) fn finish(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    mut ticket: Ticket,
+    before: &Ticket,
+) {
     if ticket.phase.is_over() && !before.phase.is_over() {
-        close(state, turn, &mut ticket);
+        close(state, ctx, &mut ticket);
     }
     if ticket == *before {
         state.tickets.put(ticket);
@@ -423,19 +428,19 @@ pub(crate) fn finish(state: &mut State, turn: &mut Turn, mut ticket: Ticket, bef
     let asked = is.difference(&was).map(|(framework, _)| *framework);
     let concerned: BTreeSet<FrameworkId> = spared.chain(asked).collect();
     for framework in concerned {
-        turn.owe(Effect::TellTicket {
+        ctx.owe(Effect::TellTicket {
             framework,
             ticket: id,
         });
     }
-    turn.ticket_changed(&ticket);
+    ctx.ticket_changed(&ticket);
     // What it keeps is not free for others, and may have changed.
     let agents: BTreeSet<AgentId> = ticket.places.iter().map(|place| place.agent).collect();
     state.tickets.put(ticket);
     for agent in agents {
-        turn.changed(Change::Agent(agent));
+        ctx.changed(Change::Agent(agent));
     }
-    state.refresh_lapse(Lapse::Ticket(id));
+    state.refresh_timer(Timer::Ticket(id));
 }
 
 /// A run of a framework that is to make room.
@@ -448,9 +453,9 @@ fn asked(ticket: &Ticket) -> BTreeSet<Asked> {
 }
 
 /// Closes a ticket. Victims that are not stopping are spared.
-fn close(state: &State, turn: &Turn, ticket: &mut Ticket) {
+fn close(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     let id = ticket.id;
-    ticket.ended = Some(turn.at);
+    ticket.ended = Some(ctx.at);
     for place in &mut ticket.places {
         for victim in &mut place.victims {
             if victim.end == VictimEnd::Live {

@@ -6,7 +6,7 @@
 use mete_model::{AgentId, Code, FrameworkId, Status};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::effect::{Effect, Verdict};
 use crate::limits::{ITEMS_OF_A_CALL, STATUS_BYTES};
 use crate::rejection::Rejection;
@@ -76,7 +76,7 @@ impl Plan for Record<'_> {
         preview_of(!self.statuses.is_empty(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let agent = self.agent;
         for (framework, status) in self.statuses {
             let framework = *framework;
@@ -85,22 +85,22 @@ impl Plan for Record<'_> {
                 Judgement::New => {
                     let mut status = status.clone();
                     cut(&mut status.message);
-                    runs::record(state, turn, framework, status);
+                    runs::record(state, ctx, framework, status);
                 }
                 Judgement::Old(sequence) => forget = sequence,
-                Judgement::Stray => turn.owe(Effect::DiscardTask {
+                Judgement::Stray => ctx.owe(Effect::DiscardTask {
                     agent,
                     framework,
                     run: status.run.clone(),
                 }),
             }
-            turn.forget(agent, framework, &status.run, forget);
+            ctx.forget(agent, framework, &status.run, forget);
         }
         Verdict::Done
     }
 }
 
-impl Turn {
+impl ApplyContext {
     /// The agent may forget statuses up to here; later ones of the same run replace earlier.
     fn forget(
         &mut self,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_model::FrameworkId;
 
 use super::validate::Faults;
-use super::{Plan, Turn, calls, preview_of};
+use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{StoreDelete, StorePut};
 use crate::effect::{Change, StoreVerdict, Verdict};
 use crate::limits::{
@@ -163,7 +163,7 @@ impl Plan for Write<'_> {
         preview_of(self.changes, &Verdict::StoreWritten(self.verdict.clone()))
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let verdict = Verdict::StoreWritten(self.verdict);
         if !self.changes {
             return verdict;
@@ -176,14 +176,14 @@ impl Plan for Write<'_> {
             let value = Arc::from(put.value.as_slice());
             if let Some(record) = store.records.get_mut(&put.key) {
                 record.value = value;
-                record.revision = turn.revision;
+                record.revision = ctx.revision;
                 continue;
             }
             let record = StoreRecord {
                 framework: self.framework,
                 key: put.key.clone(),
                 value,
-                revision: turn.revision,
+                revision: ctx.revision,
             };
             store.records.insert(put.key.clone(), record);
         }
@@ -195,7 +195,7 @@ impl Plan for Write<'_> {
             .store_bytes
             .saturating_sub(before)
             .saturating_add(self.bytes);
-        turn.changed(Change::Framework(self.framework));
+        ctx.changed(Change::Framework(self.framework));
         verdict
     }
 }

@@ -6,9 +6,9 @@
 use mete_model::{Code, FrameworkId, RunId, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::Caller;
-use crate::due::{FAILOVER_TIMEOUT, Lapse};
+use crate::due::{FAILOVER_TIMEOUT, Timer};
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Tombstone};
 use crate::rejection::Rejection;
@@ -88,9 +88,9 @@ impl Plan for Expiry {
         preview_of(self.teardown.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let teardown = self.teardown;
-        teardown.map_or(Verdict::Done, |teardown| teardown.write(state, turn))
+        teardown.map_or(Verdict::Done, |teardown| teardown.write(state, ctx))
     }
 }
 
@@ -111,7 +111,7 @@ impl Plan for Teardown<'_> {
         }
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if let Some(verdict) = self.before {
             return verdict;
         }
@@ -130,35 +130,35 @@ impl Plan for Teardown<'_> {
                 incarnation: framework.incarnation,
                 call: self.call,
                 actor: self.actor.to_owned(),
-                torn_down: turn.at,
+                torn_down: ctx.at,
                 settled: None,
-                revision: turn.revision,
+                revision: ctx.revision,
             },
         );
-        turn.changed(Change::Framework(id));
+        ctx.changed(Change::Framework(id));
         for role in framework.settings.roles {
-            turn.changed(Change::Role(role));
+            ctx.changed(Change::Role(role));
         }
         for (claim, _) in state.claims.remove(&id).unwrap_or_default() {
-            turn.changed(Change::Claim(id, claim));
+            ctx.changed(Change::Claim(id, claim));
         }
         if let Some(store) = state.stores.remove(&id) {
             state.store_bytes = state.store_bytes.saturating_sub(store.bytes);
         }
         state.calls.remove(&id);
-        let left = end_runs(state, turn, id);
-        state.refresh_lapse(Lapse::Framework(id));
-        state.refresh_lapse(Lapse::Tombstone(id));
-        state.drop_surplus_tombstones(turn);
-        turn.owe(Effect::EndStreams { framework: id });
+        let left = end_runs(state, ctx, id);
+        state.refresh_timer(Timer::Framework(id));
+        state.refresh_timer(Timer::Tombstone(id));
+        state.drop_surplus_tombstones(ctx);
+        ctx.owe(Effect::EndStreams { framework: id });
         Verdict::TornDown(left)
     }
 }
 
 /// Kills what lives; what is over needs no acknowledgement any more.
-fn end_runs(state: &mut State, turn: &mut Turn, framework: FrameworkId) -> Vec<RunId> {
-    let wish = Kill {
-        since: turn.at,
+fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId) -> Vec<RunId> {
+    let request = Kill {
+        since: ctx.at,
         grace: None,
         by: Code::KilledByTeardown,
         actor: String::new(),
@@ -167,8 +167,8 @@ fn end_runs(state: &mut State, turn: &mut Turn, framework: FrameworkId) -> Vec<R
     };
     let all: Vec<RunId> = state.runs(framework).map(|run| run.id.clone()).collect();
     for run in &all {
-        runs::acknowledge(state, turn, framework, run, u64::MAX);
-        runs::kill(state, turn, framework, run, &wish);
+        runs::acknowledge(state, ctx, framework, run, u64::MAX);
+        runs::kill(state, ctx, framework, run, &request);
     }
     still_ending(state, framework)
 }

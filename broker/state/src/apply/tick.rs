@@ -2,9 +2,9 @@
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 
-use super::{Plan, Turn, preview_of};
+use super::{ApplyContext, Plan, preview_of};
 use crate::command::AgentCondition;
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Verdict};
 use crate::limits::TOMBSTONES;
 use crate::state::{Preview, State};
@@ -25,13 +25,13 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
         deactivations: Vec::new(),
         history: state.history.next_due().is_some_and(|due| due <= now),
     };
-    for lapse in state.lapses.until(now) {
-        match lapse {
-            Lapse::Agent(id) => tick.agents.push(id),
-            Lapse::Tombstone(id) => tick.tombstones.push(id),
-            Lapse::Deactivation(id) => tick.deactivations.push(id),
+    for timer in state.timers.until(now) {
+        match timer {
+            Timer::Agent(id) => tick.agents.push(id),
+            Timer::Tombstone(id) => tick.tombstones.push(id),
+            Timer::Deactivation(id) => tick.deactivations.push(id),
             // Commands of their own: `ExpireFramework`, `MarkReplaceable`, `EvictTicket`.
-            Lapse::Framework(_) | Lapse::Runs(_) | Lapse::Ticket(_) => {}
+            Timer::Framework(_) | Timer::Runs(_) | Timer::Ticket(_) => {}
         }
     }
     tick
@@ -46,19 +46,19 @@ impl Plan for Tick {
         preview_of(changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         for id in self.agents {
-            state.drop_agent(turn, id);
+            state.drop_agent(ctx, id);
         }
         for id in self.deactivations {
-            state.end_deactivation(turn, id);
+            state.end_deactivation(ctx, id);
         }
         for id in self.tombstones {
-            state.drop_tombstone(turn, id);
+            state.drop_tombstone(ctx, id);
         }
         if self.history {
-            for (framework, run) in state.history.age(turn.at) {
-                turn.changed(Change::Run(framework, run));
+            for (framework, run) in state.history.age(ctx.at) {
+                ctx.changed(Change::Run(framework, run));
             }
         }
         Verdict::Done
@@ -67,7 +67,7 @@ impl Plan for Tick {
 
 impl State {
     /// Forgets an agent that is gone, or unreachable and without runs.
-    pub(crate) fn drop_agent(&mut self, turn: &mut Turn, id: AgentId) {
+    pub(crate) fn drop_agent(&mut self, ctx: &mut ApplyContext, id: AgentId) {
         let Some(agent) = self.agents.remove(&id) else {
             return;
         };
@@ -78,30 +78,30 @@ impl State {
             self.by_node.remove(&agent.node_name);
         }
         self.ledger.drop_agent(id);
-        super::percent::refresh(self, turn);
+        super::percent::refresh(self, ctx);
         self.refresh_agent(id);
-        turn.changed(Change::Agent(id));
+        ctx.changed(Change::Agent(id));
     }
 
-    fn drop_tombstone(&mut self, turn: &mut Turn, id: FrameworkId) {
+    fn drop_tombstone(&mut self, ctx: &mut ApplyContext, id: FrameworkId) {
         self.tombstones.remove(&id);
-        self.refresh_lapse(Lapse::Tombstone(id));
-        turn.changed(Change::Framework(id));
+        self.refresh_timer(Timer::Tombstone(id));
+        ctx.changed(Change::Framework(id));
     }
 
     /// Keeps the number of tombstones within bounds: the oldest settled ones go first.
-    pub(crate) fn drop_surplus_tombstones(&mut self, turn: &mut Turn) {
+    pub(crate) fn drop_surplus_tombstones(&mut self, ctx: &mut ApplyContext) {
         while self.tombstones.len() > TOMBSTONES
-            && let Some(Lapse::Tombstone(id)) = self
-                .lapses
-                .first(|lapse| matches!(lapse, Lapse::Tombstone(_)))
+            && let Some(Timer::Tombstone(id)) = self
+                .timers
+                .first(|timer| matches!(timer, Timer::Tombstone(_)))
         {
-            self.drop_tombstone(turn, id);
+            self.drop_tombstone(ctx, id);
         }
     }
 
     /// Keeps the number of gone agents within bounds.
-    pub(crate) fn drop_surplus_agents(&mut self, turn: &mut Turn) {
+    pub(crate) fn drop_surplus_agents(&mut self, ctx: &mut ApplyContext) {
         let gone = |agent: &&crate::record::Agent| agent.condition == AgentCondition::Gone;
         if self.agents.len() <= TOMBSTONES
             || self.agents.values().filter(gone).count() <= TOMBSTONES
@@ -114,7 +114,7 @@ impl State {
             .filter(gone)
             .min_by_key(|agent| agent.since);
         if let Some(id) = oldest.map(|agent| agent.id) {
-            self.drop_agent(turn, id);
+            self.drop_agent(ctx, id);
         }
     }
 }

@@ -9,12 +9,12 @@ use mete_model::quota::{Cause, TicketId};
 use mete_model::{Code, FrameworkId, Resources, RunId, Span};
 
 use super::gangs::too_few_to_go_on;
-use super::settle::{finish, is_told, look_again, shrink};
+use super::settle::{finish, is_told, reconcile_ticket, shrink};
 use super::validate::Faults;
-use super::{Plan, Turn, launch, masters, preview_of, roles, runs};
+use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs};
 use crate::command::{OpenTicket, PlacePlan};
 use crate::counted::counted_of;
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::{ITEMS_OF_A_CALL, TICKETS};
 use crate::record::{Kill, Run};
@@ -161,7 +161,7 @@ impl Plan for Open<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let open = self.open;
         let places = open.places.iter().map(|place| Place {
             agent: place.agent,
@@ -178,8 +178,8 @@ impl Plan for Open<'_> {
             places: places.collect(),
             frees_quota: open.frees_quota.clone(),
             phase: TicketPhase::Planned,
-            opened: turn.at,
-            deadline: open.deadline.max(turn.at),
+            opened: ctx.at,
+            deadline: open.deadline.max(ctx.at),
             kill_grace: open.kill_grace,
             evicted: None,
             kept_until: None,
@@ -188,9 +188,9 @@ impl Plan for Open<'_> {
             targets: open.targets,
             answers: Vec::new(),
             reason: String::new(),
-            revision: turn.revision,
+            revision: ctx.revision,
         };
-        begin(state, turn, ticket);
+        begin(state, ctx, ticket);
         Verdict::TicketOpened(id)
     }
 }
@@ -205,7 +205,7 @@ pub(crate) fn victims(runs: &[(FrameworkId, RunId)]) -> Vec<Victim> {
 }
 
 /// Puts a new ticket, and tells the frameworks whose runs are to make room.
-pub(crate) fn begin(state: &mut State, turn: &mut Turn, mut ticket: Ticket) {
+pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticket) {
     if is_told(state, &ticket) {
         ticket.phase = TicketPhase::Notified;
     }
@@ -219,21 +219,21 @@ pub(crate) fn begin(state: &mut State, turn: &mut Turn, mut ticket: Ticket) {
     let asked = asked.filter(|victim| goes_on(victim.framework, &victim.run));
     let frameworks: BTreeSet<FrameworkId> = asked.map(|victim| victim.framework).collect();
     for framework in frameworks {
-        turn.owe(Effect::TellTicket {
+        ctx.owe(Effect::TellTicket {
             framework,
             ticket: id,
         });
     }
-    turn.ticket_changed(&ticket);
+    ctx.ticket_changed(&ticket);
     for place in &ticket.places {
-        turn.changed(Change::Agent(place.agent));
+        ctx.changed(Change::Agent(place.agent));
     }
     state.tickets.put(ticket);
-    state.refresh_lapse(Lapse::Ticket(id));
+    state.refresh_timer(Timer::Ticket(id));
 }
 
 /// Consumes a slot of the claim's ticket on the agent where a task was launched.
-pub(crate) fn launched(state: &mut State, turn: &mut Turn, run: &Run) {
+pub(crate) fn launched(state: &mut State, ctx: &mut ApplyContext, run: &Run) {
     let Some(claim) = &run.claim else { return };
     let here = |ticket: &&Ticket| {
         let mut places = ticket.places.iter();
@@ -270,9 +270,9 @@ pub(crate) fn launched(state: &mut State, turn: &mut Turn, run: &Run) {
         let last = place.slots.len().saturating_sub(1);
         place.slots.remove(taken.unwrap_or(last));
         ticket.launched = ticket.launched.saturating_add(1);
-        ticket.revision = turn.revision;
+        ticket.revision = ctx.revision;
     }
-    turn.ticket_changed(&ticket);
+    ctx.ticket_changed(&ticket);
     state.tickets.put(ticket);
 }
 
@@ -286,7 +286,7 @@ impl State {
 
 /// A validated transition of an open ticket.
 #[derive(Debug)]
-pub(crate) struct Settle<'a> {
+pub(crate) struct TicketChange<'a> {
     ticket: TicketId,
     becomes: Option<Becomes<'a>>,
 }
@@ -301,10 +301,14 @@ enum Becomes<'a> {
 }
 
 /// Evicts the remaining victims. Does nothing before the deadline, or a second time.
-pub(crate) fn evict(state: &State, now: mete_model::Timestamp, id: TicketId) -> Settle<'static> {
+pub(crate) fn evict(
+    state: &State,
+    now: mete_model::Timestamp,
+    id: TicketId,
+) -> TicketChange<'static> {
     let ticket = state.tickets.open.get(&id);
     let due = ticket.is_some_and(|ticket| is_to_evict(ticket) && ticket.deadline <= now);
-    Settle {
+    TicketChange {
         ticket: id,
         becomes: due.then_some(Becomes::Evicted),
     }
@@ -315,10 +319,14 @@ pub(crate) fn is_to_evict(ticket: &Ticket) -> bool {
 }
 
 /// Expires a ticket whose claim did not use the freed capacity in time.
-pub(crate) fn expire(state: &State, now: mete_model::Timestamp, id: TicketId) -> Settle<'static> {
+pub(crate) fn expire(
+    state: &State,
+    now: mete_model::Timestamp,
+    id: TicketId,
+) -> TicketChange<'static> {
     let ticket = state.tickets.open.get(&id);
     let until = ticket.and_then(|ticket| ticket.kept_until);
-    Settle {
+    TicketChange {
         ticket: id,
         becomes: until
             .is_some_and(|until| until <= now)
@@ -332,7 +340,7 @@ pub(crate) fn cancel<'a>(
     (id, keep): (TicketId, u32),
     reason: &'a str,
     actor: &str,
-) -> Result<Settle<'a>, Rejection> {
+) -> Result<TicketChange<'a>, Rejection> {
     let mut faults = Faults::default();
     faults.words("reason", reason);
     faults.words("actor", actor);
@@ -352,30 +360,30 @@ pub(crate) fn cancel<'a>(
         _ => (keep < ticket.slots() && keep >= state.least_slots(ticket))
             .then_some(Becomes::Smaller(keep)),
     };
-    Ok(Settle {
+    Ok(TicketChange {
         ticket: id,
         becomes,
     })
 }
 
-impl Plan for Settle<'_> {
+impl Plan for TicketChange<'_> {
     fn preview(&self) -> Preview {
         preview_of(self.becomes.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Some(becomes) = self.becomes else {
             return Verdict::Done;
         };
         match becomes {
-            Becomes::Evicted => evict_rest(state, turn, self.ticket),
-            Becomes::Smaller(keep) => want_fewer(state, turn, self.ticket, keep),
+            Becomes::Evicted => evict_rest(state, ctx, self.ticket),
+            Becomes::Smaller(keep) => want_fewer(state, ctx, self.ticket, keep),
             Becomes::Expired => {
                 let reason = "the claim did not take it in time";
-                end(state, turn, self.ticket, TicketPhase::Expired, reason);
+                end(state, ctx, self.ticket, TicketPhase::Expired, reason);
             }
             Becomes::Cancelled(reason) => {
-                end(state, turn, self.ticket, TicketPhase::Cancelled, reason);
+                end(state, ctx, self.ticket, TicketPhase::Cancelled, reason);
             }
         }
         Verdict::Done
@@ -385,7 +393,7 @@ impl Plan for Settle<'_> {
 /// Ends an open ticket. Runs that are not stopping yet go on.
 pub(crate) fn end(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     id: TicketId,
     phase: TicketPhase,
     reason: &str,
@@ -398,12 +406,12 @@ pub(crate) fn end(
     };
     ticket.phase = phase;
     reason.clone_into(&mut ticket.reason);
-    ticket.revision = turn.revision;
-    finish(state, turn, ticket, &before);
+    ticket.revision = ctx.revision;
+    finish(state, ctx, ticket, &before);
 }
 
 /// The ticket is for fewer tasks from here on; runs that are not needed for them are spared.
-fn want_fewer(state: &mut State, turn: &mut Turn, id: TicketId, keep: usize) {
+fn want_fewer(state: &mut State, ctx: &mut ApplyContext, id: TicketId, keep: usize) {
     let Some(before) = state.tickets.open.get(&id).cloned() else {
         return;
     };
@@ -411,25 +419,25 @@ fn want_fewer(state: &mut State, turn: &mut Turn, id: TicketId, keep: usize) {
         return;
     };
     shrink(&mut ticket, keep);
-    ticket.revision = turn.revision;
-    look_again(state, turn, &mut ticket);
-    finish(state, turn, ticket, &before);
+    ticket.revision = ctx.revision;
+    reconcile_ticket(state, ctx, &mut ticket);
+    finish(state, ctx, ticket, &before);
 }
 
 /// Evicts the live victims. Places that have become unusable are dropped first, so that their
 /// victims are not evicted in vain.
-fn evict_rest(state: &mut State, turn: &mut Turn, id: TicketId) {
+fn evict_rest(state: &mut State, ctx: &mut ApplyContext, id: TicketId) {
     let Some(before) = state.tickets.open.get(&id).cloned() else {
         return;
     };
     let Some(mut ticket) = state.tickets.take(id) else {
         return;
     };
-    ticket.evicted = Some(turn.at);
+    ticket.evicted = Some(ctx.at);
     ticket.phase = ticket.phase.max(TicketPhase::Releasing);
-    ticket.revision = turn.revision;
-    look_again(state, turn, &mut ticket);
-    let wish = eviction(&ticket, turn);
+    ticket.revision = ctx.revision;
+    reconcile_ticket(state, ctx, &mut ticket);
+    let request = eviction(&ticket, ctx);
     let mut victims: Vec<(FrameworkId, RunId)> = if ticket.phase.is_over() {
         Vec::new()
     } else {
@@ -438,16 +446,16 @@ fn evict_rest(state: &mut State, turn: &mut Turn, id: TicketId) {
             .collect()
     };
     victims.extend(too_few_to_go_on(state, &victims).into_iter().flatten());
-    finish(state, turn, ticket, &before);
+    finish(state, ctx, ticket, &before);
     for (framework, run) in victims {
-        evict_run(state, turn, (framework, &run), wish.clone());
+        evict_run(state, ctx, (framework, &run), request.clone());
     }
 }
 
 /// The kill request for a ticket's evictions.
-fn eviction(ticket: &Ticket, turn: &Turn) -> Kill {
+fn eviction(ticket: &Ticket, ctx: &ApplyContext) -> Kill {
     Kill {
-        since: turn.at,
+        since: ctx.at,
         grace: Some(ticket.kill_grace),
         by: Code::Evicted,
         actor: String::new(),
@@ -458,22 +466,26 @@ fn eviction(ticket: &Ticket, turn: &Turn) -> Kill {
 
 fn evict_run(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     (framework, id): (FrameworkId, &RunId),
-    mut wish: Kill,
+    mut request: Kill,
 ) {
     let own = state.run(framework, id);
     let own = own.map_or(Span::ZERO, Run::kill_grace);
-    wish.grace = wish.grace.map(|longest| own.min(longest));
-    runs::kill(state, turn, framework, id, &wish);
+    request.grace = request.grace.map(|longest| own.min(longest));
+    runs::kill(state, ctx, framework, id, &request);
 }
 
 /// Ends runs that are to make room, each for its ticket, before its deadline.
-pub(crate) fn evict_early(state: &mut State, turn: &mut Turn, runs: &[(FrameworkId, RunId)]) {
+pub(crate) fn evict_early(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    runs: &[(FrameworkId, RunId)],
+) {
     for (framework, run) in runs {
         if let Some(ticket) = state.ticket_of_run(*framework, run) {
-            let wish = eviction(ticket, turn);
-            evict_run(state, turn, (*framework, run), wish);
+            let request = eviction(ticket, ctx);
+            evict_run(state, ctx, (*framework, run), request);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mete_model::{FrameworkId, RunId, Span, TaskPhase, TaskSpec};
 
-use super::{Plan, Turn, masters};
+use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;
 use crate::effect::{Change, Verdict};
 use crate::rejection::Rejection;
@@ -45,7 +45,7 @@ impl Plan for RecordTimeLimit<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The elements of an array share one spec, and go on sharing one.
         let mut previous: Option<(Arc<TaskSpec>, Arc<TaskSpec>)> = None;
         for id in self.runs {
@@ -71,9 +71,9 @@ impl Plan for RecordTimeLimit<'_> {
                 }
             }
             run.labels = (&labels).into();
-            run.revision = turn.revision;
-            turn.changed(Change::Run(self.framework, run.id.clone()));
-            turn.holdings_changed(run);
+            run.revision = ctx.revision;
+            ctx.changed(Change::Run(self.framework, run.id.clone()));
+            ctx.holdings_changed(run);
         }
         Verdict::Done
     }

@@ -17,7 +17,7 @@ use crate::limits::{
 use crate::rejection::{FieldFault, Rejection};
 
 /// Faults named in one rejection; the rest are only counted.
-const MOST_FAULTS: usize = 20;
+const MAX_FAULTS: usize = 20;
 
 /// Gathers the fields at fault.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(crate) struct Faults {
 
 impl Faults {
     pub(crate) fn add(&mut self, field: impl Into<String>, fault: impl Into<String>) {
-        if self.fields.len() < MOST_FAULTS {
+        if self.fields.len() < MAX_FAULTS {
             let (field, fault) = (field.into(), fault.into());
             self.fields.push(FieldFault { field, fault });
         } else {

@@ -25,7 +25,7 @@ pub struct Failures {
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct Observed {
     /// Highest sequence handled, and whether it was an end, by process: another one knows nothing
     /// of what the first one was told.
     by_run: BTreeMap<(u32, RunId), (u64, bool)>,
@@ -42,21 +42,21 @@ struct Told {
 /// A record of what a framework received, across all its processes. Clones share the same log.
 #[derive(Clone, Debug)]
 pub struct Log {
-    told: Arc<Mutex<Told>>,
+    told: Arc<Mutex<Observed>>,
 }
 
 impl Log {
     pub(super) fn new(failures: Failures) -> Self {
-        let told = Told {
+        let told = Observed {
             failures,
-            ..Told::default()
+            ..Observed::default()
         };
         Self {
             told: Arc::new(Mutex::new(told)),
         }
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
+    fn told(&self) -> MutexGuard<'_, Observed> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -12,7 +12,7 @@ const COMPACT: [Level; 3] = [Level::Socket, Level::Numa, Level::Cache];
 
 /// A physical core and its free threads.
 #[derive(Clone, Debug)]
-pub(super) struct Room<'a> {
+pub(super) struct FreeCore<'a> {
     pub(super) core: &'a Core,
     free: CpuSet,
     /// How many CPUs are free.
@@ -20,7 +20,7 @@ pub(super) struct Room<'a> {
     is_whole: bool,
 }
 
-impl Room<'_> {
+impl FreeCore<'_> {
     /// The sort key for handing out cores: isolated cores first, then performance cores before
     /// efficiency cores.
     fn sort(&self) -> (bool, bool) {
@@ -30,11 +30,11 @@ impl Room<'_> {
 }
 
 /// All cores of a machine, including full ones. A CPU outside the topology is never picked.
-pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<Room<'a>> {
+pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<FreeCore<'a>> {
     let room = |core: &'a Core| {
         let here = core.threads.intersection(free);
         let width = here.len();
-        Room {
+        FreeCore {
             core,
             width,
             is_whole: width > 0 && here == core.threads,
@@ -51,12 +51,12 @@ pub(super) fn rooms<'a>(free: &CpuSet, topology: &'a Topology) -> Vec<Room<'a>> 
 /// `most_shared` CPUs may come from the shared pool; the others must be isolated.
 pub(super) fn pick(
     count: u32,
-    rooms: &[&Room<'_>],
+    rooms: &[&FreeCore<'_>],
     layout: Layout,
     most_shared: u32,
 ) -> Result<CpuSet, Miss> {
-    let suits = |room: &&Room<'_>| room.width > 0 && (room.is_whole || !layout.whole_cores);
-    let rooms: Vec<&Room<'_>> = rooms.iter().copied().filter(suits).collect();
+    let suits = |room: &&FreeCore<'_>| room.width > 0 && (room.is_whole || !layout.whole_cores);
+    let rooms: Vec<&FreeCore<'_>> = rooms.iter().copied().filter(suits).collect();
     let have = free_in(&rooms);
     if have < count {
         return Err(if layout.whole_cores {
@@ -91,7 +91,7 @@ pub(super) fn pick(
 }
 
 /// How many of these CPUs belong to the shared pool when they are free.
-fn shared_in(rooms: &[&Room<'_>], cpus: &CpuSet) -> u32 {
+fn shared_in(rooms: &[&FreeCore<'_>], cpus: &CpuSet) -> u32 {
     let mut isolated = rooms.iter().filter(|room| room.core.isolated).peekable();
     if isolated.peek().is_none() {
         return cpus.len();
@@ -100,12 +100,12 @@ fn shared_in(rooms: &[&Room<'_>], cpus: &CpuSet) -> u32 {
     cpus.difference(&isolated).len()
 }
 
-fn by_core(rooms: &[&Room<'_>], count: u32, layout: Layout) -> Result<CpuSet, Miss> {
+fn by_core(rooms: &[&FreeCore<'_>], count: u32, layout: Layout) -> Result<CpuSet, Miss> {
     if layout.spread == Some(Level::Core) && !layout.whole_cores {
         return Ok(one_of_each(rooms, count));
     }
     let mut rest = count;
-    let mut picked: Vec<&Room<'_>> = Vec::new();
+    let mut picked: Vec<&FreeCore<'_>> = Vec::new();
     for room in rooms.iter().filter(|room| room.is_whole) {
         if room.width <= rest {
             picked.push(room);
@@ -121,14 +121,18 @@ fn by_core(rooms: &[&Room<'_>], count: u32, layout: Layout) -> Result<CpuSet, Mi
     Ok(cpus)
 }
 
-fn free_in(rooms: &[&Room<'_>]) -> u32 {
+fn free_in(rooms: &[&FreeCore<'_>]) -> u32 {
     let widths = rooms.iter().map(|room| room.width);
     widths.fold(0, u32::saturating_add)
 }
 
 /// The cores in the order in which they are taken for so many CPUs.
-fn in_order<'a>(rooms: Vec<&'a Room<'a>>, count: u32, spread: Option<Level>) -> Vec<&'a Room<'a>> {
-    let mut sorts: BTreeMap<(bool, bool), Vec<&Room<'_>>> = BTreeMap::new();
+fn in_order<'a>(
+    rooms: Vec<&'a FreeCore<'a>>,
+    count: u32,
+    spread: Option<Level>,
+) -> Vec<&'a FreeCore<'a>> {
+    let mut sorts: BTreeMap<(bool, bool), Vec<&FreeCore<'_>>> = BTreeMap::new();
     for room in rooms {
         sorts.entry(room.sort()).or_default().push(room);
     }
@@ -147,10 +151,10 @@ fn in_order<'a>(rooms: Vec<&'a Room<'a>>, count: u32, spread: Option<Level>) -> 
 
 /// Appends the cores so that the first ones with `count` free CPUs lie in as few places as can be.
 fn gather<'a>(
-    rooms: Vec<&'a Room<'a>>,
+    rooms: Vec<&'a FreeCore<'a>>,
     count: u32,
     levels: &[Level],
-    ordered: &mut Vec<&'a Room<'a>>,
+    ordered: &mut Vec<&'a FreeCore<'a>>,
 ) {
     let Some((level, deeper)) = levels.split_first() else {
         let from = ordered.len();
@@ -162,7 +166,7 @@ fn gather<'a>(
         }
         return;
     };
-    let mut places: Vec<(u32, Vec<&Room<'_>>)> = by_place(rooms, *level)
+    let mut places: Vec<(u32, Vec<&FreeCore<'_>>)> = by_place(rooms, *level)
         .into_values()
         .map(|rooms| (free_in(&rooms), rooms))
         .collect();
@@ -179,8 +183,11 @@ fn gather<'a>(
     }
 }
 
-fn by_place<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> BTreeMap<u32, Vec<&'a Room<'a>>> {
-    let mut places: BTreeMap<u32, Vec<&Room<'_>>> = BTreeMap::new();
+fn by_place<'a>(
+    rooms: Vec<&'a FreeCore<'a>>,
+    level: Level,
+) -> BTreeMap<u32, Vec<&'a FreeCore<'a>>> {
+    let mut places: BTreeMap<u32, Vec<&FreeCore<'_>>> = BTreeMap::new();
     for room in rooms {
         let place = place_of(room.core, level);
         places.entry(place).or_default().push(room);
@@ -189,9 +196,9 @@ fn by_place<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> BTreeMap<u32, Vec<&'a
 }
 
 /// Interleaves the cores round-robin over the domains of `level`.
-fn in_turns<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> Vec<&'a Room<'a>> {
+fn in_turns<'a>(rooms: Vec<&'a FreeCore<'a>>, level: Level) -> Vec<&'a FreeCore<'a>> {
     let places = by_place(rooms, level).into_values();
-    let mut turns: Vec<(usize, &Room<'_>)> = places
+    let mut turns: Vec<(usize, &FreeCore<'_>)> = places
         .flat_map(|rooms| rooms.into_iter().enumerate())
         .collect();
     turns.sort_by_key(|(turn, _)| *turn);
@@ -199,14 +206,14 @@ fn in_turns<'a>(rooms: Vec<&'a Room<'a>>, level: Level) -> Vec<&'a Room<'a>> {
 }
 
 /// Whole cores with exactly `count` CPUs in total (subset sum).
-fn exactly<'a>(rooms: &[&'a Room<'a>], count: u32) -> Result<Vec<&'a Room<'a>>, Miss> {
+fn exactly<'a>(rooms: &[&'a FreeCore<'a>], count: u32) -> Result<Vec<&'a FreeCore<'a>>, Miss> {
     let widest = rooms.iter().map(|room| room.width).max().unwrap_or(0);
     // One core more than is wanted, to say what would do.
     let most = count.saturating_add(widest);
     let length = usize::try_from(most).unwrap_or(0).saturating_add(1);
     // By sum: the core that was added last to reach it.
     let mut reached: Vec<Option<usize>> = vec![None; length];
-    let size = |room: &Room<'_>| usize::try_from(room.width).unwrap_or(usize::MAX);
+    let size = |room: &FreeCore<'_>| usize::try_from(room.width).unwrap_or(usize::MAX);
     for (index, room) in rooms.iter().enumerate() {
         // From above, so that each core is there once.
         for sum in (size(room)..length).rev() {
@@ -250,12 +257,12 @@ fn exactly<'a>(rooms: &[&'a Room<'a>], count: u32) -> Result<Vec<&'a Room<'a>>, 
 
 /// Picks single threads from cores not yet picked: nearest to the picked cores first, then fullest
 /// first.
-fn singles(rooms: &[&Room<'_>], rest: u32, picked: &[&Room<'_>], cpus: &mut CpuSet) {
+fn singles(rooms: &[&FreeCore<'_>], rest: u32, picked: &[&FreeCore<'_>], cpus: &mut CpuSet) {
     if rest == 0 {
         return;
     }
     let nodes: Vec<Option<u32>> = picked.iter().map(|room| room.core.node).collect();
-    let mut left: Vec<&Room<'_>> = rooms
+    let mut left: Vec<&FreeCore<'_>> = rooms
         .iter()
         .copied()
         .filter(|room| !picked.iter().any(|taken| std::ptr::eq(*taken, *room)))
@@ -272,7 +279,7 @@ fn singles(rooms: &[&Room<'_>], rest: u32, picked: &[&Room<'_>], cpus: &mut CpuS
 }
 
 /// One thread of each core, then a second one of each.
-fn one_of_each(rooms: &[&Room<'_>], count: u32) -> CpuSet {
+fn one_of_each(rooms: &[&FreeCore<'_>], count: u32) -> CpuSet {
     let threads = rooms.iter().flat_map(|room| room.free.iter().enumerate());
     let mut threads: Vec<(usize, u32)> = threads.collect();
     // Stable: the cores keep their order.

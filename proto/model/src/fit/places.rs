@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cpus::{self, Room, place_of};
+use super::cpus::{self, FreeCore, place_of};
 use super::{Miss, pick_devices, task};
 use crate::cpu_set::CpuSet;
 use crate::demand::Shape;
@@ -16,7 +16,7 @@ use crate::topology::{Level, Local, NodeMemory, Topology};
 
 /// For a task that fits no single domain: the maximum starting points to try, and the maximum
 /// domains per combination.
-const MOST_SETS: usize = 64;
+const MAX_SETS: usize = 64;
 
 /// A machine with what is free of it, and what a task wants there.
 struct Search<'a> {
@@ -29,8 +29,8 @@ struct Search<'a> {
 
 /// A topology domain, or a union of several.
 #[derive(Clone, Debug, Default)]
-struct Place<'a> {
-    rooms: Vec<&'a Room<'a>>,
+struct Domain<'a> {
+    rooms: Vec<&'a FreeCore<'a>>,
     /// Its NUMA nodes, ascending.
     nodes: Vec<u32>,
     /// Only devices that are close to it count.
@@ -85,7 +85,7 @@ pub(super) fn pick(
 
 impl<'a> Search<'a> {
     /// Picks everything of the task out of one place.
-    fn within(&self, place: &Place<'_>) -> Result<Resources, Miss> {
+    fn within(&self, place: &Domain<'_>) -> Result<Resources, Miss> {
         let (shape, free) = (self.shape, self.free);
         let cores = match shape.cores {
             0 => CpuSet::new(),
@@ -102,7 +102,7 @@ impl<'a> Search<'a> {
     }
 
     /// Memory and huge pages by NUMA node, those of the task's own CPUs first.
-    fn memory(&self, place: &Place<'_>, cores: &CpuSet) -> Result<Local, Miss> {
+    fn memory(&self, place: &Domain<'_>, cores: &CpuSet) -> Result<Local, Miss> {
         let shape = self.shape;
         if shape.pages.is_empty() && !place.binds_memory {
             return Ok(Local::NONE);
@@ -128,7 +128,7 @@ impl<'a> Search<'a> {
 
     /// Fits the task into the fullest domain that holds it, avoiding domains with devices that it
     /// does not need. Otherwise reports what is short in the closest domain.
-    fn best(&self, places: &[Place<'_>]) -> Result<Resources, Miss> {
+    fn best(&self, places: &[Domain<'_>]) -> Result<Resources, Miss> {
         let strange = self.strange_devices();
         let mut best: Option<((u32, u64), Resources)> = None;
         let mut closest: Option<(u64, Miss)> = None;
@@ -161,7 +161,7 @@ impl<'a> Search<'a> {
     }
 
     /// How much of what the task wants most is free in a place: CPUs, else memory.
-    fn left_in(&self, place: &Place<'_>) -> u64 {
+    fn left_in(&self, place: &Domain<'_>) -> u64 {
         if self.shape.cores > 0 {
             let widths = place.rooms.iter().map(|room| u64::from(room.width));
             return widths.fold(0, u64::saturating_add);
@@ -187,14 +187,14 @@ impl<'a> Search<'a> {
     }
 
     /// The smallest and closest set of places into which the task fits.
-    fn together(&self, places: &[Place<'_>]) -> Option<Resources> {
-        let useful: Vec<&Place<'_>> = places
+    fn together(&self, places: &[Domain<'_>]) -> Option<Resources> {
+        let useful: Vec<&Domain<'_>> = places
             .iter()
             .filter(|place| self.is_useful(place))
             .collect();
         let mut best: Option<(usize, u32, Resources)> = None;
-        for seed in useful.iter().take(MOST_SETS) {
-            let mut others: Vec<(u32, &Place<'_>)> = useful
+        for seed in useful.iter().take(MAX_SETS) {
+            let mut others: Vec<(u32, &Domain<'_>)> = useful
                 .iter()
                 .filter(|other| !std::ptr::eq(**other, *seed))
                 .map(|other| (self.distance(seed, other), *other))
@@ -203,7 +203,7 @@ impl<'a> Search<'a> {
             others.sort_by_key(|(distance, _)| *distance);
             let mut set = (*seed).clone();
             let mut far = 0_u32;
-            for (size, (distance, other)) in (2_usize..=MOST_SETS).zip(others) {
+            for (size, (distance, other)) in (2_usize..=MAX_SETS).zip(others) {
                 set.join(other);
                 far = far.saturating_add(distance);
                 let is_worse =
@@ -221,7 +221,7 @@ impl<'a> Search<'a> {
     }
 
     /// Whether a place has anything of what the task wants.
-    fn is_useful(&self, place: &Place<'_>) -> bool {
+    fn is_useful(&self, place: &Domain<'_>) -> bool {
         let has = |of: NodeMemory| self.free.local.get(&of) > 0;
         let mut nodes = place.nodes.iter().copied();
         let has_cpus = self.shape.cores > 0 && place.rooms.iter().any(|room| room.width > 0);
@@ -236,16 +236,16 @@ impl<'a> Search<'a> {
             })
     }
 
-    fn distance(&self, from: &Place<'_>, to: &Place<'_>) -> u32 {
+    fn distance(&self, from: &Domain<'_>, to: &Domain<'_>) -> u32 {
         let (Some(from), Some(to)) = (from.nodes.first(), to.nodes.first()) else {
-            return FAR;
+            return DEFAULT_DISTANCE;
         };
-        distance(self.topology, *from, *to).unwrap_or(FAR)
+        distance(self.topology, *from, *to).unwrap_or(DEFAULT_DISTANCE)
     }
 
     /// Everything of the machine that tasks get.
-    fn whole(&self, rooms: &'a [Room<'a>]) -> Place<'a> {
-        Place {
+    fn whole(&self, rooms: &'a [FreeCore<'a>]) -> Domain<'a> {
+        Domain {
             rooms: rooms.iter().collect(),
             nodes: nodes_with_something(self.free),
             is_part: false,
@@ -254,8 +254,8 @@ impl<'a> Search<'a> {
     }
 
     /// The places of one level, in the order of their numbers.
-    fn places(&self, level: Level, rooms: &'a [Room<'a>]) -> Vec<Place<'a>> {
-        let mut places: BTreeMap<u32, Place<'_>> = BTreeMap::new();
+    fn places(&self, level: Level, rooms: &'a [FreeCore<'a>]) -> Vec<Domain<'a>> {
+        let mut places: BTreeMap<u32, Domain<'_>> = BTreeMap::new();
         let mut homes: BTreeMap<u32, u32> = BTreeMap::new();
         for room in rooms {
             let number = place_of(room.core, level);
@@ -275,7 +275,9 @@ impl<'a> Search<'a> {
                 Level::Numa => places.entry(node).or_default().nodes.push(node),
                 // Part of the socket that is closest.
                 Level::Socket => {
-                    let far = |home: &u32| distance(self.topology, *home, node).unwrap_or(FAR);
+                    let far = |home: &u32| {
+                        distance(self.topology, *home, node).unwrap_or(DEFAULT_DISTANCE)
+                    };
                     let closest = homes.iter().min_by_key(|(home, _)| far(home));
                     if let Some(place) = closest.and_then(|(_, at)| places.get_mut(at)) {
                         place.nodes.push(node);
@@ -295,7 +297,7 @@ impl<'a> Search<'a> {
     }
 }
 
-impl Place<'_> {
+impl Domain<'_> {
     fn join(&mut self, other: &Self) {
         self.rooms.extend(&other.rooms);
         self.nodes.extend(&other.nodes);
@@ -305,7 +307,7 @@ impl Place<'_> {
 }
 
 /// The NUMA distance assumed when the kernel reports none: greater than any within a socket.
-const FAR: u32 = 20;
+const DEFAULT_DISTANCE: u32 = 20;
 
 fn distance(topology: &Topology, from: u32, to: u32) -> Option<u32> {
     let index = |id: u32| {

@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod made_up;
+mod generate;
 mod oracle;
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use mete_model::quota::{Charge, Kind};
 use mete_model::{Bytes, ClaimId, Code, FrameworkId, MilliCpu, Resources, Shape};
 use proptest::prelude::*;
 
-use crate::properties::made_up::{
+use crate::properties::generate::{
     GIB, Model, change, changes, claim_id, everything, framework, licences, role, view_of,
     whole_round,
 };

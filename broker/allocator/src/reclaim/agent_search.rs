@@ -8,22 +8,22 @@ use mete_model::fit::Miss;
 use mete_model::fraction::Fraction;
 use mete_model::quota::Cause;
 
-use super::answer::{Place, Plan};
-use super::clear::{Clearing, missing};
 use super::cost::{Cost, cost};
 use super::entitlement::{Contest, is_by_right};
 use super::judge::{Judge, Refusal};
-use super::planner::Standing;
-use super::short::{Short, short_at};
+use super::outcome::{Place, Plan};
+use super::planner::Ownership;
+use super::shortage::{Short, short_at};
 use super::trial::Trial;
+use super::victim_search::{VictimSearch, missing};
 
 /// Agents that are looked at closely, at least.
-const CLOSE_LOOKS: usize = 64;
+const CANDIDATE_AGENTS: usize = 64;
 /// Choices that are worked out again because others were taken first; then they are good enough.
-const SECOND_LOOKS: u32 = 1024;
+const MAX_REEVALUATIONS: u32 = 1024;
 /// If the task-by-task search fails for a gang of at most this size, whole layouts are tried.
 const SMALL_GANG: u32 = 16;
-const LAYOUTS: u32 = 64;
+const MAX_LAYOUTS: u32 = 64;
 
 /// One more task on an agent, and who would leave for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,11 +39,11 @@ struct Choice {
 
 /// The search for one claim under one rule and scope.
 #[derive(Debug)]
-pub(super) struct Search<'a> {
+pub(super) struct AgentSearch<'a> {
     judge: &'a Judge<'a>,
     agents: &'a [usize],
     trial: Trial,
-    clearing: Clearing<'a>,
+    victim_search: VictimSearch<'a>,
     /// Some role that could give anything runs on the agents.
     has_givers: bool,
     /// There are units that the rule may take.
@@ -70,7 +70,7 @@ pub(super) fn fill(judge: &Judge<'_>, agents: &[usize]) -> Trial {
     trial
 }
 
-impl<'a> Search<'a> {
+impl<'a> AgentSearch<'a> {
     /// Goes on from what needs no victims.
     pub(super) fn new(
         judge: &'a Judge<'a>,
@@ -85,7 +85,7 @@ impl<'a> Search<'a> {
             judge,
             agents,
             trial,
-            clearing: Clearing::new(judge),
+            victim_search: VictimSearch::new(judge),
             has_givers: false,
             is_open: false,
             nearest: None,
@@ -114,7 +114,7 @@ impl<'a> Search<'a> {
 
     /// Why the claimant may not ask, or whom it may not ask.
     pub(super) fn refusal(&self) -> Option<Refusal> {
-        self.clearing.refusal
+        self.victim_search.refusal
     }
 
     /// Adds tasks with victims as long as it is legal; says whether the result is a plan.
@@ -145,14 +145,14 @@ impl<'a> Search<'a> {
         for agent in self.trial.tasks.clone().into_keys() {
             self.trial.set_tasks(self.judge, agent, 0);
         }
-        self.lay_out(&self.rooms(&close), &mut { LAYOUTS })
+        self.lay_out(&self.rooms(&close), &mut { MAX_LAYOUTS })
     }
 
     /// Agents for a gang, with their room if every role left that gives anything. What is short, and
     /// so who may be taken, depends on the whole layout.
     fn rooms(&self, close: &[usize]) -> Vec<(usize, u32)> {
         let (judge, planner) = (self.judge, self.judge.planner);
-        let agents = if self.agents.len() > CLOSE_LOOKS {
+        let agents = if self.agents.len() > CANDIDATE_AGENTS {
             close
         } else {
             self.agents
@@ -240,7 +240,7 @@ impl<'a> Search<'a> {
                 let contest = contests.entry(short);
                 let contest = contest.or_insert_with_key(|short| self.contest(next, short.clone()));
                 if let Err(refusal) = judge.may_ask(contest, next, [agent].into_iter()) {
-                    self.clearing.note(refusal);
+                    self.victim_search.note(refusal);
                     if judge.count(agent, &free, 1) == 0 {
                         continue;
                     }
@@ -248,13 +248,13 @@ impl<'a> Search<'a> {
                 let missing = missing(judge, agent, &free, tasks.saturating_add(1));
                 let missing = judge.size(&contest.short, |kind| missing[kind]);
                 for place in units.filter(|unit| judge.is_open(*unit, contest)) {
-                    let (unit, standing) = (planner.unit(place), judge.standing(place, contest));
+                    let (unit, ownership) = (planner.unit(place), judge.ownership(place, contest));
                     self.is_open = true;
                     free.to_mut().add(&unit.resources);
                     let size = judge.size(&contest.short, |kind| judge.amount(place, kind));
                     let is_gang = self.trial.broken(judge, place) > 0;
-                    let is_owned = standing == Standing::Owned;
-                    let cost = (is_gang, is_owned, unit.band, size.max(missing), standing);
+                    let is_owned = ownership == Ownership::Owned;
+                    let cost = (is_gang, is_owned, unit.band, size.max(missing), ownership);
                     cheapest = cheapest.into_iter().chain([cost]).min();
                 }
             } else if !is_limited && tasks > 0 {
@@ -283,7 +283,7 @@ impl<'a> Search<'a> {
             ranked.sort_unstable();
         }
         let most = usize::try_from(most).unwrap_or(usize::MAX);
-        ranked.truncate(most.saturating_mul(2).max(CLOSE_LOOKS));
+        ranked.truncate(most.saturating_mul(2).max(CANDIDATE_AGENTS));
         ranked.into_iter().map(|(.., agent)| agent).collect()
     }
 
@@ -292,7 +292,7 @@ impl<'a> Search<'a> {
         let judge = self.judge;
         let first = close.iter().filter_map(|agent| self.look(*agent));
         let mut choices: BinaryHeap<Reverse<Choice>> = first.map(Reverse).collect();
-        let mut looks = SECOND_LOOKS;
+        let mut looks = MAX_REEVALUATIONS;
         while self.trial.placed < most {
             let Some(Reverse(mut choice)) = choices.pop() else {
                 break;
@@ -364,12 +364,12 @@ impl<'a> Search<'a> {
             ..
         } = &self.trial;
         if let Err(refusal) = judge.may_ask(contest, *placed, tasks.keys().copied()) {
-            self.clearing.note(refusal);
+            self.victim_search.note(refusal);
             return false;
         }
         // Each victim was open when it was taken; more kinds may be judged now.
         (before == *contest || self.trial.victims_are_open(judge))
-            && self.clearing.clear(&mut self.trial, agents)
+            && self.victim_search.clear(&mut self.trial, agents)
     }
 
     /// Why the claimant itself gets nothing, even where nobody had anything to give.

@@ -186,7 +186,7 @@ pub(crate) fn change(bytes: &[u8; 8]) -> Change {
             let free = if bytes[7].is_multiple_of(2) {
                 resources.clone()
             } else {
-                crate::properties::made_up::resources([bytes[4], bytes[5], bytes[6], bytes[3]])
+                crate::properties::generate::resources([bytes[4], bytes[5], bytes[6], bytes[3]])
             };
             let refusal = (!removes).then_some(RefusalView {
                 resources,

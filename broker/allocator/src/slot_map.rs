@@ -6,9 +6,9 @@ const PAGE: usize = 256;
 /// Maps an agent's slot to its index in `Scratch::touched`. Pages are allocated on demand, so a
 /// round that uses few agents pays only for those.
 #[derive(Clone, Debug)]
-pub(crate) struct Notes(Vec<Option<Box<[u32; PAGE]>>>);
+pub(crate) struct SlotMap(Vec<Option<Box<[u32; PAGE]>>>);
 
-impl Notes {
+impl SlotMap {
     /// For numbers below `end`.
     pub(crate) fn new(end: usize) -> Self {
         let mut pages = Vec::new();

@@ -16,7 +16,7 @@ pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
     let Some(limited) = cluster.roles.get(role) else {
         return Vec::new();
     };
-    let mut cut = Cut {
+    let mut cut = LimitCut {
         cluster,
         limit: &limited.limit,
         used: limited.used.clone(),
@@ -30,7 +30,7 @@ pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
 
 /// The state of the search for one role's victims.
 #[derive(Debug)]
-struct Cut<'a> {
+struct LimitCut<'a> {
     cluster: &'a Cluster<'a>,
     limit: &'a Amounts,
     used: Charge,
@@ -38,7 +38,7 @@ struct Cut<'a> {
     gangs: BTreeMap<usize, Vec<usize>>,
 }
 
-impl Cut<'_> {
+impl LimitCut<'_> {
     /// Units at and below the role, in the order in which they go.
     fn units_that_stay(&mut self, role: usize) -> Vec<usize> {
         let cluster = self.cluster;

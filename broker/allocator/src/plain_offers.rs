@@ -11,12 +11,12 @@ use crate::order::Scale;
 use crate::round::{Dirty, Pass};
 use crate::share::{Share, Weight};
 use crate::view::kinds::{Amounts, add, amount};
-use crate::view::{Asker, View};
+use crate::view::{Requester, View};
 
 /// Less than this is nothing that a framework could start a task on.
-const LEAST_CPU: MilliCpu = MilliCpu(100);
+const MIN_CPU: MilliCpu = MilliCpu(100);
 /// The same for memory.
-const LEAST_MEMORY: Bytes = Bytes(32 << 20);
+const MIN_MEMORY: Bytes = Bytes(32 << 20);
 
 /// A framework that takes plain offers in one role.
 pub(crate) struct Taker<'a> {
@@ -190,7 +190,7 @@ impl<'a> Fill<'a> {
         let Some(now) = self.scratch.resources(&found.entry) else {
             return;
         };
-        if now.cpu < LEAST_CPU || now.memory < LEAST_MEMORY {
+        if now.cpu < MIN_CPU || now.memory < MIN_MEMORY {
             return;
         }
         // Those whose cap is reached leave the order: what is out only grows within a round.
@@ -241,13 +241,13 @@ impl<'a> Fill<'a> {
             .get(number)
             .filter(|_| self.view.is_shaded(agent));
         taker.is_some_and(|taker| {
-            let asker = Asker {
+            let requester = Requester {
                 framework: taker.framework,
                 role: taker.role,
                 claim: None,
                 pass: Pass::Spill,
             };
-            self.view.in_the_way_of(&asker, agent, left).is_some()
+            self.view.in_the_way_of(&requester, agent, left).is_some()
         })
     }
 
@@ -272,8 +272,8 @@ impl<'a> Fill<'a> {
         if let Some(out) = self.out.get_mut(taker.out) {
             add_times(&mut out.amounts, charge, 1);
         }
-        if let Some((standing, role)) = self.standing.as_mut().zip(taker.entry) {
-            standing.hold(role, charge, 1);
+        if let Some((role_table, role)) = self.role_table.as_mut().zip(taker.entry) {
+            role_table.hold(role, charge, 1);
         }
         if !role.queue.is_empty() {
             takers.order.insert(place(role, &self.scale));
@@ -284,10 +284,10 @@ impl<'a> Fill<'a> {
     /// that is too little.
     fn cut(&self, taker: &Taker<'_>, now: &Resources) -> Option<Resources> {
         let out = self.out.get(taker.out)?;
-        let quota = self.standing.as_ref().zip(taker.entry);
+        let quota = self.role_table.as_ref().zip(taker.entry);
         let under = |number| {
-            quota.map_or(u64::MAX, |(standing, role)| {
-                standing.left(self.view, &self.scratch.taken, (role, number))
+            quota.map_or(u64::MAX, |(role_table, role)| {
+                role_table.left(self.view, &self.scratch.taken, (role, number))
             })
         };
         let room = |kind: &Kind| {
@@ -298,7 +298,7 @@ impl<'a> Fill<'a> {
         };
         let cpu = now.cpu.min(MilliCpu(room(&Kind::Cpu)?));
         let memory = now.memory.min(Bytes(room(&Kind::Memory)?));
-        if cpu < LEAST_CPU || memory < LEAST_MEMORY {
+        if cpu < MIN_CPU || memory < MIN_MEMORY {
             return None;
         }
         let disk = now.disk.min(Bytes(room(&Kind::Disk).unwrap_or(0)));

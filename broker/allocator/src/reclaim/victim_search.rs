@@ -1,6 +1,6 @@
 //! Chooses victims for tasks whose agents are fixed, by a depth-first branch-and-bound search.
 //!
-//! The first descent is greedy, in the order of [`dearness`]. The search backtracks if that fails
+//! The first descent is greedy, in the order of [`victim_rank`]. The search backtracks if that fails
 //! or frees more than is missing, until its budget runs out.
 
 use std::cmp::Reverse;
@@ -11,14 +11,14 @@ use mete_model::quota::Charge;
 use super::cost::{Cost, cost};
 use super::entitlement::is_by_right;
 use super::judge::{Judge, Refusal};
-use super::planner::Standing;
+use super::planner::Ownership;
 use super::trial::Trial;
 
 /// Backtracking steps for one claim and rule.
-const BACKTRACKS: u32 = 2048;
+const MAX_BACKTRACKS: u32 = 2048;
 /// Units on other agents that are considered when a limit is in the way, and how many of them are
 /// compared for one pick.
-const ELSEWHERE: usize = 4096;
+const MAX_REMOTE_UNITS: usize = 4096;
 const COMPARED: usize = 16;
 
 /// What the next victim has to free.
@@ -32,7 +32,7 @@ struct Need {
 
 /// The search for victims, with what it keeps from one task to the next.
 #[derive(Debug)]
-pub(super) struct Clearing<'a> {
+pub(super) struct VictimSearch<'a> {
     judge: &'a Judge<'a>,
     /// By role and kind: units at or below the role, the cheapest first.
     elsewhere: BTreeMap<(usize, usize), Vec<usize>>,
@@ -41,12 +41,12 @@ pub(super) struct Clearing<'a> {
     pub(super) refusal: Option<Refusal>,
 }
 
-impl<'a> Clearing<'a> {
+impl<'a> VictimSearch<'a> {
     pub(super) fn new(judge: &'a Judge<'a>) -> Self {
         Self {
             judge,
             elsewhere: BTreeMap::new(),
-            backtracks: BACKTRACKS,
+            backtracks: MAX_BACKTRACKS,
             refusal: None,
         }
     }
@@ -177,9 +177,9 @@ impl<'a> Clearing<'a> {
                 && judge.is_open(*unit, &trial.contest)
         };
         let on = |agent: &usize| judge.planner.on_agent[*agent].iter().copied();
-        let dearness = |unit: &usize| dearness(judge, trial, &need.missing, *unit);
+        let victim_rank = |unit: &usize| victim_rank(judge, trial, &need.missing, *unit);
         let refusal = match need.place {
-            Ok(agent) => return on(&agent).filter(may_pick).min_by_key(dearness),
+            Ok(agent) => return on(&agent).filter(may_pick).min_by_key(victim_rank),
             Err(refusal) => refusal,
         };
         let (Refusal::Limit { role, kind, .. } | Refusal::NotEntitled { role, kind, .. }) = refusal
@@ -193,15 +193,19 @@ impl<'a> Clearing<'a> {
             let units = roles.flat_map(|role| judge.planner.of_role[role].iter().copied());
             let mut units: Vec<usize> =
                 units.filter(|unit| judge.amount(*unit, kind) > 0).collect();
-            units
-                .sort_by_cached_key(|unit| (!judge.is_open(*unit, &trial.contest), dearness(unit)));
-            units.truncate(ELSEWHERE);
+            units.sort_by_cached_key(|unit| {
+                (!judge.is_open(*unit, &trial.contest), victim_rank(unit))
+            });
+            units.truncate(MAX_REMOTE_UNITS);
             units
         });
         let here = agents.iter().flat_map(on);
         let here = here.filter(|unit| is_below(judge.planner.unit(*unit).role));
         let elsewhere = elsewhere.iter().copied().filter(may_pick).take(COMPARED);
-        let found = here.filter(may_pick).chain(elsewhere).min_by_key(dearness);
+        let found = here
+            .filter(may_pick)
+            .chain(elsewhere)
+            .min_by_key(victim_rank);
         // An owner is entitled even if its siblings have nothing to give.
         let is_limit = matches!(refusal, Refusal::Limit { .. });
         if found.is_none() && (is_limit || !is_by_right(trial.contest.rule)) {
@@ -244,17 +248,22 @@ fn are_alike(judge: &Judge<'_>, agents: &[usize], one: usize, other: usize) -> b
 
 /// The order in which units are tried. It follows [`Cost`], with what a unit frees beyond the need
 /// in place of its size.
-fn dearness(judge: &Judge<'_>, trial: &Trial, missing: &[u64], place: usize) -> impl Ord + use<> {
+fn victim_rank(
+    judge: &Judge<'_>,
+    trial: &Trial,
+    missing: &[u64],
+    place: usize,
+) -> impl Ord + use<> {
     let (unit, short) = (judge.planner.unit(place), &trial.contest.short);
-    let standing = judge.standing(place, &trial.contest);
+    let ownership = judge.ownership(place, &trial.contest);
     let amount = |kind| judge.amount(place, kind);
     (
         trial.broken(judge, place),
-        standing == Standing::Owned,
+        ownership == Ownership::Owned,
         unit.band,
         judge.size(short, |kind| amount(kind).saturating_sub(missing[kind])),
         trial.tasks_on(unit.agent) == 0,
-        standing,
+        ownership,
         Reverse(judge.saturation(trial, unit.role)),
         unit.unsaved,
         Reverse(judge.size(short, amount)),

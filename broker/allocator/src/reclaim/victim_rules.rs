@@ -8,7 +8,7 @@ use mete_model::quota::Cause;
 
 use super::entitlement::{Contest, Stake};
 use super::judge::{Judge, Loss, Refusal};
-use super::planner::Standing;
+use super::planner::Ownership;
 use super::problem::Cluster;
 use super::trial::Trial;
 
@@ -45,14 +45,14 @@ impl Judge<'_> {
     }
 
     /// How firmly a role holds a unit, in the kinds that are short.
-    pub(super) fn standing(&self, unit: usize, contest: &Contest) -> Standing {
+    pub(super) fn ownership(&self, unit: usize, contest: &Contest) -> Ownership {
         let holds = |kind: usize| self.managed[kind] && self.amount(unit, kind) > 0;
-        let standing = |kind: usize| self.planner.standing(unit, &self.kinds[kind]);
+        let ownership = |kind: usize| self.planner.ownership(unit, &self.kinds[kind]);
         let owned = self
             .held((contest, Stake::Owned), holds)
-            .map(standing)
+            .map(ownership)
             .min();
-        let unowned = self.held((contest, Stake::Unowned), holds).map(standing);
+        let unowned = self.held((contest, Stake::Unowned), holds).map(ownership);
         unowned.chain(owned).max().unwrap_or_default()
     }
 
@@ -78,7 +78,7 @@ impl Judge<'_> {
             return false;
         }
         let may_be_owned = rule == Cause::R1L && !unit.no_reclaim;
-        may_be_owned || self.standing(place, contest) != Standing::Owned
+        may_be_owned || self.ownership(place, contest) != Ownership::Owned
     }
 
     /// Whether a unit's role borrows what the contest requires; see [`Stake`].

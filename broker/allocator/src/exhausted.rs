@@ -10,25 +10,25 @@ use mete_model::{Resources, Shape};
 
 use crate::scratch::{Scratch, ShapeState};
 use crate::view::View;
+use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
-use crate::view::tree::{Entry, Tree};
 
 /// Agents that are kept of those that are spent. More stay in the trees.
-const KEPT: usize = 64;
+const MAX_REMEMBERED: usize = 64;
 
 /// Agents that are looked at for the one with the most huge pages.
-const MOST_LOOKED_AT: usize = 4096;
+const MAX_SCANNED_AGENTS: usize = 4096;
 
 /// The agents that a round has filled.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Spent {
+pub(crate) struct Exhausted {
     /// The least of each number that anything needs; `None`: all agents stay in the trees.
     least: Option<Free>,
     /// With their groups: of each group those that no other has at least as much as, of everything.
     closest: Vec<(usize, Entry)>,
 }
 
-impl Spent {
+impl Exhausted {
     /// For a round over everything; a smaller one would not get back what this costs.
     pub(crate) fn of(view: &View) -> Self {
         // Plain offers take the leftovers last, which changes which agent comes closest.
@@ -55,7 +55,7 @@ impl Spent {
         if closest.any(|(of, known)| *of == group && known.free.covers(&agent.free)) {
             return true;
         }
-        if self.closest.len() >= KEPT {
+        if self.closest.len() >= MAX_REMEMBERED {
             return false;
         }
         self.closest
@@ -68,13 +68,13 @@ impl Spent {
 impl Scratch<'_> {
     /// The agent that now comes closest to fitting the shape.
     pub(crate) fn nearest(&self, shape: &ShapeState<'_>) -> Option<Entry> {
-        let spent = self.spent.closest.iter().map(|(group, entry)| {
+        let exhausted = self.exhausted.closest.iter().map(|(group, entry)| {
             let no_devices = has_no_devices(shape, *group);
             let progress = entry.free.progress_without(&shape.entry.need, no_devices);
             (progress, *entry)
         });
         let trees = || self.groups.iter().map(|(_, tree)| tree.as_ref());
-        let first = first_of_most(in_trees(trees(), shape).chain(spent))?;
+        let first = first_of_most(in_trees(trees(), shape).chain(exhausted))?;
         let has = |entry: &Entry| self.resources(entry);
         Some(with_most_pages(shape, trees(), first, has))
     }
@@ -128,7 +128,7 @@ fn with_most_pages<'a, 'r>(
         tree.iter()
             .filter(move |entry| entry.free.progress_without(need, no_devices) == Free::ALL)
     });
-    let pages = alike.take(MOST_LOOKED_AT).filter_map(|entry| {
+    let pages = alike.take(MAX_SCANNED_AGENTS).filter_map(|entry| {
         let has = has(entry)?;
         Some((progress_of_pages(shape.shape, &has), *entry))
     });

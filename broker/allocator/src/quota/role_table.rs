@@ -98,7 +98,7 @@ type Waits = (usize, Vec<(usize, u64)>, u32);
 
 /// The role tree's figures at one moment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct RoleTable {
     nodes: Vec<Node>,
     /// By the view's number of a role: the place that its work is charged to.
     places: Vec<Option<usize>>,
@@ -137,20 +137,20 @@ pub(crate) struct Standing {
     pub(super) graces: Vec<Option<Span>>,
 }
 
-impl Standing {
+impl RoleTable {
     /// Works out everything.
     pub(crate) fn of(view: &View) -> Self {
-        let mut standing = Self::tree(view);
-        standing.promise(view);
-        standing.demand(view);
-        standing.sum_up();
-        standing.hand_down(view);
+        let mut role_table = Self::tree(view);
+        role_table.promise(view);
+        role_table.demand(view);
+        role_table.sum_up();
+        role_table.hand_down(view);
         if view.promises > 0 {
-            standing.note_lenders(view);
-            standing.reserves = Reserves::of(&standing, view);
-            standing.lower_limits(view);
+            role_table.note_lenders(view);
+            role_table.reserves = Reserves::of(&role_table, view);
+            role_table.lower_limits(view);
         }
-        standing
+        role_table
     }
 
     fn tree(view: &View) -> Self {
@@ -189,7 +189,7 @@ impl Standing {
             active.saturating_sub(amount(&untolerated, kind))
         };
         let rows = Rows::new(nodes.len(), kinds);
-        let mut standing = Self {
+        let mut role_table = Self {
             places,
             kinds,
             held: rows.clone(),
@@ -216,23 +216,23 @@ impl Standing {
             first: None,
         };
         // From the last to the first, so that each list is in the order of paths.
-        for place in standing.places().rev() {
-            let above = standing.above(place);
-            let first = above.and_then(|above| standing.nodes.get(above)?.first_below);
+        for place in role_table.places().rev() {
+            let above = role_table.above(place);
+            let first = above.and_then(|above| role_table.nodes.get(above)?.first_below);
             let next = if above.is_some() {
                 first
             } else {
-                standing.first
+                role_table.first
             };
-            if let Some(node) = standing.nodes.get_mut(place) {
+            if let Some(node) = role_table.nodes.get_mut(place) {
                 node.next = next;
             }
-            match above.and_then(|above| standing.nodes.get_mut(above)) {
+            match above.and_then(|above| role_table.nodes.get_mut(above)) {
                 Some(above) => above.first_below = Some(place),
-                None => standing.first = Some(place),
+                None => role_table.first = Some(place),
             }
         }
-        standing
+        role_table
     }
 
     /// All places, those above before those below.

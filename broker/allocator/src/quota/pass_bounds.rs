@@ -5,25 +5,25 @@ use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
 use super::companions::{brings, is_in_proportion};
 use super::reserves::Reserves;
-use super::standing::Standing;
+use super::role_table::RoleTable;
 use crate::round::{Bound, Pass};
 use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
-use crate::view::{Asker, Kept, View};
+use crate::view::{Requester, ReservedQuota, View};
 
 /// One turn gives a role so small a part of what is due to it, if a task is not more.
-const PARTS: u64 = 8;
+const TURNS_PER_PASS: u64 = 8;
 
 /// The bound that one more task of a claim would exceed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tight {
+pub(crate) struct TightestBound {
     place: usize,
     kind: usize,
     want: u64,
     most: u64,
 }
 
-impl Tight {
+impl TightestBound {
     /// The same for so many tasks together.
     pub(crate) fn times(self, tasks: u32) -> Self {
         Self {
@@ -35,12 +35,12 @@ impl Tight {
 
 /// Tasks that a role may still get, and where that is tightest.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct Allowance {
     pub(crate) tasks: u32,
-    pub(crate) tight: Option<Tight>,
+    pub(crate) tight: Option<TightestBound>,
 }
 
-impl Room {
+impl Allowance {
     pub(crate) const WIDE: Self = Self {
         tasks: u32::MAX,
         tight: None,
@@ -49,12 +49,12 @@ impl Room {
 
 /// A role's sort key in a pass, smallest first: whether it must go last, its share, and the claim's
 /// age.
-pub(crate) type Turn = (bool, Share, u64);
+pub(crate) type PassKey = (bool, Share, u64);
 
 /// The view's number of a role, and what one task takes by kind.
 pub(crate) type Ask<'a> = (usize, &'a [(usize, u64)]);
 
-impl Standing {
+impl RoleTable {
     /// Whether a pass bounds this kind.
     pub(crate) fn counts(&self, kind: usize, pass: Pass) -> bool {
         match pass {
@@ -75,10 +75,10 @@ impl Standing {
 
     /// Tasks that a role may still get in a pass: within every limit on its path, and within what
     /// is due there of the kinds that have a say.
-    pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Room {
+    pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Allowance {
         let has_say = |(kind, _): &(usize, u64)| self.counts(*kind, pass);
         if pass != Pass::Spill && !task.iter().any(has_say) {
-            return Room {
+            return Allowance {
                 tasks: 0,
                 tight: None,
             };
@@ -96,7 +96,7 @@ impl Standing {
                 let left = most.saturating_sub(self.held.get(place, kind));
                 let tasks = left.checked_div(want).unwrap_or(u64::MAX);
                 if most < u64::MAX && tasks < least.0 {
-                    let tight = Tight {
+                    let tight = TightestBound {
                         place,
                         kind,
                         want,
@@ -106,14 +106,14 @@ impl Standing {
                 }
             }
         }
-        Room {
+        Allowance {
             tasks: u32::try_from(least.0).unwrap_or(u32::MAX),
             tight: least.1,
         }
     }
 
     /// Tasks that a place owns, itself or through an ancestor, and the tightest kind.
-    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<Tight>) {
+    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<TightestBound>) {
         let tasks = |(kind, want): (usize, u64)| {
             let left = |place, most: u64| most.saturating_sub(self.held.get(place, kind));
             let levels = self.path(place);
@@ -131,7 +131,7 @@ impl Standing {
             let tasks = leads.map(tasks).fold(tasks((kind, want)), u64::max);
             if tasks < least.0 {
                 let most = self.inherited.get(place, kind);
-                let tight = Tight {
+                let tight = TightestBound {
                     place,
                     kind,
                     want,
@@ -153,23 +153,23 @@ impl Standing {
 
     /// How many tasks a requester may get within its role's target and limits, after the
     /// reservations that go before it. Those in `served` are ignored.
-    pub(crate) fn beside_first(
+    pub(crate) fn after_reservations(
         &self,
         view: &View,
-        (asker, served): (&Asker<'_>, &[(FrameworkId, &ClaimId)]),
+        (requester, served): (&Requester<'_>, &[(FrameworkId, &ClaimId)]),
         (role, task): (usize, &[(usize, u64)]),
     ) -> u32 {
         if !view.keeps_in_roles() {
             return u32::MAX;
         }
-        let kept = |path: &RolePath| view.kept_in(asker, path, served);
-        let beside = self.beside(role, task, &kept(asker.role));
+        let kept = |path: &RolePath| view.kept_in(requester, path, served);
+        let beside = self.beside(role, task, &kept(requester.role));
         let all = |path: &RolePath| view.all_kept_in(path);
         beside.min(self.under_limits(view, (role, task), (all, kept)))
     }
 
     /// Tasks that a role may still get of what it is due, beside `kept` for claims that go first.
-    fn beside(&self, role: usize, task: &[(usize, u64)], kept: &Kept) -> u32 {
+    fn beside(&self, role: usize, task: &[(usize, u64)], kept: &ReservedQuota) -> u32 {
         let Some(place) = self.place(role) else {
             return u32::MAX;
         };
@@ -190,14 +190,17 @@ impl Standing {
         &self,
         view: &View,
         (role, task): (usize, &[(usize, u64)]),
-        (all, kept): (impl Fn(&RolePath) -> Kept, impl Fn(&RolePath) -> Kept),
+        (all, kept): (
+            impl Fn(&RolePath) -> ReservedQuota,
+            impl Fn(&RolePath) -> ReservedQuota,
+        ),
     ) -> u32 {
         let mut least = u64::MAX;
         let places = self.place(role).into_iter();
         for place in places.flat_map(|place| self.path(place)) {
             let path = self.number(place).and_then(|it| view.role_entries.key(it));
             let Some(path) = path else { continue };
-            let tasks = |beside: &Kept| {
+            let tasks = |beside: &ReservedQuota| {
                 let kinds = task.iter().map(|(kind, want)| {
                     let (limit, held) = (self.limit(place, *kind), self.held.get(place, *kind));
                     let left = beside.left(*kind, limit, held);
@@ -246,10 +249,10 @@ impl Standing {
     }
 
     /// The bound of a role that is guaranteed nothing of what it asks for.
-    pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<Tight> {
+    pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<TightestBound> {
         let (kind, want) = *task.iter().find(|(kind, _)| self.is_managed(*kind))?;
         let place = self.place(role)?;
-        Some(Tight {
+        Some(TightestBound {
             place,
             kind,
             want,
@@ -269,7 +272,7 @@ impl Standing {
     }
 
     /// A bound with its names, and with what is held by now.
-    pub(crate) fn bound(&self, view: &View, tight: Tight) -> Option<Bound> {
+    pub(crate) fn bound(&self, view: &View, tight: TightestBound) -> Option<Bound> {
         Some(Bound {
             role: view.role_entries.key(self.number(tight.place)?)?.clone(),
             kind: view.kinds_where(|number| number == tight.kind).pop()?,
@@ -378,7 +381,7 @@ impl Standing {
         role: usize,
         task: &[(usize, u64)],
         (pass, submitted): (Pass, u64),
-    ) -> Option<Turn> {
+    ) -> Option<PassKey> {
         let place = self.place(role)?;
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
         let held = |kind| self.held.get(place, kind);
@@ -416,7 +419,7 @@ impl Standing {
         };
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
         let tasks = kinds.map(|(kind, want)| {
-            let part = self.due(place, *kind, pass).checked_div(PARTS);
+            let part = self.due(place, *kind, pass).checked_div(TURNS_PER_PASS);
             part.and_then(|part| part.checked_div(*want)).unwrap_or(1)
         });
         u32::try_from(tasks.min().unwrap_or(1))

@@ -6,6 +6,7 @@ use mete_model::device::WHOLE;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClassPath, FrameworkId, Resources, RolePath, Shape, Timestamp};
 
+use super::agent_tree::Tree;
 use super::counted::CountedView;
 use super::free::Free;
 use super::kinds::{Amounts, Kinds, Sums, amount};
@@ -15,12 +16,11 @@ use super::roles::RoleEntry;
 use super::shadows::Shadows;
 use super::site::{Site, Want};
 use super::taints::Taints;
-use super::tree::Tree;
 use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
 use crate::round::Short;
 
 /// Weight of a role that was never put, in thousandths.
-const WEIGHT: u32 = 1000;
+const DEFAULT_WEIGHT_MILLI: u32 = 1000;
 
 /// What the allocator looks at. Made empty, then patched; see [`View::patch`].
 #[derive(Clone, Debug, Default)]
@@ -187,7 +187,7 @@ impl View {
     pub fn weight_milli(&self, role: &RolePath) -> u32 {
         self.roles
             .get(role)
-            .map_or(WEIGHT, |role| role.quota.weight_milli)
+            .map_or(DEFAULT_WEIGHT_MILLI, |role| role.quota.weight_milli)
     }
 
     /// What all agents have, schedulable or not. Shares are shares of this.
