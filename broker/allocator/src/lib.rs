@@ -37,7 +37,7 @@
 //! - **P9** The same view and dirty set give the same round, whatever patches led there.
 //! - **P10** A gang is placed whole: a round brings it to its minimum or leaves it unchanged, and
 //!   respects its constraints.
-//! - **P11** Capacity with a backfill reservation ([`shadow`]) goes to no task that would delay the
+//! - **P11** Capacity with a backfill reservation ([`reservation`]) goes to no task that would delay the
 //!   reserving claim.
 //!
 //! # Cost
@@ -66,10 +66,10 @@ pub mod quota;
 mod reasons;
 pub mod reclaim;
 pub mod reference;
+pub mod reservation;
 pub mod round;
 mod scratch;
 mod search;
-pub mod shadow;
 mod share;
 mod slot_map;
 pub mod view;
@@ -81,6 +81,6 @@ pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
-    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, RefusalView, RoleView,
-    Shade, Shadow, Site, View,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, RefusalView, Reservation,
+    ReservedSlots, RoleView, Site, View,
 };

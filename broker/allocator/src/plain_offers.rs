@@ -239,7 +239,7 @@ impl<'a> Fill<'a> {
         let taker = takers
             .list
             .get(number)
-            .filter(|_| self.view.is_shaded(agent));
+            .filter(|_| self.view.has_reservation_on(agent));
         taker.is_some_and(|taker| {
             let requester = Requester {
                 framework: taker.framework,

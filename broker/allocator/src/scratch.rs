@@ -327,8 +327,8 @@ impl<'a> Scratch<'a> {
         hidden: Exclusions<'_>,
         most: u32,
     ) -> u32 {
-        let is_shaded = |_: &Requester<'_>| self.view.is_shaded(entry.agent);
-        let Some(requester) = hidden.requester.filter(is_shaded) else {
+        let has_reservation_on = |_: &Requester<'_>| self.view.has_reservation_on(entry.agent);
+        let Some(requester) = hidden.requester.filter(has_reservation_on) else {
             return most;
         };
         let Some(now) = self.resources(entry) else {

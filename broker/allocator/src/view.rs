@@ -13,8 +13,8 @@ pub(crate) mod kinds;
 mod numbered;
 mod patch;
 mod queues;
+mod reservations;
 mod roles;
-mod shadows;
 mod site;
 mod store;
 mod taints;
@@ -22,9 +22,9 @@ mod taints;
 pub use counted::CountedView;
 pub(crate) use patch::classes_of;
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
+pub(crate) use reservations::{QuotaReservation, Requester, ReservedQuota, place_in_role};
+pub use reservations::{Reservation, ReservedSlots};
 pub(crate) use roles::RoleEntry;
-pub(crate) use shadows::{QuotaReservation, Requester, ReservedQuota, place_in_role};
-pub use shadows::{Shade, Shadow};
 pub use site::Site;
 pub(crate) use site::Want;
 pub(crate) use store::AgentEntry;
@@ -187,6 +187,6 @@ pub enum Change {
     Promised(Promised),
     /// The current time. Only backfill reservations use it, and a view without a time has none.
     Clock(Timestamp),
-    /// A claim's backfill reservation, as [`crate::shadow::cast`] computes it.
-    Shadow(FrameworkId, ClaimId, Option<Shadow>),
+    /// A claim's backfill reservation, as [`crate::reservation::compute`] computes it.
+    Reservation(FrameworkId, ClaimId, Option<Reservation>),
 }

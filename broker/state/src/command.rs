@@ -10,8 +10,8 @@ use mete_model::{
     Size, Span, Status, TaskPhase, TaskSpec, Timestamp,
 };
 
-use crate::record::Seat;
-use crate::ticket::{Claimant, Said};
+use crate::record::DesiredMembership;
+use crate::ticket::{AnswerKind, Claimant};
 
 /// A command and the time its leader stamped it with.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -227,7 +227,7 @@ pub enum Command {
         /// The ticket.
         ticket: TicketId,
         /// The answer.
-        said: Said,
+        said: AnswerKind,
     },
     /// The deadline of a ticket has passed: what is left is evicted, once.
     EvictTicket {
@@ -341,7 +341,7 @@ pub struct AddMaster {
     /// `host:port`, no other master's but that of the one it replaces.
     pub address: String,
     /// Its desired Raft membership.
-    pub seat: Seat,
+    pub seat: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// Its node id lies above this one, and above every id there ever was.
@@ -358,7 +358,7 @@ pub struct SetMaster {
     /// `host:port`, no other master's.
     pub address: Option<String>,
     /// Its desired Raft membership.
-    pub seat: Option<Seat>,
+    pub seat: Option<DesiredMembership>,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: Option<u64>,
     /// The identity of its store. It can be set only once.

@@ -37,8 +37,8 @@ mod ledger;
 pub mod limits;
 pub mod owed;
 pub mod record;
-pub mod refound;
 pub mod rejection;
+pub mod restore;
 pub mod snapshot;
 mod specs;
 mod state;
@@ -60,14 +60,15 @@ pub use edits::{Edited, RoleEdit};
 pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdict, Verdict};
 pub use invariants::Violation;
 pub use record::{
-    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Resizing,
-    Restored, Role, Run, Seat, StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, DesiredMembership, EndedRun, Framework, Kill, Master, Meta, Places,
+    Replacement, Resizing, Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
 };
-pub use refound::Refounding;
 pub use rejection::{FieldFault, Rejection};
+pub use restore::RestoreParams;
 pub use snapshot::{BadParts, Part};
 pub use state::{Preview, State};
 pub use texts::Texts;
 pub use ticket::{
-    Answer, Claimant, Place, QuotaKinds, Reclaimed, Said, Ticket, TicketPhase, Victim, VictimEnd,
+    Answer, AnswerKind, Claimant, Place, QuotaKinds, Reclaimed, Ticket, TicketPhase, Victim,
+    VictimEnd,
 };

@@ -92,7 +92,7 @@ pub struct Master {
     /// Where the others and clients dial it, `host:port`.
     pub address: String,
     /// Its desired Raft membership.
-    pub seat: Seat,
+    pub seat: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// When it was first named.
@@ -118,7 +118,7 @@ impl Hash for Master {
 
 /// A master's desired Raft membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Seat {
+pub enum DesiredMembership {
     /// Receives the log and has no vote.
     Learner,
     /// Has a vote as soon as it has caught up.

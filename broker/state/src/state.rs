@@ -23,8 +23,8 @@ use crate::effect::{Outcome, Verdict};
 use crate::history::History;
 use crate::ledger::Ledger;
 use crate::record::{
-    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, Restored, Role, Run, Seat, StoreRecord,
-    StoredVerdict, Tombstone,
+    Agent, ClaimRecord, DesiredMembership, EndedRun, Framework, Master, Meta, Restored, Role, Run,
+    StoreRecord, StoredVerdict, Tombstone,
 };
 use crate::rejection::Rejection;
 use crate::specs::Specs;
@@ -413,7 +413,7 @@ impl State {
                 Master {
                     node: *node,
                     address: address.clone(),
-                    seat: Seat::Voter,
+                    seat: DesiredMembership::Voter,
                     replaces: 0,
                     added: Timestamp::default(),
                     revision: 0,

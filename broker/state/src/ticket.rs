@@ -149,12 +149,12 @@ pub struct Answer {
     /// When.
     pub at: Timestamp,
     /// What.
-    pub said: Said,
+    pub said: AnswerKind,
 }
 
 /// The content of an answer to a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Said {
+pub enum AnswerKind {
     /// The framework will stop these runs by the deadline; empty = the suggested victims.
     Accept(Vec<RunId>),
     /// The framework prefers to free capacity on these agents.

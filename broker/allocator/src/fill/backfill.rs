@@ -15,12 +15,12 @@ const WINDOW: usize = 256;
 
 /// The contender's first claim with a requested reservation, and the time until that starts.
 pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(QueueKey, Span)> {
-    let own = view.shadows_of(&contender.queue.path);
+    let own = view.reservations_of(&contender.queue.path);
     let own = own.filter(|(framework, _)| *framework == contender.framework);
     let holes = own.filter_map(|(framework, id)| {
         let claim = view.claim(*framework, id)?;
         claim.terms.reserve_after?;
-        let start = view.shadow(*framework, id)?.start?;
+        let start = view.reservation(*framework, id)?.start?;
         Some((QueueKey::of(id, claim), start.since(view.now)))
     });
     holes.min().filter(|(_, hole)| *hole > Span::ZERO)
@@ -62,7 +62,7 @@ impl Fill<'_> {
             .scratch
             .drafts
             .iter()
-            .take_while(|_| self.view.has_shadows());
+            .take_while(|_| self.view.has_reservations());
         let found = drafts.filter_map(|draft| {
             let looked = self
                 .looked
@@ -102,7 +102,7 @@ impl Fill<'_> {
             return;
         };
         let was_first = looked.claim.terms.reserve_after.is_some()
-            && self.view.shadow(looked.framework, looked.id).is_some();
+            && self.view.reservation(looked.framework, looked.id).is_some();
         if looked.placed >= looked.claim.remaining && (was_first || contender.front.is_some()) {
             contender.front = contender.front.max(contender.head.map(|head| head.place));
         }

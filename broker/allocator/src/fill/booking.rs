@@ -26,7 +26,7 @@ impl<'a> ExaminedClaim<'a> {
         };
         Exclusions {
             refused: view.refusals_of(self.framework, &self.claim.role),
-            requester: view.has_shadows().then_some(requester),
+            requester: view.has_reservations().then_some(requester),
         }
     }
 }
@@ -151,7 +151,7 @@ impl Fill<'_> {
         let classes = role_table.and_then(|it| it.classes(self.view, role, shape.shape));
         let (count, named) = self.scratch.book(found, shape, (head, most), classes);
         looked.placed = looked.placed.saturating_add(count);
-        if self.view.shadow(looked.framework, looked.id).is_some() {
+        if self.view.reservation(looked.framework, looked.id).is_some() {
             self.served.push((looked.framework, looked.id));
         }
         if let Some(charge) = named {

@@ -35,7 +35,9 @@ impl View {
             }
             Change::Promised(promised) => self.promised = promised,
             Change::Clock(now) => self.now = now,
-            Change::Shadow(framework, id, shadow) => self.patch_shadow((framework, id), shadow),
+            Change::Reservation(framework, id, reservation) => {
+                self.patch_reservation((framework, id), reservation)
+            }
         }
     }
 

@@ -12,8 +12,8 @@ use super::free::Free;
 use super::kinds::{Amounts, Kinds, Sums, amount};
 use super::numbered::Numbered;
 use super::queues::{Queue, ShapeEntry};
+use super::reservations::Reservations;
 use super::roles::RoleEntry;
-use super::shadows::Shadows;
 use super::site::{Site, Want};
 use super::taints::Taints;
 use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
@@ -32,7 +32,7 @@ pub struct View {
     pub(super) refusals: BTreeMap<(FrameworkId, RolePath), BTreeMap<AgentId, RefusalView>>,
     pub(super) sites: BTreeMap<AgentId, Site>,
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
-    pub(super) shadows: Shadows,
+    pub(super) reservations: Reservations,
     pub(super) counted: CountedView,
     pub(crate) promised: super::Promised,
     /// As it was told last.
@@ -307,7 +307,7 @@ impl View {
             self.takers,
         );
         let _ = writeln!(text, "promised {:?}", self.promised);
-        text += &(self.audit_of_places() + &self.audit_of_shadows());
+        text += &(self.audit_of_places() + &self.audit_of_reservations());
         for (id, entry) in &self.frameworks {
             let _ = writeln!(text, "framework {id} {:?}", entry.view);
         }

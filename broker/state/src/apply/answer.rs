@@ -22,7 +22,7 @@ use crate::limits::ITEMS_OF_A_CALL;
 use crate::record::Run;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
-use crate::ticket::{Answer, Place, Said, Ticket, Victim, VictimEnd};
+use crate::ticket::{Answer, AnswerKind, Place, Ticket, Victim, VictimEnd};
 
 /// A validated answer, with the ticket's new places.
 #[derive(Debug)]
@@ -30,25 +30,25 @@ pub(crate) struct Answering {
     framework: FrameworkId,
     ticket: TicketId,
     places: Vec<Place>,
-    said: Said,
+    said: AnswerKind,
 }
 
 pub(crate) fn answer(
     state: &State,
     framework: FrameworkId,
     id: TicketId,
-    said: &Said,
+    said: &AnswerKind,
 ) -> Result<Answering, Rejection> {
     let mut faults = Faults::default();
     match said {
-        Said::Accept(runs) => faults.list("victims", runs.len(), ITEMS_OF_A_CALL),
-        Said::Counter(agents) => {
+        AnswerKind::Accept(runs) => faults.list("victims", runs.len(), ITEMS_OF_A_CALL),
+        AnswerKind::Counter(agents) => {
             faults.list("agents", agents.len(), ITEMS_OF_A_CALL);
             if agents.is_empty() {
                 faults.add("agents", "name at least one, or decline");
             }
         }
-        Said::Decline(reason) => faults.words("reason", reason),
+        AnswerKind::Decline(reason) => faults.words("reason", reason),
     }
     faults.result()?;
     let ticket = state.tickets.open.get(&id);
@@ -63,11 +63,13 @@ pub(crate) fn answer(
         ));
     };
     let places = match said {
-        Said::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
-        Said::Counter(agents) if ticket.frees_quota.is_empty() => {
+        AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
+        AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
             elsewhere(state, framework, ticket, agents)
         }
-        Said::Accept(_) | Said::Counter(_) | Said::Decline(_) => ticket.places.clone(),
+        AnswerKind::Accept(_) | AnswerKind::Counter(_) | AnswerKind::Decline(_) => {
+            ticket.places.clone()
+        }
     };
     Ok(Answering {
         framework,

@@ -10,7 +10,7 @@ use super::{ApplyContext, Plan, preview_of};
 use crate::command::{AddMaster, SetMaster};
 use crate::effect::{Change, Verdict};
 use crate::limits::{LONGEST_ADDRESS, MASTERS};
-use crate::record::{Master, Seat};
+use crate::record::{DesiredMembership, Master};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
@@ -107,7 +107,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut master = before.clone().unwrap_or(Master {
         node,
         address: String::new(),
-        seat: Seat::Voter,
+        seat: DesiredMembership::Voter,
         replaces: 0,
         added: state.meta.clock,
         revision: state.meta.revision,

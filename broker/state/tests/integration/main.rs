@@ -6,5 +6,5 @@ mod support;
 mod golden;
 mod limits;
 mod properties;
-mod refound;
+mod restore;
 mod size;

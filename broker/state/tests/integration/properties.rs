@@ -466,7 +466,7 @@ proptest! {
 
 /// Something that is said of a framework's roles: as bits, of `ROLES`.
 #[derive(Clone, Debug)]
-enum Said {
+enum SuppressionStep {
     Subscribe(u8, u8),
     Settings(u8, u8),
     Suppress(u8, bool),
@@ -475,17 +475,17 @@ enum Said {
 
 const ROLES: [&str; 4] = ["a", "b", "c", "d"];
 
-fn said() -> impl Strategy<Value = Said> {
+fn said() -> impl Strategy<Value = SuppressionStep> {
     let set = || 0..16_u8;
     prop_oneof![
-        1 => (1..16_u8, set()).prop_map(|(roles, suppressed)| Said::Subscribe(roles, suppressed)),
-        3 => (1..16_u8, set()).prop_map(|(roles, suppressed)| Said::Settings(roles, suppressed)),
-        3 => (set(), any::<bool>()).prop_map(|(roles, suppress)| Said::Suppress(roles, suppress)),
-        2 => (set(), set()).prop_map(|(suppress, revive)| Said::ByOperator(suppress, revive)),
+        1 => (1..16_u8, set()).prop_map(|(roles, suppressed)| SuppressionStep::Subscribe(roles, suppressed)),
+        3 => (1..16_u8, set()).prop_map(|(roles, suppressed)| SuppressionStep::Settings(roles, suppressed)),
+        3 => (set(), any::<bool>()).prop_map(|(roles, suppress)| SuppressionStep::Suppress(roles, suppress)),
+        2 => (set(), set()).prop_map(|(suppress, revive)| SuppressionStep::ByOperator(suppress, revive)),
     ]
 }
 
-impl Said {
+impl SuppressionStep {
     /// The roles and those suppressed after this, or nothing when it has to be refused.
     fn after(&self, (roles, suppressed): (u8, u8)) -> Option<(u8, u8)> {
         let (next, lawful) = match *self {
@@ -569,7 +569,7 @@ proptest! {
             };
             cluster.step(set).expect("a new role");
         }
-        cluster.step(Said::Subscribe(1, 0).command(0)).expect("a new framework");
+        cluster.step(SuppressionStep::Subscribe(1, 0).command(0)).expect("a new framework");
         let (mut model, mut incarnation) = ((1, 0), 1);
         for said in all {
             let result = cluster.step(said.command(incarnation));

@@ -266,7 +266,7 @@ impl Model {
             | Change::Members(..)
             | Change::Clock(_)
             | Change::Promised(_)
-            | Change::Shadow(..) => {}
+            | Change::Reservation(..) => {}
         }
     }
 

@@ -67,7 +67,7 @@ fn dirtied(change: &Change) -> Dirty {
         | Change::Members(..)
         | Change::Clock(_)
         | Change::Promised(_)
-        | Change::Shadow(..) => dirty.all = true,
+        | Change::Reservation(..) => dirty.all = true,
     }
     dirty
 }

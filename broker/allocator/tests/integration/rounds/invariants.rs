@@ -98,7 +98,7 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
             let used = world.used(role);
             prop_assert!(used <= limit, "I2: {role} has {used} of {limit}");
         }
-        if world.view.shadows().count() > 0 {
+        if world.view.reservations().count() > 0 {
             continue;
         }
         for (_, id, claim) in world.view.claims().filter(|(_, _, it)| it.remaining > 0) {

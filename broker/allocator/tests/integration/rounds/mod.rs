@@ -5,6 +5,6 @@
 mod cases;
 mod invariants;
 mod reasons;
-mod shadows;
+mod reservations;
 mod spill;
 mod world;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id};
-use mete_allocator::shadow::{End, Facts, NEVER, cast};
+use mete_allocator::reservation::{End, NEVER, ReservationInput, compute};
 use mete_allocator::{
-    AgentView, Change, ClaimView, Dirty, FrameworkView, Limits, RoleView, Round, Shadow, View,
+    AgentView, Change, ClaimView, Dirty, FrameworkView, Limits, Reservation, RoleView, Round, View,
     allocate, targets,
 };
 use mete_model::quota::{Charge, RoleQuota};
@@ -192,7 +192,7 @@ impl World {
     }
 
     /// Works out anew what is kept.
-    pub(crate) fn cast(&mut self) {
+    pub(crate) fn update_reservations(&mut self) {
         self.view.patch(Change::Clock(Timestamp(self.now)));
         let targets = targets(&self.view);
         let runs = &self.runs;
@@ -214,17 +214,17 @@ impl World {
             });
             Some(ends.collect())
         };
-        let facts = Facts {
+        let facts = ReservationInput {
             targets: &targets,
             ends: &ends,
             of_role: &of_role,
         };
-        cast(&mut self.view, true, facts);
+        compute(&mut self.view, true, facts);
     }
 
     /// One whole round, nothing of which is taken yet.
     pub(crate) fn look(&mut self) -> Round {
-        self.cast();
+        self.update_reservations();
         let all = Dirty {
             all: true,
             ..Dirty::default()
@@ -261,14 +261,14 @@ impl World {
         }
     }
 
-    pub(crate) fn shadow(&self, framework: u32, id: &str) -> Option<&Shadow> {
+    pub(crate) fn reservation(&self, framework: u32, id: &str) -> Option<&Reservation> {
         let id = ClaimId::new(id).unwrap();
-        self.view.shadow(framework_id(framework), &id)
+        self.view.reservation(framework_id(framework), &id)
     }
 
     /// In how many seconds there is room for a claim, if any is kept for it.
     pub(crate) fn room_in(&self, framework: u32, id: &str) -> Option<u64> {
-        let until = self.shadow(framework, id)?.until;
+        let until = self.reservation(framework, id)?.until;
         Some(until.since(Timestamp(self.now)).0 / 1000)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_model::quota::{CountedName, ExtrasChange, ExtrasPatch, Insist, RolePatch, RootPatch};
 use mete_model::{AgentId, Counters, RunId, Span, Timestamp};
 use mete_state::command::{AdmitAgent, HeldRun, OpenTicket, PlacePlan, Subscribe};
-use mete_state::{ChangeRoles, Claimant, Command, Said, Seat};
+use mete_state::{AnswerKind, ChangeRoles, Claimant, Command, DesiredMembership};
 
 use super::{Args, band_of, framework_run, gpu, number_of, phase_of, run_of};
 use crate::support::{agent_id, claim_id, framework_id, machine, node_key, role, settings, status};
@@ -109,18 +109,18 @@ pub(crate) fn open_ticket(args: &Args) -> Command {
     })
 }
 
-pub(crate) fn said(args: &Args) -> Said {
+pub(crate) fn said(args: &Args) -> AnswerKind {
     if let Some(reason) = args.get("decline") {
-        return Said::Decline(reason.to_owned());
+        return AnswerKind::Decline(reason.to_owned());
     }
     let agents: Vec<_> = args
         .all("counter")
         .map(|it| agent_id(number_of(it)))
         .collect();
     if agents.is_empty() {
-        Said::Accept(args.all("accept").map(run_of).collect())
+        AnswerKind::Accept(args.all("accept").map(run_of).collect())
     } else {
-        Said::Counter(agents)
+        AnswerKind::Counter(agents)
     }
 }
 
@@ -223,10 +223,10 @@ pub(crate) fn acknowledged(args: &Args) -> Vec<(RunId, u64)> {
         .collect()
 }
 
-pub(crate) fn seat(args: &Args) -> Option<Seat> {
+pub(crate) fn seat(args: &Args) -> Option<DesiredMembership> {
     args.get("seat").map(|text| match text {
-        "learner" => Seat::Learner,
-        "leaving" => Seat::Leaving,
-        _ => Seat::Voter,
+        "learner" => DesiredMembership::Learner,
+        "leaving" => DesiredMembership::Leaving,
+        _ => DesiredMembership::Voter,
     })
 }

@@ -33,7 +33,7 @@ use mete_model::{
     Span, TaskPhase, Terms,
 };
 use mete_state::command::{AddMaster, Launch, LaunchTogether, SetMaster, StoreDelete, StorePut};
-use mete_state::{AgentCondition, Caller, Command, Master, Outcome, Seat, Verdict};
+use mete_state::{AgentCondition, Caller, Command, DesiredMembership, Master, Outcome, Verdict};
 use shown::{answer, lines, named, show_resources, show_run, show_ticket};
 
 /// The arguments of one line.
@@ -289,7 +289,7 @@ impl Script {
             },
             "add-master" => Command::AddMaster(AddMaster {
                 address: args.words[0].clone(),
-                seat: seat(args).unwrap_or(Seat::Voter),
+                seat: seat(args).unwrap_or(DesiredMembership::Voter),
                 replaces: args.number("replaces", 0),
                 above: args.number("above", 0),
                 actor: actor(),

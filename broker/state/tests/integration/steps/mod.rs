@@ -8,7 +8,7 @@
 
 use mete_model::{ClaimTerms, RunId, Span, Terms};
 use mete_state::command::{AddMaster, Launch, SetMaster, StoreDelete, StorePut, Subscribe};
-use mete_state::{Caller, Command, Seat, State};
+use mete_state::{Caller, Command, DesiredMembership, State};
 use proptest::prelude::*;
 
 mod agents;
@@ -398,7 +398,7 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
             above,
         } => Command::AddMaster(AddMaster {
             address: format!("m{address}:7443"),
-            seat: Seat::Voter,
+            seat: DesiredMembership::Voter,
             replaces: u64::from(replaces),
             above: u64::from(above),
             actor,
@@ -412,9 +412,13 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
             node: u64::from(node),
             // The last of each range leaves it as it is.
             address: (address < 6).then(|| format!("m{address}:7443")),
-            seat: [Seat::Learner, Seat::Voter, Seat::Leaving]
-                .get(usize::from(seat))
-                .copied(),
+            seat: [
+                DesiredMembership::Learner,
+                DesiredMembership::Voter,
+                DesiredMembership::Leaving,
+            ]
+            .get(usize::from(seat))
+            .copied(),
             replaces: (replaces < 6).then_some(u64::from(replaces)),
             birth: (replaces > 3).then_some(u64::from(address)),
             actor,

@@ -3,7 +3,7 @@
 use mete_model::quota::{Cause, TicketId};
 use mete_model::{Code, FrameworkId, Resources, RunId, Span, fit::fit};
 use mete_state::command::{OpenTicket, PlacePlan};
-use mete_state::{Claimant, Command, Said, State};
+use mete_state::{AnswerKind, Claimant, Command, State};
 
 use super::{Step, Who, caller, run};
 use crate::support::agent_id;
@@ -26,16 +26,16 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
                 caller,
                 ticket: against.next().unwrap_or(TicketId(1)),
                 said: match said {
-                    0 => Said::Decline(Code::Busy.to_string()),
-                    1 => Said::Accept(Vec::new()),
+                    0 => AnswerKind::Decline(Code::Busy.to_string()),
+                    1 => AnswerKind::Accept(Vec::new()),
                     2 | 3 => {
                         let live = state.runs(caller.framework);
                         let live = live.filter(|run| !run.phase.is_terminal());
                         let own: Vec<RunId> = live.map(|run| run.id.clone()).collect();
                         let some = own.into_iter().skip(usize::from(what % 3));
-                        Said::Accept(some.chain((what == 11).then(|| run(what))).collect())
+                        AnswerKind::Accept(some.chain((what == 11).then(|| run(what))).collect())
                     }
-                    _ => Said::Counter(vec![agent_id((what % 4).into())]),
+                    _ => AnswerKind::Counter(vec![agent_id((what % 4).into())]),
                 },
             }
         }

@@ -14,7 +14,7 @@ use mete_model::{
 };
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask};
 use mete_state::{
-    Change, Command, Outcome, Preview, Refounding, Rejection, Stamped, State, Ticket, Verdict,
+    Change, Command, Outcome, Preview, Rejection, RestoreParams, Stamped, State, Ticket, Verdict,
     invariants,
 };
 use uuid::Uuid;
@@ -283,13 +283,13 @@ impl Cluster {
 
     /// Goes on as the cluster that is restored from a backup of now.
     pub(crate) fn restore(&mut self) {
-        let refounding = Refounding {
+        let params = RestoreParams {
             cluster: [7; 16],
             at: self.clock,
             above: 3,
         };
         let parts = State::from_parts(self.state.to_parts()).expect("its own parts");
-        self.state = parts.refounded(&refounding);
+        self.state = parts.restored_from_backup(&params);
         self.replica = self.state.clone();
         self.revision = self.state.revision();
         self.taken.clear();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use mete_model::AgentId;
 use mete_model::quota::RoleQuota;
 
-use super::{Caster, Key, above, put};
+use super::{Key, Reserver, above, put};
 use crate::place;
 use crate::view::kinds::add;
 use crate::view::{View, place_in_role};
@@ -32,7 +32,7 @@ fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
     )
 }
 
-impl Caster<'_> {
+impl Reserver<'_> {
     /// Reserves for a claim and the sets that start with it, except those `seen`. Returns the
     /// claims that got a reservation.
     pub(super) fn keep(
@@ -40,7 +40,7 @@ impl Caster<'_> {
         view: &mut View,
         (key, quota): (Key, &RoleQuota),
         seen: &mut BTreeSet<Key>,
-        brighter: &mut Vec<AgentId>,
+        released: &mut Vec<AgentId>,
     ) -> Vec<Key> {
         let (mut sets, missing) = with_sets(view, key);
         sets.retain(|key| seen.insert(key.clone()));
@@ -48,9 +48,9 @@ impl Caster<'_> {
         let mut kept = Vec::new();
         for key in sets {
             if kept.len() < missing
-                && let Some(shadow) = self.cast(view, &key, quota)
+                && let Some(reservation) = self.compute(view, &key, quota)
             {
-                put(view, key.clone(), Some(shadow), brighter);
+                put(view, key.clone(), Some(reservation), released);
                 if held.is_some() {
                     self.hold(view, &key);
                 }
@@ -59,12 +59,12 @@ impl Caster<'_> {
         }
         if kept.len() < missing {
             for key in kept.drain(..) {
-                put(view, key, None, brighter);
+                put(view, key, None, released);
             }
         }
         if let Some(held) = held {
             self.held = held;
-            self.until_the_last(view, &kept, brighter);
+            self.until_the_last(view, &kept, released);
         }
         kept
     }
@@ -86,17 +86,26 @@ impl Caster<'_> {
     }
 
     /// Others may use the room of one set until there is room for all.
-    fn until_the_last(&self, view: &mut View, sets: &[Key], brighter: &mut Vec<AgentId>) {
-        let shadows = sets.iter().filter_map(|key| view.shadow(key.0, &key.1));
-        let shadows: Vec<_> = shadows.cloned().collect();
-        let until = shadows.iter().map(|it| it.until).max().unwrap_or_default();
-        let start = shadows.iter().all(|it| it.start.is_some()).then_some(until);
-        for (key, mut shadow) in sets.iter().zip(shadows) {
-            (shadow.until, shadow.start) = (until, start);
-            for (agent, shade) in &mut shadow.places {
-                shade.freed = self.freed_by(*agent, until);
+    fn until_the_last(&self, view: &mut View, sets: &[Key], released: &mut Vec<AgentId>) {
+        let reservations = sets
+            .iter()
+            .filter_map(|key| view.reservation(key.0, &key.1));
+        let reservations: Vec<_> = reservations.cloned().collect();
+        let until = reservations
+            .iter()
+            .map(|it| it.until)
+            .max()
+            .unwrap_or_default();
+        let start = reservations
+            .iter()
+            .all(|it| it.start.is_some())
+            .then_some(until);
+        for (key, mut reservation) in sets.iter().zip(reservations) {
+            (reservation.until, reservation.start) = (until, start);
+            for (agent, reserved) in &mut reservation.places {
+                reserved.freed = self.freed_by(*agent, until);
             }
-            put(view, key.clone(), Some(shadow), brighter);
+            put(view, key.clone(), Some(reservation), released);
         }
     }
 }

@@ -66,17 +66,17 @@ fn nothing_is_kept_before_the_time_that_a_claim_or_its_role_bears_with() {
     let mut world = busy(&[("a", usual()), ("b", usual())]);
     world.wants(0, "large", patient(claim("a", 8, 1), 20));
     world.wants(1, "usual", claim("b", 1, 1));
-    world.cast();
-    assert_eq!(world.view.shadows().count(), 0);
+    world.update_reservations();
+    assert_eq!(world.view.reservations().count(), 0);
     world.pass(20);
-    world.cast();
+    world.update_reservations();
     assert_eq!(world.room_in(0, "large"), Some(40));
     assert_eq!(world.room_in(1, "usual"), None);
     let mut world = busy(&[("b", usual())]);
     world.wants(0, "usual", claim("b", 9, 1));
     world.runs(0, (0, "b"), 4, Some(3600));
     world.pass(10 * 60);
-    world.cast();
+    world.update_reservations();
     assert_eq!(world.room_in(0, "usual"), Some(50 * 60));
 }
 
@@ -92,7 +92,7 @@ fn a_claim_that_could_not_start_anyway_keeps_nothing() {
         small.submitted += 1;
         world.wants(0, "small", small);
         assert_eq!(world.settle().get("small"), Some(&3));
-        assert_eq!(world.view.shadows().count(), 0);
+        assert_eq!(world.view.reservations().count(), 0);
     }
 }
 
@@ -104,7 +104,7 @@ fn a_role_that_has_its_part_keeps_nothing_unless_its_own_tasks_end_soon() {
         world.runs(0, (1, "b"), 3, Some(5));
         world.wants(0, "large", patient(claim("a", 8, 1), 0));
         world.wants(1, "other", claim("b", 6, 4));
-        world.cast();
+        world.update_reservations();
         assert_eq!(world.room_in(0, "large"), kept);
     }
 }
@@ -147,7 +147,7 @@ fn where_nobody_says_when_he_ends_room_gathers_on_the_agent_that_is_closest() {
     world.wants(0, "small", small.clone());
     let started = world.settle();
     assert_eq!(started.get("small"), Some(&1), "elsewhere");
-    let places = &world.shadow(0, "large").unwrap().places;
+    let places = &world.reservation(0, "large").unwrap().places;
     assert_eq!(places.keys().collect::<Vec<_>>(), [&agent_id(1)]);
     // Only what is gone within the grace comes in.
     world.wants(0, "short", lasting(small, 30));
@@ -168,8 +168,8 @@ fn as_many_claims_of_a_role_have_room_kept_as_it_may_have() {
         for name in ["one", "three", "two"] {
             world.wants(0, name, patient(claim("a", 10, 1), 0));
         }
-        world.cast();
-        let kept = world.view.shadows().count();
+        world.update_reservations();
+        let kept = world.view.reservations().count();
         assert_eq!(kept, usize::try_from(depth).unwrap());
     }
 }
@@ -201,19 +201,19 @@ fn tasks_that_start_together_have_room_kept_for_all_of_them() {
 fn what_is_no_longer_kept_is_said_to_be_free() {
     let mut world = busy(&[("a", usual())]);
     world.wants(0, "large", patient(claim("a", 8, 1), 0));
-    world.cast();
-    assert!(world.shadow(0, "large").is_some());
+    world.update_reservations();
+    assert!(world.reservation(0, "large").is_some());
     let gone = ClaimId::new("large").unwrap();
     world.view.patch(Change::Claim(framework_id(0), gone, None));
     let targets = mete_allocator::targets(&world.view);
-    let facts = mete_allocator::shadow::Facts {
+    let facts = mete_allocator::reservation::ReservationInput {
         targets: &targets,
         ends: &|_| Vec::new(),
         of_role: &|_| None,
     };
-    let brighter = mete_allocator::shadow::cast(&mut world.view, false, facts);
-    assert_eq!(brighter, [agent_id(0)]);
-    assert_eq!(world.view.shadows().count(), 0);
+    let released = mete_allocator::reservation::compute(&mut world.view, false, facts);
+    assert_eq!(released, [agent_id(0)]);
+    assert_eq!(world.view.reservations().count(), 0);
 }
 
 /// Roles that own all there is, each with small tasks without end of its own, one of which ends at
@@ -449,11 +449,11 @@ fn conservative_backfill_plans_one_claim_behind_the_other_and_puts_none_off() {
 fn what_is_kept_goes_to_a_later_claim_of_a_higher_priority() {
     let mut world = busy(&[("a", usual())]);
     queue(&mut world, &[("old", 10, 60)]);
-    world.cast();
+    world.update_reservations();
     let mut urgent = patient(claim("a", 10, 1), 0);
     urgent.priority = 1;
     world.wants(0, "urgent", urgent);
-    world.cast();
+    world.update_reservations();
     assert_eq!(
         ["urgent", "old"].map(|name| world.room_in(0, name)),
         [Some(60), None]
@@ -495,7 +495,7 @@ fn what_is_kept_in_a_role_holds_up_others_only_once_the_claim_starves() {
         }
         .into();
         world.wants(0, "wide", wide);
-        world.cast();
+        world.update_reservations();
         world.pass(waited);
         for (framework, name, role) in [(0, "own", "a"), (1, "other", "b")] {
             let mut small = claim(role, 1, 1);

@@ -13,8 +13,10 @@ use crate::support::{
 };
 use mete_model::{Code, Span, TaskPhase};
 use mete_state::command::{AddMaster, HeldRun, Launch, Subscribe};
-use mete_state::refound::{RESTORE_INCARNATIONS, RESTORE_REVISIONS};
-use mete_state::{AgentCondition, Caller, Command, Effect, LEVEL, Rejection, Seat, Verdict};
+use mete_state::restore::{RESTORE_INCARNATIONS, RESTORE_REVISIONS};
+use mete_state::{
+    AgentCondition, Caller, Command, DesiredMembership, Effect, LEVEL, Rejection, Verdict,
+};
 use proptest::prelude::*;
 
 fn subscribe(incarnation: u64) -> Subscribe {
@@ -48,7 +50,7 @@ fn begun() -> Cluster {
     });
     pass(Command::AddMaster(AddMaster {
         address: "m:1".to_owned(),
-        seat: Seat::Voter,
+        seat: DesiredMembership::Voter,
         replaces: 0,
         above: 0,
         actor: String::new(),

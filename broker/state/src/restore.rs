@@ -22,7 +22,7 @@ pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
 
 /// The parameters of a restore that the backup's records do not contain.
 #[derive(Clone, Copy, Debug)]
-pub struct Refounding {
+pub struct RestoreParams {
     /// The id of the cluster that the backup is from.
     pub cluster: [u8; 16],
     /// When it is restored.
@@ -35,18 +35,18 @@ impl State {
     /// Converts a backup's state into a new cluster's. The result has no masters: the first one
     /// registers itself with a node id above [`State::last_master`].
     #[must_use]
-    pub fn refounded(mut self, refounding: &Refounding) -> Self {
+    pub fn restored_from_backup(mut self, params: &RestoreParams) -> Self {
         let meta = &mut self.meta;
         let taken = meta.revision;
         meta.revision = taken.saturating_add(RESTORE_REVISIONS);
-        meta.clock = meta.clock.max(refounding.at);
+        meta.clock = meta.clock.max(params.at);
         meta.last_grant = GrantId(meta.last_grant.0.saturating_add(RESTORE_REVISIONS));
-        meta.last_master = meta.last_master.max(refounding.above);
+        meta.last_master = meta.last_master.max(params.above);
         meta.restored = Some(Restored {
-            cluster: refounding.cluster,
+            cluster: params.cluster,
             taken,
             revision: meta.revision,
-            at: refounding.at,
+            at: params.at,
         });
         // The old masters are not members of this cluster.
         self.masters.clear();

@@ -1,4 +1,4 @@
-//! Stores backfill reservations, and checks whether a placement would delay one. [`crate::shadow`]
+//! Stores backfill reservations, and checks whether a placement would delay one. [`crate::reservation`]
 //! computes them.
 
 use std::cmp::Reverse;
@@ -16,11 +16,11 @@ use crate::round::Pass;
 
 /// A claim's backfill reservation: the agents and time at which its next tasks will start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shadow {
+pub struct Reservation {
     /// Who is charged.
     pub role: RolePath,
     /// Where they will start.
-    pub places: BTreeMap<AgentId, Shade>,
+    pub places: BTreeMap<AgentId, ReservedSlots>,
     /// When the agents and the role's quota have room for all tasks, by declared run times.
     pub until: Timestamp,
     /// Like `until`, or `None` if that depends on a run without a declared end.
@@ -71,8 +71,8 @@ impl ReservedQuota {
         amount(&self.wanted, kind).saturating_sub(amount(&self.ended, kind))
     }
 
-    fn count(&mut self, shadow: &Shadow) {
-        for part in &shadow.in_role {
+    fn count(&mut self, reservation: &Reservation) {
+        for part in &reservation.in_role {
             let before = amount(&self.ended, part.kind);
             let is_first = !self.has(part.kind);
             let ended = if is_first {
@@ -88,7 +88,7 @@ impl ReservedQuota {
 
 /// A reservation's part on one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shade {
+pub struct ReservedSlots {
     /// Tasks that will start there.
     pub tasks: u32,
     /// What is in use there now and will be free by then.
@@ -100,14 +100,14 @@ type Key = (FrameworkId, ClaimId);
 
 /// All reservations, with their indexes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shadows {
-    by_claim: BTreeMap<Key, Shadow>,
+pub(crate) struct Reservations {
+    by_claim: BTreeMap<Key, Reservation>,
     /// The same by agent, those that end first in front.
     by_agent: BTreeMap<AgentId, BTreeSet<(Timestamp, Key)>>,
     by_role: BTreeMap<RolePath, BTreeSet<Key>>,
     /// By role: what it and those below it keep in all. Roles that keep nothing are not listed.
     in_roles: BTreeMap<RolePath, Amounts>,
-    /// Roles of which something has changed that their shadows depend on.
+    /// Roles of which something has changed that their reservations depend on.
     unsettled: BTreeSet<RolePath>,
 }
 
@@ -142,38 +142,38 @@ pub(crate) fn place_in_role<'a>(
 
 impl View {
     /// All reservations, with their claims.
-    pub fn shadows(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &Shadow)> {
-        let shadows = self.shadows.by_claim.iter();
-        shadows.map(|((framework, claim), shadow)| (*framework, claim, shadow))
+    pub fn reservations(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &Reservation)> {
+        let reservations = self.reservations.by_claim.iter();
+        reservations.map(|((framework, claim), reservation)| (*framework, claim, reservation))
     }
 
     /// One claim's reservation.
     #[must_use]
-    pub fn shadow(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Shadow> {
-        if !self.has_shadows() {
+    pub fn reservation(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Reservation> {
+        if !self.has_reservations() {
             return None;
         }
-        self.shadows.by_claim.get(&(framework, claim.clone()))
+        self.reservations.by_claim.get(&(framework, claim.clone()))
     }
 
-    pub(crate) fn has_shadows(&self) -> bool {
-        !self.shadows.by_claim.is_empty()
+    pub(crate) fn has_reservations(&self) -> bool {
+        !self.reservations.by_claim.is_empty()
     }
 
     /// Whether an agent has any reservation.
-    pub(crate) fn is_shaded(&self, agent: AgentId) -> bool {
-        self.has_shadows() && self.shadows.by_agent.contains_key(&agent)
+    pub(crate) fn has_reservation_on(&self, agent: AgentId) -> bool {
+        self.has_reservations() && self.reservations.by_agent.contains_key(&agent)
     }
 
-    /// Claims with a shadow on an agent.
-    pub(crate) fn shadows_on(&self, agent: AgentId) -> impl Iterator<Item = &Key> {
-        let all = self.shadows.by_agent.get(&agent).into_iter().flatten();
+    /// Claims with a reservation on an agent.
+    pub(crate) fn reservations_on(&self, agent: AgentId) -> impl Iterator<Item = &Key> {
+        let all = self.reservations.by_agent.get(&agent).into_iter().flatten();
         all.map(|(_, key)| key)
     }
 
-    /// Claims of a role that have a shadow.
-    pub(crate) fn shadows_of(&self, role: &RolePath) -> impl Iterator<Item = &Key> {
-        self.shadows.by_role.get(role).into_iter().flatten()
+    /// Claims of a role that have a reservation.
+    pub(crate) fn reservations_of(&self, role: &RolePath) -> impl Iterator<Item = &Key> {
+        self.reservations.by_role.get(role).into_iter().flatten()
     }
 
     /// Whether a claim has waited long enough for a reservation.
@@ -230,8 +230,8 @@ impl View {
     /// When the tasks will be over for which room is kept, if they are of this role: its later
     /// claims are planned behind them.
     pub(crate) fn planned_end(&self, key: &Key, role: &RolePath) -> Option<Timestamp> {
-        let shadow = self
-            .shadows
+        let reservation = self
+            .reservations
             .by_claim
             .get(key)
             .filter(|it| it.role == *role)?;
@@ -240,7 +240,7 @@ impl View {
             .claim(key.0, &key.1)
             .filter(|it| it.terms.sets.is_none());
         let lasts = claim?.lasts?;
-        Some(shadow.start?.after(lasts.max(Span(1))))
+        Some(reservation.start?.after(lasts.max(Span(1))))
     }
 
     /// A claim's place among those that wait in its role, from 1, and how many they are.
@@ -257,9 +257,9 @@ impl View {
         Some((upto.sum(), sources.map(|it| it.places.len()).sum()))
     }
 
-    /// Takes the roles whose shadows may have to change.
+    /// Takes the roles whose reservations may have to change.
     pub(crate) fn take_unsettled(&mut self) -> BTreeSet<RolePath> {
-        std::mem::take(&mut self.shadows.unsettled)
+        std::mem::take(&mut self.reservations.unsettled)
     }
 
     /// Notes that a claim has changed.
@@ -269,48 +269,50 @@ impl View {
         id: &ClaimId,
         claim: &ClaimView,
     ) {
-        if self.shadow(framework, id).is_some() || self.is_due(claim) {
-            self.shadows.unsettled.insert(claim.role.clone());
+        if self.reservation(framework, id).is_some() || self.is_due(claim) {
+            self.reservations.unsettled.insert(claim.role.clone());
         }
     }
 
     /// Notes that an agent has changed.
     pub(super) fn unsettle_agent(&mut self, agent: AgentId) {
-        if !self.is_shaded(agent) {
+        if !self.has_reservation_on(agent) {
             return;
         }
-        let shadows = self.shadows_on(agent);
-        let shadows = shadows.filter_map(|key| self.shadows.by_claim.get(key));
-        let roles = shadows.map(|shadow| shadow.role.clone());
+        let reservations = self.reservations_on(agent);
+        let reservations = reservations.filter_map(|key| self.reservations.by_claim.get(key));
+        let roles = reservations.map(|reservation| reservation.role.clone());
         let roles: Vec<RolePath> = roles.collect();
-        self.shadows.unsettled.extend(roles);
+        self.reservations.unsettled.extend(roles);
     }
 
     /// Notes that a role holds more or less than before.
     pub(super) fn unsettle_role(&mut self, role: &RolePath) {
-        if self.shadows.by_role.is_empty() {
+        if self.reservations.by_role.is_empty() {
             return;
         }
         let above = role.with_ancestors();
         for path in above.filter_map(|path| RolePath::new(path).ok()) {
-            let Some(keys) = self.shadows.by_role.get(&path) else {
+            let Some(keys) = self.reservations.by_role.get(&path) else {
                 continue;
             };
-            let mut shadows = keys.iter().filter_map(|key| self.shadows.by_claim.get(key));
-            if shadows.any(|shadow| !shadow.in_role.is_empty()) {
-                self.shadows.unsettled.insert(path);
+            let mut reservations = keys
+                .iter()
+                .filter_map(|key| self.reservations.by_claim.get(key));
+            if reservations.any(|reservation| !reservation.in_role.is_empty()) {
+                self.reservations.unsettled.insert(path);
             }
         }
     }
 
-    pub(super) fn patch_shadow(&mut self, key: Key, shadow: Option<Shadow>) {
-        let Shadows {
+    pub(super) fn patch_reservation(&mut self, key: Key, reservation: Option<Reservation>) {
+        let Reservations {
             by_claim,
             by_agent,
             by_role,
             in_roles,
             ..
-        } = &mut self.shadows;
+        } = &mut self.reservations;
         if let Some(old) = by_claim.remove(&key) {
             for agent in old.places.keys() {
                 take_out(by_agent, agent, &(old.until, key.clone()));
@@ -318,25 +320,25 @@ impl View {
             take_out(by_role, &old.role, &key);
             count_in(in_roles, &old, false);
         }
-        if let Some(shadow) = shadow {
-            for agent in shadow.places.keys() {
-                let shadows = by_agent.entry(*agent).or_default();
-                shadows.insert((shadow.until, key.clone()));
+        if let Some(reservation) = reservation {
+            for agent in reservation.places.keys() {
+                let reservations = by_agent.entry(*agent).or_default();
+                reservations.insert((reservation.until, key.clone()));
             }
-            let of_role = by_role.entry(shadow.role.clone()).or_default();
+            let of_role = by_role.entry(reservation.role.clone()).or_default();
             of_role.insert(key.clone());
-            count_in(in_roles, &shadow, true);
-            by_claim.insert(key, shadow);
+            count_in(in_roles, &reservation, true);
+            by_claim.insert(key, reservation);
         }
     }
 
-    /// The part of [`View::audit`] that is about shadows; time matters to nothing else.
-    pub(super) fn audit_of_shadows(&self) -> String {
-        if !self.has_shadows() {
+    /// The part of [`View::audit`] that is about reservations; time matters to nothing else.
+    pub(super) fn audit_of_reservations(&self) -> String {
+        if !self.has_reservations() {
             return String::new();
         }
-        let (shadows, now) = (&self.shadows.by_claim, self.now);
-        format!("shadows {shadows:?} at {now:?}\n")
+        let (reservations, now) = (&self.reservations.by_claim, self.now);
+        format!("reservations {reservations:?} at {now:?}\n")
     }
 
     /// The claim whose reservation would be delayed if only `left` stayed free on an agent.
@@ -346,25 +348,25 @@ impl View {
         agent: AgentId,
         left: &Resources,
     ) -> Option<&(FrameworkId, ClaimId)> {
-        let shadows = self.shadows.by_agent.get(&agent)?;
+        let reservations = self.reservations.by_agent.get(&agent)?;
         let mut so_far: usize = 0;
-        for (_, key) in shadows {
+        for (_, key) in reservations {
             so_far = so_far.saturating_add(1);
-            let Some(shadow) = self.shadows.by_claim.get(key) else {
+            let Some(reservation) = self.reservations.by_claim.get(key) else {
                 continue;
             };
-            if self.may_stand_in(requester, key, shadow) {
+            if self.may_stand_in(requester, key, reservation) {
                 continue;
             }
             let mut rest = left.clone();
-            if let Some(shade) = shadow.places.get(&agent) {
-                rest.add(&shade.freed);
+            if let Some(reserved) = reservation.places.get(&agent) {
+                rest.add(&reserved.freed);
             }
             // All that are to start there by then, this one last.
-            let others = shadows.iter().map(|(_, key)| key).take(so_far);
+            let others = reservations.iter().map(|(_, key)| key).take(so_far);
             let is_over = |other| {
-                self.planned_end(other, &shadow.role)
-                    .is_some_and(|end| end <= shadow.until)
+                self.planned_end(other, &reservation.role)
+                    .is_some_and(|end| end <= reservation.until)
             };
             let mut others = others.filter(|other| !requester.is(other) && !is_over(*other));
             if others.any(|other| !self.leaves_its_part(requester, other, (agent, &mut rest))) {
@@ -376,18 +378,18 @@ impl View {
 
     /// Whether a requester would delay a claim's reservation.
     fn is_in_the_way(&self, requester: &Requester<'_>, key: &Key) -> bool {
-        let shadow = self.shadows.by_claim.get(key);
-        shadow.is_some_and(|shadow| !self.may_stand_in(requester, key, shadow))
+        let reservation = self.reservations.by_claim.get(key);
+        reservation.is_some_and(|reservation| !self.may_stand_in(requester, key, reservation))
     }
 
     /// Whether any role keeps something of its due.
     pub(crate) fn keeps_in_roles(&self) -> bool {
-        !self.shadows.in_roles.is_empty()
+        !self.reservations.in_roles.is_empty()
     }
 
     /// What a role and those below it keep in all, whatever ends until then.
     pub(crate) fn all_kept_in(&self, role: &RolePath) -> ReservedQuota {
-        let wanted = self.shadows.in_roles.get(role);
+        let wanted = self.reservations.in_roles.get(role);
         ReservedQuota {
             wanted: wanted.cloned().unwrap_or_default(),
             ended: Amounts::new(),
@@ -403,20 +405,21 @@ impl View {
         served: &[(FrameworkId, &ClaimId)],
     ) -> ReservedQuota {
         let mut kept = ReservedQuota::default();
-        if !self.shadows.in_roles.contains_key(role) {
+        if !self.reservations.in_roles.contains_key(role) {
             return kept;
         }
         // Those below come right after it, or others that begin with the same letters.
-        let from = self.shadows.by_role.range(role.clone()..);
+        let from = self.reservations.by_role.range(role.clone()..);
         let roles = from.take_while(|(path, _)| path.as_str().starts_with(role.as_str()));
         let keys = roles.filter(|(path, _)| path.is_within(role));
         for key in keys.flat_map(|(_, keys)| keys) {
-            let shadow = self.shadows.by_claim.get(key);
+            let reservation = self.reservations.by_claim.get(key);
             let is_served = served.contains(&(key.0, &key.1));
-            let shadow = shadow.filter(|it| !it.in_role.is_empty() && !is_served);
-            if let Some(shadow) = shadow.filter(|shadow| !self.may_stand_in(requester, key, shadow))
+            let reservation = reservation.filter(|it| !it.in_role.is_empty() && !is_served);
+            if let Some(reservation) =
+                reservation.filter(|reservation| !self.may_stand_in(requester, key, reservation))
             {
-                kept.count(shadow);
+                kept.count(reservation);
             }
         }
         kept
@@ -461,9 +464,9 @@ impl View {
             claim: Some((id, &whole)),
             ..*requester
         };
-        let shadow = |key| self.shadows.by_claim.get(key);
+        let reservation = |key| self.reservations.by_claim.get(key);
         let all = lacks_quota(&requester)
-            .then_some(&self.shadows.by_claim)
+            .then_some(&self.reservations.by_claim)
             .into_iter()
             .flatten();
         let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
@@ -472,8 +475,10 @@ impl View {
                 && top(&it.role) == top(requester.role)
                 && !self.may_stand_in(&requester, key, it)
         });
-        let in_role = in_role.map(|(_, shadow)| shadow);
-        let here = self.in_the_way_of(&requester, agent, left).and_then(shadow);
+        let in_role = in_role.map(|(_, reservation)| reservation);
+        let here = self
+            .in_the_way_of(&requester, agent, left)
+            .and_then(reservation);
         let holes = in_role.chain(here).map(|it| it.until.since(self.now));
         holes.filter(|hole| *hole >= shortest).min()
     }
@@ -484,9 +489,9 @@ impl View {
         requester: &Requester<'_>,
     ) -> Option<&(FrameworkId, ClaimId)> {
         let is_in_the_way = |key: &&Key| self.is_in_the_way(requester, key);
-        let mut of_role = self.shadows_of(requester.role);
+        let mut of_role = self.reservations_of(requester.role);
         let first = of_role.find(is_in_the_way);
-        first.or_else(|| self.shadows.by_claim.keys().find(is_in_the_way))
+        first.or_else(|| self.reservations.by_claim.keys().find(is_in_the_way))
     }
 
     /// Like [`Self::takes_its_part`], but the asker is not blamed for kinds that it does not use.
@@ -501,14 +506,14 @@ impl View {
         if self.takes_its_part(key, agent, rest) {
             return true;
         }
-        let shadow = self.shadows.by_claim.get(key);
-        let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
-        let (Some(shade), Some(claim), Some((_, own))) =
-            (shade, self.claim(key.0, &key.1), requester.claim)
+        let reservation = self.reservations.by_claim.get(key);
+        let reserved = reservation.and_then(|reservation| reservation.places.get(&agent));
+        let (Some(reserved), Some(claim), Some((_, own))) =
+            (reserved, self.claim(key.0, &key.1), requester.claim)
         else {
             return false;
         };
-        let tasks = u64::from(shade.tasks.min(claim.remaining));
+        let tasks = u64::from(reserved.tasks.min(claim.remaining));
         let (need, have) = (Charge::of_shape(&claim.shape), Charge::of(&before));
         let need = |kind: &Kind| need.get(kind).saturating_mul(tasks);
         let less = |have: u64, kind| have.saturating_sub(need(&kind));
@@ -532,12 +537,12 @@ impl View {
         agent: AgentId,
         rest: &mut Resources,
     ) -> bool {
-        let shadow = self.shadows.by_claim.get(key);
-        let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
-        let Some((shade, claim)) = shade.zip(self.claim(key.0, &key.1)) else {
+        let reservation = self.reservations.by_claim.get(key);
+        let reserved = reservation.and_then(|reservation| reservation.places.get(&agent));
+        let Some((reserved, claim)) = reserved.zip(self.claim(key.0, &key.1)) else {
             return true;
         };
-        let wanted = shade.tasks.min(claim.remaining);
+        let wanted = reserved.tasks.min(claim.remaining);
         let free = std::borrow::Cow::Borrowed(&*rest);
         let suitable = self.suitable(&claim.terms, agent, free);
         let (part, tasks) = carve_on(&claim.shape, &suitable, self.topology(agent), wanted);
@@ -546,7 +551,12 @@ impl View {
     }
 
     /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
-    fn may_stand_in(&self, requester: &Requester<'_>, key: &Key, shadow: &Shadow) -> bool {
+    fn may_stand_in(
+        &self,
+        requester: &Requester<'_>,
+        key: &Key,
+        reservation: &Reservation,
+    ) -> bool {
         let waits = |head: &&ClaimView| head.remaining > 0;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
@@ -561,7 +571,7 @@ impl View {
             return false;
         };
         let is_gone = claim.stays().map(|lasts| self.now.after(lasts));
-        if requester.is(key) || is_gone.is_some_and(|end| end <= shadow.until) {
+        if requester.is(key) || is_gone.is_some_and(|end| end <= reservation.until) {
             return true;
         }
         if *requester.role == head.role {
@@ -569,7 +579,7 @@ impl View {
             return own < place_in_role(key.0, &key.1, head);
         }
         let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
-        let stops = stops.zip(shadow.back_within);
+        let stops = stops.zip(reservation.back_within);
         requester.pass != Pass::Spill
             || claim.terms.band > head.terms.band
             || stops.is_some_and(|(stop, within)| stop <= within)
@@ -591,15 +601,15 @@ impl Requester<'_> {
     }
 }
 
-/// Counts what a shadow keeps of its role's due in or out, there and in all roles above.
-fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, shadow: &Shadow, comes: bool) {
-    if shadow.in_role.is_empty() {
+/// Counts what a reservation keeps of its role's due in or out, there and in all roles above.
+fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, reservation: &Reservation, comes: bool) {
+    if reservation.in_role.is_empty() {
         return;
     }
-    let above = shadow.role.with_ancestors();
+    let above = reservation.role.with_ancestors();
     for path in above.filter_map(|path| RolePath::new(path).ok()) {
         let sums = in_roles.entry(path.clone()).or_default();
-        for part in &shadow.in_role {
+        for part in &reservation.in_role {
             if comes {
                 add(sums, part.kind, part.wanted);
             } else if let Some(sum) = sums.get_mut(part.kind) {

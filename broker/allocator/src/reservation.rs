@@ -3,7 +3,7 @@
 //!
 //! Once a role's first claims have waited long enough, each reserves agents and a start time,
 //! computed from the declared run times of the running tasks. Until then, rounds admit only tasks
-//! that do not delay it. See [`Shadow`], and "Backfill" in `docs/internals/allocation.md`.
+//! that do not delay it. See [`Reservation`], and "Backfill" in `docs/internals/allocation.md`.
 //!
 //! A claim that could not start anyway gets no reservation: it fits nowhere, or its role is at its
 //! target or limit with tasks that do not end soon.
@@ -22,7 +22,7 @@ use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{
-    Change, ClaimView, QuotaReservation, RoleEntry, Shade, Shadow, View, place_in_role,
+    Change, ClaimView, QuotaReservation, Reservation, ReservedSlots, RoleEntry, View, place_in_role,
 };
 
 /// Claims of one queue and shape that are looked at, beyond those that may have room kept.
@@ -49,7 +49,7 @@ pub struct End<'a> {
 
 /// The inputs besides the view.
 #[derive(Clone, Copy)]
-pub struct Facts<'a> {
+pub struct ReservationInput<'a> {
     /// What each role is due.
     pub targets: &'a Targets,
     /// All that runs on an agent.
@@ -58,9 +58,9 @@ pub struct Facts<'a> {
     pub of_role: &'a dyn Fn(&RolePath) -> Option<Vec<End<'a>>>,
 }
 
-impl std::fmt::Debug for Facts<'_> {
+impl std::fmt::Debug for ReservationInput<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Facts")
+        f.write_str("ReservationInput")
     }
 }
 
@@ -68,7 +68,7 @@ type Key = (FrameworkId, ClaimId);
 
 /// Updates the view's reservations, for all roles or only those that changed since the last call.
 /// Returns the agents on which a reservation was released.
-pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
+pub fn compute(view: &mut View, all: bool, facts: ReservationInput<'_>) -> Vec<AgentId> {
     let unsettled = view.take_unsettled();
     if !all && unsettled.is_empty() {
         return Vec::new();
@@ -77,17 +77,17 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
     let mut over: BTreeSet<Key> = BTreeSet::new();
     if all {
         over.extend(
-            view.shadows()
+            view.reservations()
                 .map(|(framework, id, _)| (framework, id.clone())),
         );
     } else {
         for role in &unsettled {
-            over.extend(view.shadows_of(role).cloned());
+            over.extend(view.reservations_of(role).cloned());
         }
     }
-    let mut brighter = Vec::new();
+    let mut released = Vec::new();
     if !heads.is_empty() {
-        let mut caster = Caster::new(view, facts, all);
+        let mut reserver = Reserver::new(view, facts, all);
         for (role, claims) in heads {
             let quota = view.roles.get(&role).map(|role| role.quota.clone());
             let quota = quota.unwrap_or_default();
@@ -97,7 +97,7 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
                 if left == 0 {
                     break;
                 }
-                let kept = caster.keep(view, (key, &quota), &mut seen, &mut brighter);
+                let kept = reserver.keep(view, (key, &quota), &mut seen, &mut released);
                 left = left.saturating_sub(u32::from(!kept.is_empty()));
                 for key in &kept {
                     over.remove(key);
@@ -106,9 +106,9 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
         }
     }
     for key in over {
-        put(view, key, None, &mut brighter);
+        put(view, key, None, &mut released);
     }
-    brighter
+    released
 }
 
 /// Whether a claim is due for a reservation but is missing from the demand behind `targets`. With
@@ -126,15 +126,15 @@ pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> boo
     })
 }
 
-fn put(view: &mut View, key: Key, shadow: Option<Shadow>, brighter: &mut Vec<AgentId>) {
-    let before = view.shadow(key.0, &key.1);
+fn put(view: &mut View, key: Key, reservation: Option<Reservation>, released: &mut Vec<AgentId>) {
+    let before = view.reservation(key.0, &key.1);
     let left = before.into_iter().flat_map(|before| before.places.keys());
     let stays = |agent: &AgentId| {
-        let now = shadow.as_ref();
+        let now = reservation.as_ref();
         now.is_some_and(|now| now.places.contains_key(agent))
     };
-    brighter.extend(left.filter(|agent| !stays(agent)));
-    view.patch(Change::Shadow(key.0, key.1, shadow));
+    released.extend(left.filter(|agent| !stays(agent)));
+    view.patch(Change::Reservation(key.0, key.1, reservation));
 }
 
 /// By role, the claims that have waited long enough, in its order; the role whose first has waited
@@ -205,8 +205,8 @@ struct Found {
 /// An agent, the tasks it has room for now, and at a later moment.
 type Room = (AgentId, u32, u32);
 
-struct Caster<'a> {
-    facts: Facts<'a>,
+struct Reserver<'a> {
+    facts: ReservationInput<'a>,
     /// By agent, the first end first.
     ends: BTreeMap<AgentId, Vec<End<'a>>>,
     /// The same by role, where it was looked at and is not too much.
@@ -220,8 +220,8 @@ struct Caster<'a> {
     anew: bool,
 }
 
-impl<'a> Caster<'a> {
-    fn new(view: &View, facts: Facts<'a>, anew: bool) -> Self {
+impl<'a> Reserver<'a> {
+    fn new(view: &View, facts: ReservationInput<'a>, anew: bool) -> Self {
         let mut held: Vec<Amounts> = vec![Amounts::new(); view.role_entries.end()];
         let mut managed = vec![false; view.kind_count()];
         // Those below come after those above them.
@@ -257,7 +257,7 @@ impl<'a> Caster<'a> {
         }
     }
 
-    fn cast(&mut self, view: &View, key: &Key, quota: &RoleQuota) -> Option<Shadow> {
+    fn compute(&mut self, view: &View, key: &Key, quota: &RoleQuota) -> Option<Reservation> {
         let claim = view.claim(key.0, &key.1)?;
         let (want, entry) = view.want(claim)?;
         let scratch = Scratch::new(view);
@@ -273,7 +273,7 @@ impl<'a> Caster<'a> {
         if view.tasks_with_pieces(entry, &scratch.taken) < head.least {
             return None;
         }
-        let before = view.shadow(key.0, &key.1);
+        let before = view.reservation(key.0, &key.1);
         let known = before.map(|it| it.due).filter(|due| *due > view.now);
         let before = before.map(|it| it.places.keys().copied().collect());
         let before: Vec<AgentId> = before.unwrap_or_default();
@@ -306,13 +306,13 @@ impl<'a> Caster<'a> {
         // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
-        let shade = |(agent, tasks): (AgentId, u32)| {
+        let reserved = |(agent, tasks): (AgentId, u32)| {
             let freed = self.freed_by(agent, until);
-            (agent, Shade { tasks, freed })
+            (agent, ReservedSlots { tasks, freed })
         };
-        Some(Shadow {
+        Some(Reservation {
             role: claim.role.clone(),
-            places: places.into_iter().map(shade).collect(),
+            places: places.into_iter().map(reserved).collect(),
             until,
             start,
             due,
@@ -392,7 +392,7 @@ impl<'a> Caster<'a> {
             });
             times.extend(ends.iter().map(|end| end.at.max(view.now)));
             let before = view
-                .shadows_on(*agent)
+                .reservations_on(*agent)
                 .filter(|it| view.goes_before(it, head.key));
             times.extend(before.filter_map(|it| view.planned_end(it, &head.claim.role)));
         }
@@ -499,7 +499,7 @@ impl<'a> Caster<'a> {
         for end in self.ends_by(agent, at) {
             free.add(end.resources);
         }
-        let before = view.shadows_on(agent);
+        let before = view.reservations_on(agent);
         for other in before.filter(|other| view.goes_before(other, head.key)) {
             let end = view.planned_end(other, &head.claim.role);
             if end.is_none_or(|end| at < end) {
@@ -527,7 +527,7 @@ impl<'a> Caster<'a> {
         let soon = view.now.after(head.quota.grace);
         let then = if at < NEVER { at.max(soon) } else { soon };
         let all_count = !self.managed.contains(&true);
-        let is_promised = view.shadow(head.key.0, &head.key.1).is_some();
+        let is_promised = view.reservation(head.key.0, &head.key.1).is_some();
         above(view, &head.claim.role).all(|(path, number, entry)| {
             let target = self.facts.targets.roles.get(path).map(|role| &role.target);
             let mut ended: Option<Charge> = None;
@@ -640,7 +640,7 @@ fn times(charge: &Charge, tasks: u32) -> Charge {
     all.collect()
 }
 
-/// The agents where least is missing, those that have the shadow now first among equals.
+/// The agents where least is missing, those that have the reservation now first among equals.
 fn closest(
     view: &View,
     head: &Head<'_>,
