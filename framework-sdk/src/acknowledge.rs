@@ -22,7 +22,7 @@ use crate::wire;
 type Item = (RunId, u64);
 
 /// Items in one call; with the longest task ids about 1 MiB.
-const MOST_ITEMS: usize = 4_096;
+const MAX_ITEMS: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(crate) struct AcknowledgeQueue {
@@ -38,7 +38,7 @@ impl AcknowledgeQueue {
     }
 }
 
-/// Notes that `run` was handled up to `sequence` and sends it soon.
+/// Records that `run` was handled up to `sequence`, and schedules the acknowledgement.
 pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (RunId, u64)>) {
     let mut queue = locked(&core.acknowledge);
     for (run, sequence) in items {
@@ -63,7 +63,9 @@ pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
         }
     };
     if tokio::time::timeout(longest, all).await.is_err() {
-        tracing::warn!("some handled statuses could not be acknowledged; they will come again");
+        tracing::warn!(
+            "could not acknowledge some handled status updates; the master will resend them"
+        );
     }
 }
 
@@ -72,7 +74,7 @@ async fn send_all(core: Arc<Core>) {
     while let Some(items) = next_items(&core) {
         if let Err((error, kept)) = send(&core, items).await {
             let count = kept.len();
-            tracing::warn!(%error, count, "statuses not acknowledged yet; they will be again");
+            tracing::warn!(%error, count, "could not acknowledge status updates; retrying");
             put_back(&core, kept);
             pause(&core, backoff.next()).await;
         } else {
@@ -82,7 +84,7 @@ async fn send_all(core: Arc<Core>) {
     core.acknowledged_all.notify_waiters();
 }
 
-/// Sends these. What the broker has not taken for now comes back with the reason.
+/// Sends the items. Returns those to retry, with the reason.
 async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item>)> {
     let mut parts = vec![items];
     while let Some(mut part) = parts.pop() {
@@ -90,7 +92,7 @@ async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item
             Ok(answer) => {
                 let later = settle(core, part, answer.items);
                 if !later.is_empty() {
-                    let detail = "some items were refused for now";
+                    let detail = "the master temporarily refused some acknowledgements";
                     let error = Error::Unavailable(Reason::new(Code::Busy, detail));
                     return Err((error, later.into_iter().chain(parts.concat()).collect()));
                 }
@@ -100,7 +102,7 @@ async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item
             // One that is wrong must not hold up the others; alone it will not get better.
             Err(error @ Error::Invalid(_)) => {
                 if let [(run, sequence)] = part.as_slice() {
-                    tracing::error!(%run, sequence, %error, "a status cannot be acknowledged");
+                    tracing::error!(%run, sequence, %error, "the master rejected the acknowledgement of a status update");
                     continue;
                 }
                 let half = part.split_off(part.len() / 2);
@@ -126,7 +128,7 @@ fn request(items: &[Item]) -> fw::AcknowledgeRequest {
     }
 }
 
-/// Notes what was acknowledged; gives what is to come again.
+/// Records what was acknowledged and returns the items to retry.
 fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
     let mut later = Vec::new();
     let mut verdicts = verdicts.into_iter();
@@ -139,9 +141,9 @@ fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
         let code = refused.as_ref().and_then(Reason::known_code);
         match refused {
             Some(_) if code.is_some_and(Code::is_retryable) => later.push((run, sequence)),
-            // Runs that the broker does not know any more need no acknowledgement either.
+            // Runs that the master does not know any more need no acknowledgement either.
             Some(reason) if code != Some(Code::NotFound) => {
-                tracing::error!(%run, sequence, %reason, "a status cannot be acknowledged");
+                tracing::error!(%run, sequence, %reason, "the master rejected the acknowledgement of a status update");
             }
             Some(_) | None => view.acknowledged(&run, sequence),
         }
@@ -169,7 +171,7 @@ fn put_back(core: &Core, items: Vec<Item>) {
 fn next_items(core: &Core) -> Option<Vec<Item>> {
     let mut queue = locked(&core.acknowledge);
     let mut items = Vec::new();
-    while items.len() < MOST_ITEMS {
+    while items.len() < MAX_ITEMS {
         match queue.items.pop_first() {
             Some(item) => items.push(item),
             None => break,

@@ -17,12 +17,11 @@ use tonic::{Status, Streaming};
 use crate::client::FrameworkServiceClient;
 use crate::core::{Core, Link, locked};
 
-/// Calls that may wait for their way to the wire.
 const OUTGOING: usize = 512;
 
-/// A larger call goes on its own: others would wait behind it, and one that a master finds too
-/// large ends the stream that it came on.
-const LARGEST: usize = 64 << 10;
+/// Larger calls use unary RPCs, because they would delay others and an oversized one would end the
+/// stream.
+const MAX_CALL_BYTES: usize = 64 << 10;
 
 /// Who waits for which answer.
 #[derive(Debug, Default)]
@@ -57,7 +56,7 @@ pub(crate) async fn open_for(core: Arc<Core>, link: Arc<Link>) {
     match opened {
         // It is opened once.
         Ok(calls) => drop(link.calls.set(calls)),
-        Err(status) => tracing::debug!(%status, "calls go one by one"),
+        Err(status) => tracing::debug!(%status, "no call stream; using unary calls"),
     }
 }
 
@@ -78,9 +77,9 @@ impl CallStream {
         })
     }
 
-    /// Says whether the stream takes a call of so many bytes.
+    /// Whether the stream takes a call of so many bytes.
     pub(crate) fn takes(&self, bytes: usize) -> bool {
-        bytes <= LARGEST && !locked(&self.waiting).is_over
+        bytes <= MAX_CALL_BYTES && !locked(&self.waiting).is_over
     }
 
     /// Sends a call and waits for its answer.
@@ -88,7 +87,7 @@ impl CallStream {
     /// # Errors
     /// The call's own status; `UNAVAILABLE` when the stream ends first, and nobody can tell.
     pub(crate) async fn ask(&self, request: call::Request) -> Result<answer::Response, Status> {
-        let over = || Status::unavailable("the stream of calls has ended");
+        let over = || Status::unavailable("the call stream has ended");
         let place = self.outgoing.reserve().await.map_err(|_| over())?;
         let (reply, answer) = oneshot::channel();
         let id = {
@@ -127,7 +126,7 @@ async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting
             }
             Ok(None) => break,
             Err(status) => {
-                tracing::debug!(%status, "the stream of calls has broken");
+                tracing::debug!(%status, "the call stream failed");
                 break;
             }
         }

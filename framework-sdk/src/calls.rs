@@ -20,11 +20,11 @@ use crate::client::{Advice, advise};
 use crate::core::{Backoff, Core, Link};
 use crate::error::{Error, Reason, Result};
 
-/// An answer that takes longer is asked for again. The broker holds a call 2 s at the most.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// The timeout before a call is resent. The master holds a call for at most 2 s.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a call whose time is over has to say so.
-const GIVE_UP_WITHIN: Duration = Duration::from_millis(50);
+/// How long a call that passed its deadline has to report it.
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A request of the framework service that carries a header.
 pub(crate) trait Call: Clone + Send + Sync + 'static {
@@ -60,7 +60,7 @@ macro_rules! calls {
                 {
                     let request = call::Request::$stream(self);
                     let answer::Response::$stream(answer) = calls.ask(request).await? else {
-                        return Err(tonic::Status::internal("the answer does not fit the call"));
+                        return Err(tonic::Status::internal("the answer's type does not match the call"));
                     };
                     return Ok(answer);
                 })?
@@ -94,7 +94,7 @@ calls! {
     StoreListRequest => StoreListResponse, store_list, false;
 }
 
-/// An answer that is on its way. Dropping it does not take the call back.
+/// A pending answer. Dropping it does not cancel the call.
 #[derive(Debug)]
 pub(crate) struct Pending<T>(oneshot::Receiver<Result<T>>);
 
@@ -108,28 +108,28 @@ impl<T> Future for Pending<T> {
     }
 }
 
-/// Room in the window of unanswered calls.
+/// A slot in the window of unanswered calls.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct WindowPermit {
     _held: OwnedSemaphorePermit,
 }
 
 /// Waits while the window is full.
-pub(crate) async fn room(core: &Core) -> Result<Room> {
+pub(crate) async fn room(core: &Core) -> Result<WindowPermit> {
     let permit = Arc::clone(&core.window).acquire_owned().await;
     permit
-        .map(|_held| Room { _held })
+        .map(|_held| WindowPermit { _held })
         .map_err(|_| Error::Closed)
 }
 
 /// Gives the call its place in the order and starts it.
-pub(crate) fn start<C: Call>(core: &Arc<Core>, room: Room, call: C) -> Pending<C::Answer> {
+pub(crate) fn start<C: Call>(core: &Arc<Core>, room: WindowPermit, call: C) -> Pending<C::Answer> {
     start_until(core, room, call, None)
 }
 
 fn start_until<C: Call>(
     core: &Arc<Core>,
-    room: Room,
+    room: WindowPermit,
     call: C,
     until: Option<Instant>,
 ) -> Pending<C::Answer> {
@@ -164,8 +164,8 @@ pub(crate) async fn ask<C: Call>(core: &Arc<Core>, call: C) -> Result<C::Answer>
     }
 }
 
-/// As [`ask`] for a numbered call, but no longer than said. A call that has surely not been done by
-/// then is given up and never will be. One of which nobody can tell goes on being asked.
+/// Like [`ask`] for a numbered call, with a timeout. A call that certainly had no effect by then is
+/// abandoned. One whose outcome is unknown keeps being retried.
 pub(crate) async fn ask_within<C: Call>(
     core: &Arc<Core>,
     call: C,
@@ -173,22 +173,24 @@ pub(crate) async fn ask_within<C: Call>(
 ) -> Result<C::Answer> {
     let until = Instant::now() + longest;
     let Ok(room) = tokio::time::timeout_at(until, room(core)).await else {
-        let detail = "more calls wait for their answers than may be on their way at once";
+        let detail = "too many calls are waiting for answers";
         return Err(Error::Unavailable(Reason::new(Code::Busy, detail)));
     };
     let mut pending = start_until(core, room?, call, Some(until));
     // The call itself is the first to know that its time is over; a little later nobody will.
-    match tokio::time::timeout_at(until + GIVE_UP_WITHIN, &mut pending).await {
+    match tokio::time::timeout_at(until + CANCEL_TIMEOUT, &mut pending).await {
         Ok(answer) => answer,
         Err(_late) => {
-            let detail =
-                format!("no answer within {longest:?}; it may have been done, or be done later");
+            let detail = format!(
+                "no answer within {longest:?}; the call may have taken effect, or may still \
+                     do so"
+            );
             Err(Error::Unavailable(Reason::new(Code::Unknown, detail)))
         }
     }
 }
 
-/// What an unanswered call waits for, and what it was told last.
+/// The retry state of an unanswered call.
 struct Attempts {
     until: Option<Instant>,
     /// An attempt may have had its effect although its answer is lost.
@@ -219,7 +221,7 @@ async fn until_answered<C: Call>(
     let mut attempts = Attempts {
         until,
         maybe_done: false,
-        last: Reason::new(Code::NoLeader, "no master that leads could be reached"),
+        last: Reason::new(Code::NoLeader, "no leading master could be reached"),
     };
     loop {
         if attempts.wait(core.turn_of(number)).await.is_err() {
@@ -240,7 +242,7 @@ async fn until_answered<C: Call>(
                 newer_than = link.generation;
                 continue;
             }
-            () = tokio::time::sleep(ANSWER_WITHIN) => {
+            () = tokio::time::sleep(ANSWER_TIMEOUT) => {
                 tonic::Status::deadline_exceeded("no answer in time")
             }
         };
@@ -275,7 +277,7 @@ async fn until_answered<C: Call>(
     }
 }
 
-/// Says whether a refusal for now means that nothing was done.
+/// Whether a temporary refusal implies that the call had no effect.
 fn is_surely_undone(reason: &Reason) -> bool {
     matches!(
         reason.known_code(),

@@ -390,12 +390,15 @@ impl Claim {
             .find(|pair| pair[0].class == pair[1].class)
         {
             let field = format!("devices[{}]", pair[0].class);
-            return Err(Error::field(field, "is asked for twice; each class once"));
+            return Err(Error::field(
+                field,
+                "is requested twice; list each class once",
+            ));
         }
         Ok(shape)
     }
 
-    /// The claim as the broker knows it.
+    /// The claim as the master knows it.
     ///
     /// # Errors
     /// [`Error::Invalid`] for texts that are not permitted, or when the role is neither said nor
@@ -406,7 +409,7 @@ impl Claim {
             (None, [only]) => only.clone(),
             (None, _) => {
                 let fault = format!(
-                    "must be said: the framework holds {} roles, not one",
+                    "must be given, because the framework has {} roles",
                     roles.len()
                 );
                 return Err(Error::field(format!("claim {id}: role"), fault));

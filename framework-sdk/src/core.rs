@@ -21,7 +21,7 @@ use crate::offer_queue::OfferQueue;
 use crate::session::{Connection, SessionConfig};
 use crate::view::View;
 
-/// Unanswered calls at most; the broker refuses from 1 024 on.
+/// Unanswered calls at most; the master refuses from 1 024 on.
 const WINDOW: usize = 512;
 
 /// Where calls go at the moment.
@@ -49,17 +49,16 @@ pub(crate) struct Identity {
     pub(crate) incarnation: u64,
 }
 
-/// Call numbers: which come next, which are still open, which were refused for now.
+/// Tracks call numbers: the next one, the unanswered ones and the temporarily refused ones.
 #[derive(Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct CallNumbers {
     next: u64,
     open: BTreeSet<u64>,
-    /// Open ones that were refused for now, and why: none above the lowest is sent before it is
-    /// answered.
+    /// Temporarily refused calls, with reasons. Higher numbers wait until the lowest is answered.
     refused: BTreeMap<u64, Reason>,
 }
 
-impl Numbers {
+impl CallNumbers {
     fn new() -> Self {
         Self {
             next: 1,
@@ -96,11 +95,11 @@ impl Numbers {
 pub(crate) struct Core {
     pub(crate) config: SessionConfig,
     pub(crate) roles: Mutex<Vec<RolePath>>,
-    /// Who the broker says we are; kept while the stream is down.
+    /// The identity that the master assigned. It survives reconnections.
     pub(crate) identity: Mutex<Option<Identity>>,
     view: Mutex<View>,
-    numbers: Mutex<Numbers>,
-    /// [`Numbers::gate`], as something to wait on.
+    numbers: Mutex<CallNumbers>,
+    /// [`CallNumbers::gate`], as something to wait on.
     gate: watch::Sender<u64>,
     pub(crate) offers: OfferQueue,
     pub(crate) events: EventQueue,
@@ -108,12 +107,12 @@ pub(crate) struct Core {
     pub(crate) stalled: AtomicBool,
     pub(crate) demand: Mutex<DemandQueue>,
     pub(crate) acknowledge: Mutex<AcknowledgeQueue>,
-    /// Rings when an acknowledgement was sent and none is left.
+    /// Notified when the last pending acknowledgement has been sent.
     pub(crate) acknowledged_all: Notify,
     pub(crate) window: Arc<Semaphore>,
     pub(crate) link: watch::Sender<LinkState>,
     pub(crate) connection: watch::Sender<Connection>,
-    /// A call was told to go elsewhere: the link's generation, and where to.
+    /// A redirect that a call received: the link's generation and the leader's address.
     redirect: Mutex<Option<(u64, Option<String>)>>,
     pub(crate) redirect_bell: Notify,
     /// Somebody wants the runner's `tick` soon.
@@ -128,7 +127,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Core {
-    /// `bell` is pulled when there is something for the framework.
+    /// `bell` is signalled when an event or offer is ready for the framework.
     pub(crate) fn new(
         config: SessionConfig,
         roles: Vec<RolePath>,
@@ -139,7 +138,7 @@ impl Core {
             roles: Mutex::new(roles),
             identity: Mutex::default(),
             view: Mutex::default(),
-            numbers: Mutex::new(Numbers::new()),
+            numbers: Mutex::new(CallNumbers::new()),
             gate: watch::Sender::new(u64::MAX),
             offers: OfferQueue::new(bell.clone()),
             events: EventQueue::new(bell),
@@ -162,7 +161,7 @@ impl Core {
         locked(&self.view)
     }
 
-    pub(crate) fn numbers(&self) -> MutexGuard<'_, Numbers> {
+    pub(crate) fn numbers(&self) -> MutexGuard<'_, CallNumbers> {
         locked(&self.numbers)
     }
 
@@ -173,8 +172,8 @@ impl Core {
         self.set_gate(&numbers);
     }
 
-    /// The call was refused for now: those after it wait until it is answered. A master may have
-    /// passed its number already, and would do them first.
+    /// Marks a call as temporarily refused, which holds back later calls. The master might
+    /// otherwise apply those first.
     pub(crate) fn refuse_number(&self, number: u64, reason: &Reason) {
         if number == 0 {
             return;
@@ -186,7 +185,7 @@ impl Core {
         self.set_gate(&numbers);
     }
 
-    fn set_gate(&self, numbers: &Numbers) {
+    fn set_gate(&self, numbers: &CallNumbers) {
         let now = numbers.gate();
         self.gate
             .send_if_modified(|gate| std::mem::replace(gate, now) != now);
@@ -232,7 +231,6 @@ impl Core {
         self.connection.send_replace(Connection::Closed);
     }
 
-    /// Why the session is over, if it is.
     pub(crate) fn closed(&self) -> Option<Error> {
         match &*self.link.borrow() {
             LinkState::Closed(why) => Some(why.clone()),
@@ -240,7 +238,6 @@ impl Core {
         }
     }
 
-    /// Waits until the session is over.
     pub(crate) async fn until_closed(&self) -> Error {
         let mut states = self.link.subscribe();
         let state = states
@@ -285,8 +282,8 @@ impl Core {
         self.redirect_bell.notify_one();
     }
 
-    /// A call over this link failed. While the driver reads, it notices by itself when the link is
-    /// dead; while it does not, a connection that fails is reason enough for another one.
+    /// Reports a failed call. A reading driver detects a dead link itself; a stalled one reconnects
+    /// on a connection failure.
     pub(crate) fn doubt(&self, generation: u64, reason: &Reason) {
         if reason.known_code().is_none() && self.stalled.load(Ordering::SeqCst) {
             self.redirect(generation, None);
@@ -335,7 +332,7 @@ mod tests {
 
     #[test]
     fn answered_stops_below_the_oldest_open_call() {
-        let mut numbers = Numbers::new();
+        let mut numbers = CallNumbers::new();
         assert_eq!(numbers.answered(), 0);
         let (first, second) = (numbers.take(), numbers.take());
         numbers.close(second);

@@ -22,18 +22,17 @@ use crate::event::{Connected, Event, Rescinded, Snapshot};
 use crate::offers::Offer;
 use crate::session::Connection;
 use crate::task::TaskUpdate;
-use crate::view::{Arrived, Receipt};
+use crate::view::{Receipt, ReceivedSnapshot};
 use crate::wire;
 
 /// Redirects followed in a row before backing off: two masters may point at each other.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
-/// Longest time to connect to one master.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After this part of the silence that ends a stream the other masters are asked who leads. A
+/// The fraction of the heartbeat timeout after which the other masters are asked who leads. One
 /// heartbeat has been missed by then.
-const DOUBTFUL: f32 = 0.4;
+const LEADER_CHECK_FRACTION: f32 = 0.4;
 
 /// Why a stream ended, and so what comes next.
 enum End {
@@ -105,7 +104,7 @@ impl Driver {
             if self.generation != served {
                 self.core.link.send_if_modified(down);
                 self.core.connection.send_replace(Connection::Connecting);
-                // The broker takes them back when the stream ends.
+                // The master takes them back when the stream ends.
                 self.core.offers.clear();
                 self.core.events.push(Event::Disconnected(end.to_string()));
             }
@@ -144,9 +143,9 @@ impl Driver {
     }
 
     async fn read(&mut self, address: &str) -> Result<std::convert::Infallible, End> {
-        let channel = tokio::time::timeout(CONNECT_WITHIN, self.core.dial().dial(address))
+        let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.core.dial().dial(address))
             .await
-            .map_err(|_| lost("no connection in time"))?
+            .map_err(|_| lost("timed out connecting"))?
             .map_err(|error| lost(format!("cannot connect: {error}")))?;
         let mut client = framework_client(channel);
         let silence = self.core.config.silence;
@@ -207,13 +206,13 @@ impl Driver {
         }
     }
 
-    /// Reads up to the end of the snapshot: who we are, and what to tell.
+    /// Reads the initial snapshot. Returns the framework's identity and the events to deliver.
     async fn snapshot(
         &mut self,
         stream: &mut Streaming<fw::Event>,
     ) -> Result<(Identity, Vec<Event>), End> {
         let mut subscribed = None;
-        let mut arrived = Arrived::default();
+        let mut arrived = ReceivedSnapshot::default();
         loop {
             // Its revision is that of the whole snapshot, of which this is a part.
             let (_, message) = self.message(stream).await?;
@@ -225,8 +224,8 @@ impl Driver {
                 }
                 Wire::Snapshot(page) => add_page(&mut arrived, page).map_err(End::Over)?,
                 Wire::SnapshotEnd(end) => {
-                    let (identity, known) =
-                        subscribed.ok_or_else(|| lost("the stream did not say who we are"))?;
+                    let (identity, known) = subscribed
+                        .ok_or_else(|| lost("the event stream did not identify the framework"))?;
                     arrived.revision = end.revision;
                     return Ok((identity, self.restore(arrived, known)));
                 }
@@ -238,7 +237,9 @@ impl Driver {
                 | Wire::AgentChanged(_)
                 | Wire::RunsReplaceable(_)
                 | Wire::Reclaim(_) => {
-                    return Err(lost("the stream went on before its snapshot was complete"));
+                    return Err(lost(
+                        "the event stream sent an update before its snapshot was complete",
+                    ));
                 }
             }
         }
@@ -252,7 +253,7 @@ impl Driver {
         match &self.identity {
             // Calls are numbered within an incarnation: another one cannot continue them.
             Some(known) if *known != identity => Err(End::Over(Error::Protocol(format!(
-                "this process is {} incarnation {} but the broker now calls it {} incarnation {}; \
+                "this process is {} incarnation {}, but the master reports {} incarnation {}; \
                  restart it",
                 known.framework_id, known.incarnation, identity.framework_id, identity.incarnation
             )))),
@@ -260,7 +261,7 @@ impl Driver {
         }
     }
 
-    fn restore(&self, arrived: Arrived, known: bool) -> Vec<Event> {
+    fn restore(&self, arrived: ReceivedSnapshot, known: bool) -> Vec<Event> {
         let revision = arrived.revision;
         let (open, snapshot) = {
             let mut view = self.core.view();
@@ -300,25 +301,27 @@ impl Driver {
                 Wire::Status(status) => match wire::status_from(status) {
                     Ok(update) => self.status(update),
                     // Not acknowledged: a newer release of this framework may understand it.
-                    Err(error) => tracing::warn!(%error, "status passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable status update"),
                 },
                 Wire::AgentChanged(change) => match wire::agent_changed_from(change) {
                     Ok(change) => {
                         self.core.view().agent_changed(&change);
                         core.events.push(Event::AgentChanged(change));
                     }
-                    Err(error) => tracing::warn!(%error, "agent change passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable agent change"),
                 },
                 Wire::RunsReplaceable(runs) => match wire::replaceable_from(runs) {
                     Ok(runs) => {
                         self.core.view().replaceable(&runs);
                         core.events.push(Event::Replaceable(runs));
                     }
-                    Err(error) => tracing::warn!(%error, "replaceable runs passed over"),
+                    Err(error) => {
+                        tracing::warn!(%error, "skipped an unreadable list of replaceable runs")
+                    }
                 },
                 Wire::Reclaim(notice) => match wire::reclaim_from(notice) {
                     Ok(notice) => core.events.push(Event::Reclaim(notice)),
-                    Err(error) => tracing::warn!(%error, "a reclaim notice passed over"),
+                    Err(error) => tracing::warn!(%error, "skipped an unreadable preemption notice"),
                 },
                 Wire::Heartbeat(beat) => {
                     let mut view = self.core.view();
@@ -327,15 +330,15 @@ impl Driver {
                 }
                 Wire::Moved(moved) => return Err(moved_end(moved)),
                 Wire::Subscribed(_) | Wire::Snapshot(_) | Wire::SnapshotEnd(_) => {
-                    return Err(lost("the stream began a second time"));
+                    return Err(lost("the event stream sent a second snapshot"));
                 }
             }
             core.view().heard(revision);
         }
     }
 
-    /// The next message. Waits first while too many events wait for the framework: the broker then
-    /// merges statuses and takes offers back.
+    /// Reads the next message, once the event queue has room. Meanwhile the master merges statuses
+    /// and rescinds offers.
     async fn read_on(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
         if !self.core.events.has_room() {
             self.core.stalled.store(true, Ordering::SeqCst);
@@ -345,10 +348,11 @@ impl Driver {
         self.message(stream).await
     }
 
-    /// The next message that this release understands, and its revision; silence is a dead stream.
+    /// The next message that this release understands, and its revision. Fails on a heartbeat
+    /// timeout.
     async fn message(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
         let silence = self.core.config.silence;
-        let doubtful = silence.mul_f32(DOUBTFUL);
+        let doubtful = silence.mul_f32(LEADER_CHECK_FRACTION);
         loop {
             let mut event = tokio::time::timeout(doubtful, stream.message()).await;
             if event.is_err() {
@@ -360,7 +364,7 @@ impl Driver {
                 event = tokio::time::timeout(rest, stream.message()).await;
             }
             let event = event
-                .map_err(|_| lost("silence: not even a heartbeat"))?
+                .map_err(|_| lost("heartbeat timeout"))?
                 .map_err(|status| End::from(advise(&status)))?
                 .ok_or_else(|| lost("the master ended the stream"))?;
             // An empty event is one of a newer release.
@@ -376,7 +380,7 @@ impl Driver {
         for offer in wire_offers.offers {
             match Offer::from_wire(offer, now) {
                 Ok(offer) => offers.push(offer),
-                Err(error) => tracing::warn!(%error, "offer passed over; it will expire"),
+                Err(error) => tracing::warn!(%error, "skipped an unreadable offer; it will expire"),
             }
         }
         self.core.offers.push(offers);
@@ -420,14 +424,14 @@ fn down(state: &mut LinkState) -> bool {
     up
 }
 
-fn add_page(arrived: &mut Arrived, page: fw::Snapshot) -> Result<()> {
+fn add_page(arrived: &mut ReceivedSnapshot, page: fw::Snapshot) -> Result<()> {
     for run in page.runs {
         arrived.runs.push(wire::run_status_from(run)?);
     }
     for claim in page.claims {
         match wire::claim_from(claim) {
             Ok(claim) => arrived.claims.push(claim),
-            Err(error) => tracing::warn!(%error, "claim passed over"),
+            Err(error) => tracing::warn!(%error, "skipped an unreadable claim"),
         }
     }
     arrived.demand_version = arrived.demand_version.max(page.demand_version);

@@ -24,7 +24,7 @@ mod sessions;
 pub use self::sessions::{Exec, Session, SessionEvent, SessionInput, SessionOutput, WindowSize};
 
 /// Failures in a row before a follower hears that the node is out of reach.
-const TRIES: u32 = 8;
+const MAX_RETRIES: u32 = 8;
 
 /// One of a task's output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,12 +184,14 @@ impl Logs {
                     return Err(error);
                 }
                 Err(Advice::Elsewhere(_)) => {
-                    return Err(Error::Protocol("an agent names no leader".to_owned()));
+                    return Err(Error::Protocol(
+                        "the agent answered with a leader redirect".to_owned(),
+                    ));
                 }
                 Err(Advice::Later { after, reason }) => {
                     self.stream = None;
                     self.failures += 1;
-                    if self.failures >= TRIES {
+                    if self.failures >= MAX_RETRIES {
                         self.failures = 0;
                         return Err(Error::Unavailable(reason));
                     }
@@ -211,7 +213,9 @@ impl Logs {
         };
         let message = stream.message().await.map_err(|status| advise(&status))?;
         let Some(message) = message else {
-            return Err(later("the agent ended the log without a last word"));
+            return Err(later(
+                "the agent closed the log stream without an end message",
+            ));
         };
         if !message.position.is_empty() {
             self.position = message.position.into();

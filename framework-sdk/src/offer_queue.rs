@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::offers::Offer;
 
 /// Offers that may wait; beyond it the oldest is dropped: it would lapse first.
-const MOST_WAITING: usize = 100_000;
+const MAX_WAITING: usize = 100_000;
 
 #[derive(Debug)]
 pub(crate) struct OfferQueue {
@@ -20,7 +20,7 @@ pub(crate) struct OfferQueue {
 }
 
 impl OfferQueue {
-    /// An empty queue that pulls this bell when something is put in.
+    /// An empty queue that signals `bell` on each push.
     pub(crate) fn new(bell: mpsc::Sender<()>) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -35,10 +35,10 @@ impl OfferQueue {
     pub(crate) fn push(&self, offers: Vec<Offer>) {
         let mut waiting = self.waiting();
         waiting.extend(offers);
-        let excess = waiting.len().saturating_sub(MOST_WAITING);
+        let excess = waiting.len().saturating_sub(MAX_WAITING);
         waiting.drain(..excess);
         drop(waiting);
-        // A bell that is already ringing needs no second pull.
+        // If the channel is full, a signal is already pending.
         let _ = self.bell.try_send(());
     }
 
@@ -51,7 +51,8 @@ impl OfferQueue {
         self.waiting().clear();
     }
 
-    /// All that still stand. A large bundle comes in several events: it waits until it is whole.
+    /// Takes all valid offers. A bundle that spans several events stays queued until it is
+    /// complete.
     pub(crate) fn take(&self) -> Vec<Offer> {
         let now = Instant::now();
         let mut waiting = self.waiting();

@@ -30,14 +30,12 @@ use crate::store::Store;
 use crate::task::{ClaimInfo, RunInfo};
 use crate::wire;
 
-/// Tasks of one claim, those launched included: the broker takes no more.
-const MOST_OF_A_CLAIM: u32 = 100_000;
+/// Tasks of one claim, those launched included: the master takes no more.
+const MAX_CLAIM_COUNT: u32 = 100_000;
 
-/// Kills in one call.
 const KILLS_AT_ONCE: usize = 4_096;
 
-/// How long a polite end may take.
-const POLITE_END: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A framework's registration settings and master addresses.
 #[derive(Clone, Debug)]
@@ -230,13 +228,12 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
-    /// A run that is not over, or whose end the broker does not yet know to be acknowledged.
+    /// A run that is not over, or whose end the master does not yet know to be acknowledged.
     #[must_use]
     pub fn unacknowledged_run(&self, run: &RunId) -> Option<RunInfo> {
         self.core.view().unacknowledged_run(run).cloned()
     }
 
-    /// A claim as the broker has it.
     #[must_use]
     pub fn claim(&self, id: &str) -> Option<ClaimInfo> {
         let id = ClaimId::new(id).ok()?;
@@ -297,7 +294,7 @@ impl Session {
         self.ready().await?;
         let launched = self.core.view().launched_for(&ClaimId::new(id)?);
         let count = launched.saturating_add(remaining);
-        if (1..=MOST_OF_A_CLAIM).contains(&count) {
+        if (1..=MAX_CLAIM_COUNT).contains(&count) {
             return self.want(id, claim.count(count)).await;
         }
         if self.claim(id).is_some() {
@@ -306,7 +303,7 @@ impl Session {
         if remaining == 0 {
             return Ok(());
         }
-        self.want(id, claim.count(remaining.min(MOST_OF_A_CLAIM)))
+        self.want(id, claim.count(remaining.min(MAX_CLAIM_COUNT)))
             .await
     }
 
@@ -539,7 +536,7 @@ impl Session {
             let mut view = self.core.view();
             for (run, sequence) in items {
                 if sequence == 0 {
-                    // Found out by the session itself: the broker has nothing to forget.
+                    // Found out by the session itself: the master has nothing to forget.
                     view.forget(&run);
                 } else {
                     view.handled(&run, sequence);
@@ -665,7 +662,7 @@ impl Session {
     /// Flushes acknowledgements and closes the session, leaving tasks running. The framework
     /// resumes if a process with the same name opens a session within the failover timeout.
     pub async fn disconnect(&self) {
-        crate::acknowledge::flush(&self.core, POLITE_END).await;
+        crate::acknowledge::flush(&self.core, SHUTDOWN_TIMEOUT).await;
         self.core.close(Error::Closed);
     }
 

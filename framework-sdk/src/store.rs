@@ -13,7 +13,6 @@ use crate::calls::ask;
 use crate::core::Core;
 use crate::error::{Error, KeyConflict, Result};
 
-/// Keys in one read.
 const KEYS_AT_ONCE: usize = 8;
 
 /// Records asked for in one page.
@@ -193,7 +192,7 @@ impl Store {
                 return Ok(records);
             }
             if answer.next_page_token == page_token {
-                let text = "listing the store does not come to an end".to_owned();
+                let text = "the master repeated a page token while listing the store".to_owned();
                 return Err(Error::Protocol(text));
             }
             page_token = answer.next_page_token;

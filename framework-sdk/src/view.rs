@@ -45,7 +45,6 @@ struct Run {
     since: u64,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     runs: HashMap<RunId, Run>,
@@ -66,7 +65,7 @@ pub(crate) struct View {
 
 /// A snapshot as it came, before it is joined with what is known.
 #[derive(Default)]
-pub(crate) struct Arrived {
+pub(crate) struct ReceivedSnapshot {
     pub(crate) runs: Vec<SnapshotRun>,
     pub(crate) claims: Vec<ClaimInfo>,
     pub(crate) demand_version: u64,
@@ -99,10 +98,10 @@ impl View {
         self.complete = self.complete.max(revision.saturating_sub(1));
     }
 
-    /// From which revision on the broker has to tell what changed; 0 = everything.
+    /// The revision from which a new stream must send changes; 0 = a full snapshot.
     ///
-    /// Below the launches that are on their way: whether they are in the log, and in their claims'
-    /// counts, is only known when the answer is.
+    /// It stays below any launch in flight, because only the answer tells whether that launch was
+    /// committed.
     pub(crate) fn resume_revision(&self) -> u64 {
         let launching = self.runs.values().filter(|run| run.launching);
         launching.map(|run| run.since).fold(self.complete, u64::min)
@@ -180,7 +179,6 @@ impl View {
         self.declaring.clear();
     }
 
-    /// Notes the claims as the broker now has them.
     pub(crate) fn declared(&mut self, upsert: &[mete_model::Claim], remove: &[ClaimId]) {
         for claim in upsert {
             match self.claims.get_mut(&claim.id) {
@@ -234,7 +232,6 @@ impl View {
         self.confirm(run, true);
     }
 
-    /// A new size was committed.
     pub(crate) fn resized(&mut self, run: &RunId, size: &mete_model::Size) {
         if let Some(known) = self.runs.get_mut(run) {
             known.info.resources = size.grant(&known.info.resources);
@@ -323,7 +320,6 @@ impl View {
         }
     }
 
-    /// Says whether a status was handled already.
     pub(crate) fn is_handled(&self, run: &RunId, sequence: u64) -> bool {
         match self.runs.get(run) {
             Some(known) => sequence > 0 && sequence <= known.handled,
@@ -331,14 +327,13 @@ impl View {
         }
     }
 
-    /// Notes that a status was handled.
     pub(crate) fn handled(&mut self, run: &RunId, sequence: u64) {
         if let Some(known) = self.runs.get_mut(run) {
             known.handled = known.handled.max(sequence);
         }
     }
 
-    /// The broker has an acknowledgement up to `sequence`; an ended run may now be forgotten.
+    /// The master has an acknowledgement up to `sequence`; an ended run may now be forgotten.
     pub(crate) fn acknowledged(&mut self, run: &RunId, sequence: u64) {
         let over = self
             .runs
@@ -357,7 +352,6 @@ impl View {
         }
     }
 
-    /// Forgets a run that the broker does not know either.
     pub(crate) fn forget(&mut self, run: &RunId) {
         let last = self.runs.get(run).map_or(0, |known| known.received);
         self.acknowledged(run, last);
@@ -389,9 +383,9 @@ impl View {
         }
     }
 
-    /// Joins a snapshot with what is known. Gives the statuses that nobody has handled yet, runs
-    /// that the broker no longer knows among them.
-    pub(crate) fn restore(&mut self, arrived: Arrived) -> Vec<TaskUpdate> {
+    /// Merges a snapshot into the cache. Returns the unhandled statuses, including `Lost` ones for
+    /// runs that the master does not know.
+    pub(crate) fn restore(&mut self, arrived: ReceivedSnapshot) -> Vec<TaskUpdate> {
         let mut open = Vec::new();
         let mut named = HashSet::new();
         for run in arrived.runs {
@@ -448,7 +442,7 @@ impl View {
         open
     }
 
-    /// Runs that this process knows and a complete snapshot does not: they are lost, and said so.
+    /// Builds `Lost` updates for cached runs that a full snapshot omits.
     fn vanished(&mut self, named: &HashSet<RunId>, revision: u64) -> Vec<TaskUpdate> {
         let gone = self.runs.values_mut().filter(|run| {
             !run.launching && !run.ending && run.since <= revision && !named.contains(&run.info.run)
@@ -490,7 +484,7 @@ fn vanished_update(info: &RunInfo) -> TaskUpdate {
         sequence: 0,
         phase: TaskPhase::Lost,
         reason: Some(Code::NotFound),
-        message: "the broker no longer knows this run".to_owned(),
+        message: "the master no longer knows this run".to_owned(),
         source: StatusSource::Framework,
         at: Timestamp::default(),
         exit: None,

@@ -33,12 +33,12 @@ fn malformed(what: &str, why: impl std::fmt::Display) -> Error {
     Error::Protocol(format!("{what}: {why}"))
 }
 
-/// Reads what must be readable; all that is wrong with it is in the error.
+/// Reads a required value. The error lists every invalid field.
 fn read<T>(what: &str, read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Result<T> {
     whole(|faults| read(At::root(what), faults)).map_err(|faults| malformed(what, faults))
 }
 
-/// Reads what only tells something: what cannot be read is not told.
+/// Reads an informational value, or `None` if it is invalid.
 fn told<T>(read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Option<T> {
     whole(|faults| read(At::root(""), faults)).ok()
 }
@@ -52,7 +52,7 @@ pub(crate) fn offer_id_from(id: Option<pb::OfferId>) -> Result<OfferId> {
     read("offer id", |at, faults| read_offer_id(id, at, faults))
 }
 
-/// How an agent's parts lie; what cannot be read is as if nothing were known.
+/// Reads an agent's topology. An invalid one counts as unknown.
 pub(crate) fn topology_from(topology: Option<pb::Topology>) -> Option<Arc<Topology>> {
     told(|at, faults| read_topology(topology, at, faults)).flatten()
 }
@@ -130,8 +130,7 @@ pub(crate) struct SnapshotRun {
     pub unacknowledged: Vec<TaskUpdate>,
 }
 
-/// A run that has a name is there, whatever else of it cannot be read: left out, it would be taken
-/// for lost.
+/// Reads a run leniently, needing only its name. An omitted run would be considered lost.
 pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
     let run = run_from(wire.run)?;
     let mut unacknowledged = Vec::with_capacity(wire.unacknowledged.len());
@@ -139,11 +138,11 @@ pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
         match status_from(status) {
             Ok(update) => unacknowledged.push(update),
             // Not acknowledged: a newer release of this framework may understand it.
-            Err(error) => tracing::warn!(%run, %error, "status passed over"),
+            Err(error) => tracing::warn!(%run, %error, "skipped an unreadable status update"),
         }
     }
     let resources = resources_from(wire.resources).unwrap_or_else(|error| {
-        tracing::warn!(%run, %error, "what a run holds is not known");
+        tracing::warn!(%run, %error, "could not read a run's resources");
         Resources::default()
     });
     Ok(SnapshotRun {
@@ -191,12 +190,7 @@ pub(crate) fn replaceable_from(wire: fw::RunsReplaceable) -> Result<Replaceable>
 
 pub(crate) fn reclaim_from(wire: fw::Reclaim) -> Result<Reclaim> {
     let runs = wire.runs.into_iter().map(|run| run_from(Some(run)));
-    let word = |_| {
-        malformed(
-            "a reclaim notice",
-            "has a ticket or a cause that is not known",
-        )
-    };
+    let word = |_| malformed("preemption notice", "has an invalid ticket or cause");
     Ok(Reclaim {
         ticket: wire.ticket.parse().map_err(word)?,
         cause: wire.cause.parse().map_err(word)?,

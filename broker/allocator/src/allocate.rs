@@ -1,19 +1,20 @@
-//! One round, from the view to the result.
+//! Runs one allocation round: selects the claims and agents to examine, fills them, makes plain
+//! offers and computes the waiting reasons.
 
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
 use crate::fill::{Fill, Wanted};
-use crate::plain::Takers;
+use crate::plain_offers::Takers;
 use crate::round::{Dirty, Limits, Placement, Round};
-use crate::view::{Place, View};
+use crate::view::{QueueKey, View};
 
 /// With more dirty agents than this, looking at all agents is quicker than at each of them.
 const FEW_AGENTS: usize = 64;
 
-/// Decides who gets what next. See the crate's documentation for what it promises.
+/// Computes one round of placements. The crate documentation lists its promises.
 ///
-/// Nothing is remembered: whatever of the round is made an offer has to be patched into the view
-/// before the next round.
+/// It keeps no state: the caller must patch the offers that it makes into the view before the next
+/// round.
 #[must_use]
 pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     let wanted = wanted(view, dirty);
@@ -41,7 +42,7 @@ pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     }
 }
 
-/// What there is to fill.
+/// The claims and agents that this round must examine.
 fn wanted(view: &View, dirty: &Dirty) -> Wanted {
     let mut wanted = Wanted {
         all: dirty.all,
@@ -80,7 +81,7 @@ fn wanted(view: &View, dirty: &Dirty) -> Wanted {
             .touched
             .entry((claim.role.clone(), framework))
             .or_default()
-            .insert(Place::of(id, claim));
+            .insert(QueueKey::of(id, claim));
     }
     wanted
 }

@@ -1,7 +1,6 @@
-//! Who contends in a round: frameworks in their roles, and the order among them.
+//! The contenders of a round: each is a framework in one role, with a cursor over its claims.
 //!
-//! Everything here points into the view and is copied when the round first changes it: most
-//! contenders of a round never get a turn.
+//! They borrow from the view and copy on first write, because most never get a turn.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -9,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_set};
 
 use mete_model::{FrameworkId, RolePath, Span};
 
-use crate::quota::Turn;
+use crate::quota::PassKey;
 use crate::share::{Share, Weight};
 use crate::view::kinds::add;
-use crate::view::{ClaimView, Place, Queue, RoleEntry};
+use crate::view::{ClaimView, Queue, QueueKey, RoleEntry};
 
 /// Where a claim may be placed in this round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,10 +22,9 @@ pub(crate) enum Domain {
     Dirty,
 }
 
-/// Amounts of the view until the round adds to them.
+/// Amounts borrowed from the view until the round changes them.
 pub(crate) type Held<'a> = Cow<'a, [u64]>;
 
-/// Adds so many times a charge.
 pub(crate) fn add_times(held: &mut Held<'_>, charge: &[(usize, u64)], times: u32) {
     let held = held.to_mut();
     for (kind, amount) in charge {
@@ -34,25 +32,24 @@ pub(crate) fn add_times(held: &mut Held<'_>, charge: &[(usize, u64)], times: u32
     }
 }
 
-/// What is out to a framework, this round included.
+/// A framework's outstanding offers, including this round's.
 #[derive(Debug)]
-pub(crate) struct Out<'a> {
+pub(crate) struct Outstanding<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) amounts: Held<'a>,
     pub(crate) halvings: u32,
 }
 
-/// Claims in order, all of one domain.
+/// A cursor over claims in order, all with one domain.
 struct Source<'a> {
     domain: Domain,
     /// Their shape, if they all have the same.
     shape: Option<usize>,
-    places: btree_set::Iter<'a, Place>,
+    places: btree_set::Iter<'a, QueueKey>,
 }
 
-/// A claim that is next.
 pub(crate) struct Next<'a> {
-    pub(crate) place: &'a Place,
+    pub(crate) place: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: Option<usize>,
     /// Which source it is from.
@@ -62,35 +59,34 @@ pub(crate) struct Next<'a> {
 /// The claim whose turn it is.
 #[derive(Clone, Copy)]
 pub(crate) struct Head<'a> {
-    pub(crate) place: &'a Place,
+    pub(crate) place: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: usize,
-    /// Its number once it had a turn.
+    /// Its index among the examined claims, once it has had a turn.
     pub(crate) looked: Option<usize>,
 }
 
 /// How far a contender's claims were taken.
-enum Taken<'a> {
+enum Cursor<'a> {
     None,
     /// The first of all. Only with the next are all sources set up.
     First,
     More {
         sources: Vec<Source<'a>>,
         /// The first claim of each source.
-        heads: BTreeSet<(&'a Place, usize)>,
+        heads: BTreeSet<(&'a QueueKey, usize)>,
     },
 }
 
-/// How long a task stands where it is put: until it ends, and until it has stopped if it must. What
-/// others may not use is closed to all that stay longer.
+/// How long a task occupies its resources: its runtime and its stop time. An agent that is closed
+/// to one task is closed to all that stay longer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stay {
+pub(crate) struct Occupancy {
     lasts: u64,
     stops: u64,
 }
 
-impl Stay {
-    /// No time at all.
+impl Occupancy {
     pub(crate) const NONE: Self = Self { lasts: 0, stops: 0 };
 
     pub(crate) fn of(claim: &ClaimView) -> Self {
@@ -109,39 +105,39 @@ impl Stay {
 
 /// A framework in one role.
 pub(crate) struct Contender<'a> {
-    /// Its role's place in the round.
+    /// The index of its role in the round.
     pub(crate) role: usize,
     pub(crate) framework: FrameworkId,
-    /// The place of what is out to it.
+    /// The index of its outstanding offers.
     pub(crate) out: usize,
     pub(crate) queue: &'a Queue,
     /// Claims that may be placed everywhere, whatever changed.
-    pub(crate) touched: Option<&'a BTreeSet<Place>>,
-    /// Of the other claims.
+    pub(crate) touched: Option<&'a BTreeSet<QueueKey>>,
+    /// The domain of the other claims.
     pub(crate) domain: Domain,
     pub(crate) held: Held<'a>,
     pub(crate) head: Option<Head<'a>>,
-    /// With one task of the head, when it was put in line.
+    /// Its share including one task of the head, when it was queued.
     pub(crate) share: Share,
     /// Claims that had a turn in an earlier pass, with their numbers.
-    pub(crate) known: BTreeMap<&'a Place, usize>,
-    /// Shapes that fit nowhere for it, where refusals or what is kept for others make that its own
-    /// matter: for claims that stay as long.
-    pub(crate) failed: BTreeMap<usize, Stay>,
-    /// Its first claim for which room is kept, and how long it is until that starts.
-    pub(crate) hole: Option<(Place, Span)>,
-    /// Claims behind that one which are taken and put in order, the next one last.
+    pub(crate) known: BTreeMap<&'a QueueKey, usize>,
+    /// Shapes that fit nowhere for this contender, because of declines or reservations. This
+    /// applies to claims that stay at least as long.
+    pub(crate) failed: BTreeMap<usize, Occupancy>,
+    /// Its first claim with a reservation, and the backfill window until that starts.
+    pub(crate) hole: Option<(QueueKey, Span)>,
+    /// Claims behind that one, sorted for backfill, the next one last.
     pub(crate) window: Vec<Next<'a>>,
-    /// The last claim that got all it wants, once one has for which room was kept.
-    pub(crate) front: Option<&'a Place>,
-    taken: Taken<'a>,
+    /// The last fully served claim, once a claim with a reservation has been served.
+    pub(crate) front: Option<&'a QueueKey>,
+    taken: Cursor<'a>,
 }
 
 impl<'a> Contender<'a> {
     pub(crate) fn new(
         (framework, queue): (FrameworkId, &'a Queue),
         (role, out): (usize, usize),
-        touched: Option<&'a BTreeSet<Place>>,
+        touched: Option<&'a BTreeSet<QueueKey>>,
         domain: Domain,
     ) -> Self {
         Self {
@@ -159,14 +155,14 @@ impl<'a> Contender<'a> {
             hole: None,
             window: Vec::new(),
             front: None,
-            taken: Taken::None,
+            taken: Cursor::None,
         }
     }
 
     /// Begins again with its first claim, for the next pass.
     pub(crate) fn restart(&mut self) {
         self.head = None;
-        self.taken = Taken::None;
+        self.taken = Cursor::None;
         self.window.clear();
         // Who was in somebody's way in one pass may be the first in the next.
         self.failed.clear();
@@ -190,10 +186,9 @@ impl<'a> Contender<'a> {
         of_touched.into_iter().chain(of_shapes)
     }
 
-    /// Takes the next claim.
     pub(crate) fn take(&mut self, open: &[Option<usize>]) -> Option<Next<'a>> {
         match self.taken {
-            Taken::None => {
+            Cursor::None => {
                 let mut best: Option<Next<'a>> = None;
                 for (at, mut source) in self.sources(open).enumerate() {
                     if let Some(place) = source.places.next()
@@ -207,14 +202,14 @@ impl<'a> Contender<'a> {
                         });
                     }
                 }
-                self.taken = Taken::First;
+                self.taken = Cursor::First;
                 best
             }
-            Taken::First => {
+            Cursor::First => {
                 self.set_up(open);
                 self.pop()
             }
-            Taken::More { .. } => self.pop(),
+            Cursor::More { .. } => self.pop(),
         }
     }
 
@@ -225,12 +220,12 @@ impl<'a> Contender<'a> {
         for (at, source) in sources.iter_mut().enumerate() {
             heads.extend(source.places.next().map(|place| (place, at)));
         }
-        self.taken = Taken::More { sources, heads };
+        self.taken = Cursor::More { sources, heads };
         self.pop();
     }
 
     fn pop(&mut self) -> Option<Next<'a>> {
-        let Taken::More { sources, heads } = &mut self.taken else {
+        let Cursor::More { sources, heads } = &mut self.taken else {
             return None;
         };
         let (place, at) = heads.pop_first()?;
@@ -246,31 +241,31 @@ impl<'a> Contender<'a> {
 
     /// Takes nothing more from a source.
     pub(crate) fn close(&mut self, source: usize, open: &[Option<usize>]) {
-        if matches!(self.taken, Taken::First) {
+        if matches!(self.taken, Cursor::First) {
             self.set_up(open);
         }
-        if let Taken::More { heads, .. } = &mut self.taken {
+        if let Cursor::More { heads, .. } = &mut self.taken {
             heads.retain(|(_, at)| *at != source);
         }
     }
 }
 
-/// A contender's place in its role: by share, then id; with its number.
-pub(crate) type Seat = (Share, FrameworkId, usize);
+/// A contender's sort key within its role (share, then id), and its index.
+pub(crate) type ContenderKey = (Share, FrameworkId, usize);
 
 /// Contenders of a role by share. The first stands outside the heap: most roles have only one.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
-    first: Option<Seat>,
-    rest: BinaryHeap<Reverse<Seat>>,
+    first: Option<ContenderKey>,
+    rest: BinaryHeap<Reverse<ContenderKey>>,
 }
 
 impl Line {
-    pub(crate) fn first(&self) -> Option<&Seat> {
+    pub(crate) fn first(&self) -> Option<&ContenderKey> {
         self.first.as_ref()
     }
 
-    pub(crate) fn insert(&mut self, seat: Seat) {
+    pub(crate) fn insert(&mut self, seat: ContenderKey) {
         match &self.first {
             None => self.first = Some(seat),
             Some(first) if seat < *first => {
@@ -280,13 +275,12 @@ impl Line {
         }
     }
 
-    pub(crate) fn pop_first(&mut self) -> Option<Seat> {
+    pub(crate) fn pop_first(&mut self) -> Option<ContenderKey> {
         let next = self.rest.pop().map(|Reverse(seat)| seat);
         std::mem::replace(&mut self.first, next)
     }
 }
 
-/// A role of the round.
 #[derive(Debug)]
 pub(crate) struct RoleState<'a> {
     /// Its number in the view.
@@ -301,8 +295,8 @@ pub(crate) struct RoleState<'a> {
     pub(crate) share: Share,
 }
 
-/// A role's place: its turn in the pass, then its path; with its number in the round.
-pub(crate) type Rank<'a> = Reverse<(Turn, &'a RolePath, usize)>;
+/// A role's sort key (its key in the pass, then its path), and its index in the round.
+pub(crate) type Rank<'a> = Reverse<(PassKey, &'a RolePath, usize)>;
 
 impl<'a> RoleState<'a> {
     pub(crate) fn new((path, number): (&'a RolePath, usize), entry: &'a RoleEntry) -> Self {
@@ -318,13 +312,12 @@ impl<'a> RoleState<'a> {
     }
 
     /// Its place by the share alone, and those without weight last.
-    pub(crate) fn turn(&mut self, share: Share) -> Turn {
+    pub(crate) fn turn(&mut self, share: Share) -> PassKey {
         self.share = share;
         (self.weight.milli == 0, share, 0)
     }
 
-    /// Its place in the order.
-    pub(crate) fn rank(&self, turn: Turn, number: usize) -> Rank<'a> {
+    pub(crate) fn rank(&self, turn: PassKey, number: usize) -> Rank<'a> {
         Reverse((turn, self.path, number))
     }
 }

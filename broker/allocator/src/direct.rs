@@ -1,29 +1,31 @@
-//! What frameworks take by themselves, held against the same dues as a round.
+//! Checks direct grants, which frameworks take without offers, against the same quota and
+//! reservations as a round.
 //!
-//! A task with a claim may use what the claim would get in any pass, one without a claim only what
-//! nobody else is due. Which agent it is on, and what is free there, is the caller's business.
+//! A task with a claim may use what the claim would get in any pass. One without a claim may use
+//! only what no other role is entitled to. The caller checks that the resources are free on the
+//! agent.
 
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath};
 
 use crate::order::Scale;
-use crate::quota::Standing;
+use crate::quota::RoleTable;
 use crate::round::{Bound, Pass, Short};
 use crate::view::kinds::Sums;
-use crate::view::{Asker, View};
+use crate::view::{Requester, View};
 
 /// A task that a framework would start without an offer.
 #[derive(Clone, Copy, Debug)]
 pub struct Taking<'a> {
-    /// Who.
+    /// The framework.
     pub framework: FrameworkId,
     /// For which role.
     pub role: &'a RolePath,
     /// Its claim with the claim's terms, if it has one.
     pub claim: Option<(&'a ClaimId, &'a ClaimTerms)>,
-    /// What it counts.
+    /// Its charge against quota.
     pub charge: &'a Charge,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
     /// What stays free there.
     pub left: &'a Resources,
@@ -34,39 +36,39 @@ pub struct Taking<'a> {
 pub enum Withheld {
     /// It would pass a limit.
     Limit(Bound),
-    /// Of what no agent has there is less free than it wants.
+    /// Too little of a cluster-wide counted resource is free.
     Short(Short),
-    /// Others are due it, or the claim's terms forbid to start on what they may ask back.
+    /// Other roles are entitled to it, or the claim's terms forbid borrowing.
     Due,
-    /// Room is kept for this claim, which has waited long enough.
+    /// This claim has a backfill reservation on it.
     For(FrameworkId, ClaimId),
 }
 
-/// What has been taken since the view was looked at. Made anew when the view is patched.
+/// Tracks the direct grants made since the view was last patched. Rebuild it after a patch.
 #[derive(Debug, Default)]
 pub struct Direct {
     /// `None` where no role is guaranteed or limited: then nobody is due anything.
-    standing: Option<Standing>,
+    role_table: Option<RoleTable>,
     taken: Sums,
 }
 
 impl Direct {
-    /// Looks at what everybody is due.
+    /// Computes every role's entitlement.
     #[must_use]
     pub fn of(view: &View) -> Self {
-        let mut standing = (view.promises > 0).then(|| Standing::of(view));
-        if let Some(standing) = &mut standing {
+        let mut role_table = (view.promises > 0).then(|| RoleTable::of(view));
+        if let Some(role_table) = &mut role_table {
             for pass in [Pass::Owned, Pass::Shared] {
-                keep_due(view, standing, pass);
+                keep_due(view, role_table, pass);
             }
         }
         Self {
-            standing,
+            role_table,
             taken: Sums::default(),
         }
     }
 
-    /// The first kind that no agent has and of which there are fewer free pieces than a task wants.
+    /// The first counted resource of which a task needs more than is free.
     fn short_of_pieces(&self, view: &View, task: &Charge) -> Option<Short> {
         task.counted().iter().find_map(|(name, want)| {
             let kind = Kind::Counted(name.clone());
@@ -80,10 +82,10 @@ impl Direct {
         })
     }
 
-    /// Takes a task's resources, and says in which pass they would have been offered.
+    /// Books a task's resources and returns the pass that would have offered them.
     ///
     /// # Errors
-    /// What keeps them from it.
+    /// Why the resources are withheld.
     pub fn take(&mut self, view: &View, taking: Taking<'_>) -> Result<Pass, Withheld> {
         if let Some(short) = self.short_of_pieces(view, taking.charge) {
             return Err(Withheld::Short(short));
@@ -97,19 +99,19 @@ impl Direct {
             let known = view.claim(taking.framework, id)?;
             Some((id, known))
         });
-        let asker = Asker {
+        let requester = Requester {
             framework: taking.framework,
             role: taking.role,
             claim,
             pass,
         };
-        let mut first = view.in_the_way_of(&asker, taking.agent, taking.left);
-        if let Some((standing, number)) = self.standing.as_mut().zip(number) {
-            if standing.beside_first(view, (&asker, &[]), (number, &task)) == 0 {
-                first = first.or_else(|| view.any_in_the_way_of(&asker));
+        let mut first = view.in_the_way_of(&requester, taking.agent, taking.left);
+        if let Some((role_table, number)) = self.role_table.as_mut().zip(number) {
+            if role_table.after_reservations(view, (&requester, &[]), (number, &task)) == 0 {
+                first = first.or_else(|| view.any_in_the_way_of(&requester));
             }
             if first.is_none() {
-                standing.hold(number, &task, 1);
+                role_table.hold(number, &task, 1);
             }
         }
         if let Some((framework, claim)) = first {
@@ -126,7 +128,7 @@ impl Direct {
         (number, task): (Option<usize>, &[(usize, u64)]),
         terms: Option<&ClaimTerms>,
     ) -> Result<Pass, Withheld> {
-        let Some(standing) = &self.standing else {
+        let Some(role_table) = &self.role_table else {
             return Ok(Pass::Spill);
         };
         let (passes, terms) = match terms {
@@ -136,7 +138,7 @@ impl Direct {
         let mut tight = None;
         for pass in passes {
             if let Some(number) = number {
-                let room = standing.room(number, task, *pass);
+                let room = role_table.room(number, task, *pass);
                 if room.tasks == 0 {
                     tight = room.tight;
                     continue;
@@ -147,11 +149,11 @@ impl Direct {
             }
             tight = None;
             let ask = (number.unwrap_or(usize::MAX), task);
-            if standing.spare((view, &self.taken), ask, terms, *pass) > 0 {
+            if role_table.spare((view, &self.taken), ask, terms, *pass) > 0 {
                 return Ok(*pass);
             }
         }
-        let bound = tight.and_then(|tight| standing.bound(view, tight));
+        let bound = tight.and_then(|tight| role_table.bound(view, tight));
         Err(bound.map_or(Withheld::Due, Withheld::Limit))
     }
 }
@@ -162,9 +164,9 @@ fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
     charge.iter().filter_map(known).collect()
 }
 
-/// Keeps what is due in a pass to frameworks that have as much out as they may: it is offered to
-/// them when they have answered. Who let offers expire has nothing kept.
-fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
+/// Withholds what is due in a pass to frameworks at their offer cap, until they answer. Nothing is
+/// withheld for a framework that lets offers expire.
+fn keep_due(view: &View, role_table: &mut RoleTable, pass: Pass) {
     let scale = Scale {
         capacity: view.capacity.amounts(),
         grid: view.grid(),
@@ -181,11 +183,11 @@ fn keep_due(view: &View, standing: &mut Standing, pass: Pass) {
                 let Some(shape) = shape.filter(|shape| scale.room(offered, shape, 0) == 0) else {
                     continue;
                 };
-                let due = standing.room(queue.role, &shape.charge, pass).tasks;
+                let due = role_table.room(queue.role, &shape.charge, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                standing.keep(queue.role, &shape.charge, due.min(waiting));
+                role_table.keep(queue.role, &shape.charge, due.min(waiting));
             }
         }
     }
-    standing.keep_all(view);
+    role_table.keep_all(view);
 }

@@ -1,14 +1,14 @@
-//! The dynamic quota: what each role of the tree is entitled to now, by kind.
+//! Hierarchical quota: computes each role's current entitlement (its *target*) per resource kind.
 //!
-//! [`targets()`] is the only place that works it out. The order of offers, the reclaim planner and
-//! what people are shown all read the same numbers.
+//! Offer order, the preemption planner and the figures shown to users all come from this one
+//! computation; see [`targets()`].
 
 mod classes;
 pub(crate) mod companions;
 mod divide;
-mod due;
+mod pass_bounds;
 pub(crate) mod reserves;
-mod standing;
+mod role_table;
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use mete_model::RolePath;
 use mete_model::quota::{Charge, Kind};
 
 pub(crate) use classes::Classes;
-pub(crate) use due::{Room, Turn};
-pub(crate) use standing::Standing;
+pub(crate) use pass_bounds::{Allowance, PassKey};
+pub(crate) use role_table::RoleTable;
 
 use crate::view::View;
 
@@ -38,7 +38,7 @@ pub struct Targets {
 /// One role. A kind that is absent counts zero; roles below are counted in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleTargets {
-    /// Its part of the cluster: what it gets when everybody has what is due to him.
+    /// Its fair share: what it gets when every role has its entitlement.
     pub target: Charge,
     /// The effective guarantee: the guarantee as far as it is asked for, less in a shortage.
     pub owned: Charge,
@@ -52,7 +52,7 @@ pub struct RoleTargets {
     pub held: Charge,
     /// Held, and waited for by claims that could run; within the role's limit.
     pub demand: Charge,
-    /// The part of the reserve that lies idle for it.
+    /// The part of its reserve that is idle.
     pub kept: Charge,
 }
 
@@ -86,7 +86,7 @@ impl Targets {
         })
     }
 
-    /// Says whether the role stays within its target on the whole path with so much more.
+    /// Whether the role stays within its target on the whole path with so much more.
     #[must_use]
     pub fn permits(&self, role: &RolePath, more: &Charge) -> bool {
         more.iter().all(|(kind, more)| {
@@ -95,7 +95,7 @@ impl Targets {
         })
     }
 
-    /// Says whether the role has less than its target of something that a task wants.
+    /// Whether the role has less than its target of something that a task wants.
     #[must_use]
     pub fn is_below(&self, role: &RolePath, task: &Charge) -> bool {
         self.of_work(role).is_some_and(|role| {
@@ -110,43 +110,43 @@ impl Targets {
     }
 }
 
-/// Works out the targets of all roles: per kind, what there is goes down the tree level by level;
-/// at each, every role gets its guarantee as far as it asks for it, and then a part of what is idle
-/// by tier and weight. Whole numbers, rounded by the largest remainder, ties by path.
+/// Computes all roles' targets. Each kind's capacity is divided from the root down. At each level a
+/// role first gets its guarantee, up to its demand, and then a share of the rest by tier and
+/// weight. Amounts are rounded by largest remainder, with ties broken by path.
 #[must_use]
 pub fn targets(view: &View) -> Targets {
-    let standing = Standing::of(view);
+    let role_table = RoleTable::of(view);
     let mut targets = Targets {
-        guaranteed: view.kinds_where(|kind| standing.is_guaranteed(kind)),
-        capacity: view.charge_of_amounts(&standing.capacity),
+        guaranteed: view.kinds_where(|kind| role_table.is_guaranteed(kind)),
+        capacity: view.charge_of_amounts(&role_table.capacity),
         ..Targets::default()
     };
-    let mut roles = Vec::with_capacity(standing.places().len());
-    for place in standing.places() {
-        let number = standing.number(place);
+    let mut roles = Vec::with_capacity(role_table.places().len());
+    for place in role_table.places() {
+        let number = role_table.number(place);
         let Some(path) = number.and_then(|number| view.role_entries.key(number)) else {
             continue;
         };
-        let of = |rows: &standing::Rows| match rows.row(place) {
+        let of = |rows: &role_table::Rows| match rows.row(place) {
             row if row.iter().all(|amount| *amount == 0) => Charge::default(),
             row => view.charge_of_amounts(row),
         };
         let mut role = RoleTargets {
-            target: of(&standing.target),
-            owned: of(&standing.owned),
+            target: of(&role_table.target),
+            owned: of(&role_table.owned),
             inherited: Charge::default(),
-            reserve: of(&standing.reserve),
-            guarantee: of(&standing.guarantee),
-            held: of(&standing.held),
-            demand: of(&standing.demand),
-            kept: of(&standing.kept),
+            reserve: of(&role_table.reserve),
+            guarantee: of(&role_table.guarantee),
+            held: of(&role_table.held),
+            demand: of(&role_table.demand),
+            kept: of(&role_table.kept),
         };
-        if standing.above(place).is_some() {
-            role.inherited = of(&standing.inherited);
+        if role_table.above(place).is_some() {
+            role.inherited = of(&role_table.inherited);
             role.inherited.subtract(&role.owned);
         }
-        if standing.is_own_work(place) {
-            role.guarantee = view.charge_of(|kind| standing.firm(place, kind));
+        if role_table.is_own_work(place) {
+            role.guarantee = view.charge_of(|kind| role_table.firm(place, kind));
             targets.own_work.insert(path.clone(), role);
         } else {
             roles.push((path.clone(), role));

@@ -1,8 +1,8 @@
-//! The allocator written the plain way, a made-up cluster, and the booking of a round: what tests
-//! and `mete bench allocator` compare with and work on. The broker itself uses none of it.
+//! A brute-force reference allocator and synthetic clusters, for tests and `mete bench allocator`.
+//! The master uses none of it.
 //!
-//! [`naive`] decides task by task and looks at every claim and every agent for each: the same fair
-//! order, no index, no chunk. It does only claims, no plain offers and no reasons.
+//! [`naive`] places one task at a time and scans every claim and agent for each, in the same fair
+//! order but without indexes or batching. It makes no plain offers and gives no reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -245,11 +245,11 @@ pub fn accept_all(view: &mut View) {
     }
 }
 
-/// A small generator of numbers (xorshift): the same seed, the same cluster, everywhere.
+/// A xorshift generator, so that a seed gives the same cluster everywhere.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbers(u64);
+pub(crate) struct XorShift(u64);
 
-impl Numbers {
+impl XorShift {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
@@ -297,7 +297,7 @@ pub fn scenario_in_tree(
     frameworks: u32,
     seed: u64,
 ) -> View {
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     let mut view = View::new();
     for number in 0..agents {
         let agent = machine(&mut numbers);
@@ -348,8 +348,8 @@ pub fn scenario_in_tree(
 }
 
 /// Guarantees every role of a scenario half of an equal part of the CPU and memory, and limits it
-/// to a quarter of the cluster. Each ancestor owns a sixteenth more than its children, and is limited
-/// to half of the cluster.
+/// to a quarter of the cluster. Each ancestor owns a sixteenth more than its children, and is
+/// limited to half of the cluster.
 pub fn promise(view: &mut View) {
     let capacity = view.capacity();
     let paths: Vec<RolePath> = view.roles.keys().cloned().collect();
@@ -393,7 +393,7 @@ pub fn promise(view: &mut View) {
 /// So many roles that are guaranteed something of ten kinds, and all want more than there is.
 #[must_use]
 pub fn contested_kinds(roles: u32, seed: u64) -> View {
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     let mut view = View::new();
     let mut total = Resources {
         cpu: MilliCpu(1_000_000),
@@ -458,7 +458,6 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
     view
 }
 
-/// A framework that has nothing yet.
 fn only_in(role: &RolePath) -> FrameworkView {
     FrameworkView {
         connected: true,
@@ -478,7 +477,7 @@ fn class(number: u32) -> ClassPath {
     ClassPath::new(&format!("kind-{number}")).expect("a class")
 }
 
-fn machine(numbers: &mut Numbers) -> AgentView {
+fn machine(numbers: &mut XorShift) -> AgentView {
     let sizes: [(u64, u64); 4] = [(16, 64), (32, 128), (64, 256), (96, 384)];
     let pick = usize::try_from(numbers.below(4)).unwrap_or(0);
     let (cores, memory) = sizes.get(pick).copied().unwrap_or((16, 64));
@@ -512,7 +511,7 @@ fn device(number: u32) -> DeviceShare {
     }
 }
 
-fn a_shape(numbers: &mut Numbers) -> Shape {
+fn a_shape(numbers: &mut XorShift) -> Shape {
     let cpu = [500, 1000, 2000, 4000, 8000];
     let pick = usize::try_from(numbers.below(5)).unwrap_or(0);
     let cpu = cpu.get(pick).copied().unwrap_or(500);
@@ -536,7 +535,7 @@ fn a_shape(numbers: &mut Numbers) -> Shape {
 /// One change of a scenario: a task of half a machine ends on some agent. Patched, and said.
 pub fn one_change(view: &mut View, seed: u64) -> Dirty {
     let agents = u64::try_from(view.agents.len()).unwrap_or(0);
-    let number = u32::try_from(Numbers::new(seed).below(agents)).unwrap_or(0);
+    let number = u32::try_from(XorShift::new(seed).below(agents)).unwrap_or(0);
     let id = agent_id(number);
     let Some(mut agent) = view.agent(id).cloned() else {
         return Dirty::default();

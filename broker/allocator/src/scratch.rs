@@ -1,4 +1,5 @@
-//! The round's own copy of what is free: found on, booked on, thrown away.
+//! A round's copy-on-write view of free resources. It scores agents for a task and records
+//! tentative placements, and is discarded afterwards.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,13 +9,13 @@ use mete_model::device::WHOLE;
 use mete_model::fit::{carve_on, fit_on};
 use mete_model::{AgentId, ClassPath, Resources, Shape};
 
-use crate::notes::Notes;
+use crate::exhausted::Exhausted;
 use crate::quota::Classes;
-use crate::spent::Spent;
+use crate::slot_map::SlotMap;
+use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
 use crate::view::kinds::Sums;
-use crate::view::tree::{Entry, Key, Tree};
-use crate::view::{AgentEntry, Asker, RefusalView, ShapeEntry, View, Want};
+use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want};
 
 /// Thousandths of a device in a tenth of one.
 const TENTH: i64 = 100;
@@ -22,27 +23,25 @@ const TENTH: i64 = 100;
 /// What a framework refused in a role.
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
-/// What keeps a claim off agents that have room for it.
+/// What excludes a claim from agents where it fits: declines and backfill reservations.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Hidden<'a> {
+pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
     /// Who asks, where something is kept for others.
-    pub(crate) asker: Option<Asker<'a>>,
+    pub(crate) requester: Option<Requester<'a>>,
 }
 
-impl Hidden<'_> {
-    /// Nothing does.
-    pub(crate) const NOTHING: Hidden<'static> = Hidden {
+impl Exclusions<'_> {
+    pub(crate) const NOTHING: Exclusions<'static> = Exclusions {
         refused: None,
-        asker: None,
+        requester: None,
     };
 
     pub(crate) fn is_nothing(&self) -> bool {
-        self.refused.is_none() && self.asker.is_none()
+        self.refused.is_none() && self.requester.is_none()
     }
 }
 
-/// A shape as a round sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ShapeState<'a> {
     pub(crate) shape: &'a Shape,
@@ -70,7 +69,7 @@ impl ShapeState<'_> {
         self.shape.devices.is_empty() && !self.has_places
     }
 
-    /// Says whether an agent with devices of these classes, one of which is wanted, fits as soon as
+    /// Whether an agent with devices of these classes, one of which is wanted, fits as soon as
     /// its numbers cover the need: there is only one want, of one device or of untouched ones, and
     /// only one class that may serve it.
     fn is_simple(&self, classes: &[ClassPath]) -> bool {
@@ -94,10 +93,9 @@ pub(crate) struct Touched {
     last: Option<usize>,
 }
 
-/// A placement in the making.
 #[derive(Clone, Debug)]
 pub(crate) struct Draft {
-    /// The number of the looked-at claim, or of the plain contender.
+    /// The index of the examined claim, or of the taker of a plain offer.
     pub(crate) to: usize,
     pub(crate) agent: AgentId,
     /// 0 for a plain offer.
@@ -127,19 +125,19 @@ struct Move {
     after: Free,
 }
 
-/// The copy.
+/// A round's working copy of the free resources.
 #[derive(Clone, Debug)]
 pub(crate) struct Scratch<'a> {
     pub(crate) view: &'a View,
     pub(crate) groups: Vec<(&'a [ClassPath], Cow<'a, Tree>)>,
     /// Agents that are in no tree any more.
-    pub(crate) spent: Spent,
+    pub(crate) exhausted: Exhausted,
     touched: Vec<Touched>,
     /// What the trees do not know yet.
     moves: Vec<Move>,
     /// Of agents that move; kept for its room.
     keys: Vec<Key>,
-    notes: Notes,
+    notes: SlotMap,
     pub(crate) drafts: Vec<Draft>,
     pub(crate) taken: Sums,
     pub(crate) taken_cores: u64,
@@ -172,11 +170,11 @@ impl<'a> Scratch<'a> {
         Self {
             view,
             groups,
-            spent: Spent::default(),
+            exhausted: Exhausted::default(),
             touched: Vec::new(),
             moves: Vec::new(),
             keys: Vec::new(),
-            notes: Notes::new(view.slots_end()),
+            notes: SlotMap::new(view.slots_end()),
             drafts: Vec::new(),
             taken: Sums::default(),
             taken_cores: 0,
@@ -189,7 +187,6 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// Looks at a shape for the first time.
     pub(crate) fn shape(&self, want: &'a Want, entry: &'a ShapeEntry) -> ShapeState<'a> {
         let shape = &want.shape;
         let groups = self
@@ -217,7 +214,7 @@ impl<'a> Scratch<'a> {
         &self,
         (shape, classes): (&ShapeState<'_>, &[ClassPath]),
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<Score> {
         if self.is_closed(shape, entry, hidden)? {
             return None;
@@ -295,13 +292,13 @@ impl<'a> Scratch<'a> {
         after.saturating_sub(idle(free.devices, free.cpu)) / TENTH
     }
 
-    /// Says whether refusals, constraints or what is kept for others keep the shape off an agent,
+    /// Whether refusals, constraints or what is kept for others keep the shape off an agent,
     /// devices apart.
     pub(crate) fn is_closed(
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<bool> {
         if !self.view.admits(&shape.want.terms, entry.agent) {
             return Some(true);
@@ -317,17 +314,17 @@ impl<'a> Scratch<'a> {
         Some(refusal.hides(Some(shape.shape), now.as_ref(), topology))
     }
 
-    /// Tasks that may go to an agent beside what is kept there for others, `most` at the most.
-    /// Where nothing is kept they are not counted.
+    /// How many tasks, up to `most`, fit on an agent without delaying its reservations. Returns
+    /// `most` if it has none.
     pub(crate) fn beside(
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
         most: u32,
     ) -> u32 {
-        let is_shaded = |_: &Asker<'_>| self.view.is_shaded(entry.agent);
-        let Some(asker) = hidden.asker.filter(is_shaded) else {
+        let has_reservation_on = |_: &Requester<'_>| self.view.has_reservation_on(entry.agent);
+        let Some(requester) = hidden.requester.filter(has_reservation_on) else {
             return most;
         };
         let Some(now) = self.resources(entry) else {
@@ -342,7 +339,7 @@ impl<'a> Scratch<'a> {
             let taken = carve_on(shape.shape, &free, topology, tasks).0;
             let mut left = Resources::clone(&now);
             left.saturating_subtract(&taken);
-            let other = self.view.in_the_way_of(&asker, entry.agent, &left);
+            let other = self.view.in_the_way_of(&requester, entry.agent, &left);
             other.is_none()
         };
         // The more it takes, the less is left.
@@ -506,7 +503,7 @@ impl<'a> Scratch<'a> {
                     free: *after,
                     ..*before
                 };
-                if !self.spent.takes(group, &left) {
+                if !self.exhausted.takes(group, &left) {
                     tree.insert(left);
                 }
             }
@@ -515,7 +512,7 @@ impl<'a> Scratch<'a> {
         self.moves = moves;
     }
 
-    /// Says whether the trees are up to date.
+    /// Whether the trees are up to date.
     pub(crate) fn is_settled(&self) -> bool {
         self.moves.is_empty()
     }
@@ -615,14 +612,13 @@ impl<'a> Scratch<'a> {
     }
 }
 
-/// Takes over what is free by amount.
 fn set_amounts(names: &mut Resources, free: &Free) {
     names.cpu.0 = free.cpu;
     names.memory.0 = free.memory;
     names.disk.0 = free.disk;
 }
 
-/// Says whether a group's classes hold one for every device that the shape wants.
+/// Whether a group's classes hold one for every device that the shape wants.
 pub(crate) fn has_classes(classes: &[ClassPath], shape: &Shape) -> bool {
     shape
         .devices

@@ -1,24 +1,22 @@
-//! Which agents take tasks of a shape, the best fit first.
+//! Best-fit search for the agents that take tasks of one shape.
 //!
-//! One search serves a whole turn: it remembers which agents it has compared and how far it has
-//! come, so that the next task costs a glance and not the same way again. For that the trees stay
-//! as they are until the turn is over ([`Scratch::move_agents`]).
+//! One search serves a whole turn and resumes where it stopped, so each further task is cheap. The
+//! trees must therefore stay unchanged until the turn ends ([`Scratch::move_agents`]).
 
 use std::ops::ControlFlow;
 
-use crate::scratch::{Found, Hidden, Score, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Found, Score, Scratch, ShapeState};
+use crate::view::agent_tree::{Entry, Walk};
 use crate::view::free::Free;
-use crate::view::tree::{Entry, Walk};
 
 /// Agents that fit and are compared before the best of them is taken. The order of the trees is
 /// best fit already; comparing a few more balances CPU against memory.
 const COMPARED: usize = 6;
-/// The same for shapes with devices.
 const COMPARED_DEVICES: usize = 16;
 
 /// Agents of one group that were compared and not taken yet, in the order of the tree.
 #[derive(Debug, Default)]
-struct Side {
+struct GroupScan {
     group: usize,
     walk: Walk,
     /// There are no more.
@@ -32,7 +30,7 @@ struct Side {
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     /// By place in the shape's groups; kept for their room.
-    sides: Vec<Side>,
+    sides: Vec<GroupScan>,
     /// So many of them are in use.
     begun: usize,
     /// Nothing keeps the tasks off agents with room for them.
@@ -40,11 +38,10 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Begins anew.
     pub(crate) fn begin(
         &mut self,
         scratch: &Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) {
         self.begun = 0;
         let is_usual = shape.want.terms.are_usual() && scratch.view.are_all_open();
@@ -56,7 +53,7 @@ impl Search {
     pub(crate) fn next(
         &mut self,
         scratch: &mut Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) -> Option<Found> {
         if scratch.view.tasks_with_pieces(shape.entry, &scratch.taken) == 0 {
             return None;
@@ -91,10 +88,9 @@ impl Search {
         Some(Found { entry, group })
     }
 
-    /// Begins with one more group.
     fn open(&mut self, group: usize, walk: Walk) {
         if self.sides.len() <= self.begun {
-            self.sides.push(Side::default());
+            self.sides.push(GroupScan::default());
         }
         if let Some(side) = self.sides.get_mut(self.begun) {
             side.fits.clear();
@@ -109,7 +105,7 @@ impl Search {
         &mut self,
         scratch: &Scratch<'_>,
         at: usize,
-        (shape, hidden): (&ShapeState<'_>, Hidden<'_>),
+        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
     ) -> usize {
         let without_devices = shape.shape.devices.is_empty();
         let (most, is_open) = (compared(without_devices), self.is_open);
@@ -149,7 +145,11 @@ impl Search {
 
 impl Scratch<'_> {
     /// The best agent for one task of the shape, out of all.
-    pub(crate) fn search(&mut self, shape: &ShapeState<'_>, hidden: Hidden<'_>) -> Option<Found> {
+    pub(crate) fn search(
+        &mut self,
+        shape: &ShapeState<'_>,
+        hidden: Exclusions<'_>,
+    ) -> Option<Found> {
         debug_assert!(self.is_settled(), "the trees are out of date");
         let mut search = Search::default();
         search.begin(self, (shape, hidden));
@@ -161,7 +161,7 @@ impl Scratch<'_> {
         &mut self,
         agents: &[Found],
         shape: &ShapeState<'_>,
-        hidden: Hidden<'_>,
+        hidden: Exclusions<'_>,
     ) -> Option<Found> {
         let without_devices = shape.shape.devices.is_empty();
         let mut fitting: Vec<Found> = agents
@@ -197,7 +197,6 @@ impl Scratch<'_> {
     }
 }
 
-/// Agents that are compared.
 fn compared(without_devices: bool) -> usize {
     if without_devices {
         COMPARED
@@ -222,11 +221,11 @@ mod tests {
             let shapes: Vec<_> = view.shapes.iter().collect();
             let (want, _, entry) = shapes.get(turn % shapes.len()).expect("a shape");
             let shape = going_on.shape(want, entry);
-            search.begin(&going_on, (&shape, Hidden::NOTHING));
+            search.begin(&going_on, (&shape, Exclusions::NOTHING));
             let mut left = 40;
             while left > 0 {
-                let next = search.next(&mut going_on, (&shape, Hidden::NOTHING));
-                let other = anew.search(&shape, Hidden::NOTHING);
+                let next = search.next(&mut going_on, (&shape, Exclusions::NOTHING));
+                let other = anew.search(&shape, Exclusions::NOTHING);
                 let key = |found: &Found| (found.group, found.entry.key());
                 assert_eq!(next.as_ref().map(key), other.as_ref().map(key), "{turn}");
                 let Some((next, other)) = next.zip(other) else {

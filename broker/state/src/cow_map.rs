@@ -1,9 +1,8 @@
-//! A sorted map that is copied in a moment: copies share what neither of them has changed.
+//! A copy-on-write sorted map with cheap clones.
 //!
-//! Snapshots, lists and rehearsals read copies of the state while commands go on. Entries stand
-//! in leaves of at most [`LEAF`], each behind a shared pointer: a copy takes one pointer for each
-//! leaf, and a change copies the one leaf it falls into, once for each copy that still holds it.
-//! Without a copy alive nothing is ever copied.
+//! Snapshots, listings and dry runs read clones of the state while commands apply. Entries are
+//! stored in reference-counted leaves of at most [`LEAF`]. A clone copies one pointer per leaf, and
+//! a write copies only the leaf that it touches, if that is shared.
 
 use std::borrow::Borrow;
 use std::ops::Bound;
@@ -15,7 +14,6 @@ const LEAF: usize = 128;
 
 type Leaf<K, V> = Vec<(K, V)>;
 
-/// A sorted map; see the module.
 #[derive(Clone, Debug)]
 pub(crate) struct CowMap<K, V> {
     /// In order; none is empty.
@@ -50,7 +48,6 @@ impl<K, V> CowMap<K, V> {
         self.len == 0
     }
 
-    /// Entries in order of their keys.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let entries = self.leaves.iter().flat_map(|leaf| leaf.iter());
         entries.map(|(key, value)| (key, value))
@@ -64,7 +61,6 @@ impl<K, V> CowMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// The entry with the lowest key.
     pub(crate) fn first(&self) -> Option<(&K, &V)> {
         self.iter().next()
     }
@@ -87,7 +83,6 @@ impl<K: Ord, V> CowMap<K, V> {
         self.get(key).is_some()
     }
 
-    /// Entries from a key on, in order.
     pub(crate) fn range_from<'a, Q: Ord + ?Sized>(
         &'a self,
         from: Bound<&Q>,
@@ -187,7 +182,6 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         done
     }
 
-    /// Takes an entry out.
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,

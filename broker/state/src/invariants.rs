@@ -1,30 +1,30 @@
-//! What must hold after every command, checked from the records alone.
+//! The state's invariants, which must hold after every command, and their checker.
 //!
 //! - **I1**: no core is in two live grants, no device is granted beyond one whole, and nothing
-//!   launched since an agent's last change passes its total.
-//! - **I2**: the ledger equals one rebuilt from the runs: free, granted, sums by framework, by role
-//!   with all ancestors, and in all.
-//! - **I3**: a run is terminal exactly when it has ended; over and acknowledged ones are in history
-//!   only; its statuses rise in number and never go back in phase; a kill shows as `Finishing` or
-//!   an end.
+//!   launched since an agent's last change exceeds its total.
+//! - **I2**: the ledger equals one rebuilt from the runs: free, granted, and the sums by framework,
+//!   by role and in total.
+//! - **I3**: a run is terminal exactly when it has an end time. Ended and acknowledged runs are
+//!   only in history. Statuses rise in number and never go back in phase. A killed run is
+//!   `Finishing` or terminal.
 //! - **I4**: a live run has an agent that is not gone, and a framework that is live or a tombstone.
-//! - **I5**: a claim has launched at least as many runs as are known of it, and only roles that are
-//!   held have claims.
+//! - **I5**: a claim counts at least as many launches as it has known runs, and its framework holds
+//!   its role.
 //! - **I6**: every index and count equals one rebuilt from the records.
-//! - **I7**: each grant is behind one run, and counted.
-//! - **I8**: history and memories are within their bounds.
-//! - **I9**: no two masters have one address unless one replaces the other, each one's id is at
-//!   most the highest ever given, and each that replaces another replaces a known one.
-//! - **I10**: a run is marked as replaceable only while its agent is unreachable, and not before
-//!   its policy's time; the run that took its place says so; and when its agent is back one of the
-//!   two is over or being ended.
-//! - **I11**: a run makes room for one open ticket at the most, and lives where that says; what was
-//!   evicted is being ended; a ticket in history is over and wants nothing.
-//! - **I12**: what tickets keep is free, and kept once; whatever runs on a drained agent is in a
-//!   ticket.
+//! - **I7**: each grant id belongs to one run, and is at most the last one assigned.
+//! - **I8**: histories and stores are within their limits.
+//! - **I9**: no two masters share an address unless one replaces the other. Each id is at most the
+//!   last one assigned, and a replaced master is known.
+//! - **I10**: a run is marked replaceable only while its agent is unreachable and after its
+//!   `replace_after`. Its replacement refers back to it. Once the agent returns, one of the two has
+//!   ended or is being killed.
+//! - **I11**: a run is a victim of at most one open ticket, and is live on the agent that the
+//!   ticket names. Evicted victims are being killed. A closed ticket has no live victims.
+//! - **I12**: the capacity that tickets hold is free, and no two hold the same. Every run on a
+//!   draining agent is in a ticket.
 //!
-//! A violation is a defect of ours, never of the input: the caller raises an alarm and makes no new
-//! offers, and goes on.
+//! A violation is always a bug in mete, never bad input. The caller raises an alarm and stops
+//! making offers, but keeps running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,7 +42,7 @@ use crate::limits::{
 use crate::record::{Agent, Run};
 use crate::state::State;
 
-/// Something that must hold and does not.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// `I1` and so on, as listed above.
@@ -57,11 +57,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Looks at one thing in the whole state.
-type Look = fn(&State, &mut Found);
+type Check = fn(&State, &mut Found);
 
-/// What the records must keep, and what must be as if it were derived from them anew.
-const LOOKS: [Look; 10] = [
+/// All checks, of the records and of the data derived from them.
+const CHECKS: [Check; 10] = [
     names_and_amounts,
     runs,
     claims,
@@ -74,26 +73,26 @@ const LOOKS: [Look; 10] = [
     tickets,
 ];
 
-/// Checks everything; takes a walk over the whole state, with memory for a second ledger. While
-/// commands go on, have it look at a copy.
+/// Checks all invariants. This scans the whole state and builds a second ledger, so a live master
+/// runs it on a clone.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut found = Found::default();
-    for look in LOOKS {
-        look(state, &mut found);
+    for check in CHECKS {
+        check(state, &mut found);
     }
     found.0
 }
 
-/// Violations that are told of one look: one defect may show in every record.
-const MOST: usize = 1_000;
+/// Maximum violations reported, since one bug may affect every record.
+const MAX_VIOLATIONS: usize = 1_000;
 
 #[derive(Default)]
 struct Found(Vec<Violation>);
 
 impl Found {
     fn expect(&mut self, holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
-        if !holds && self.0.len() < MOST {
+        if !holds && self.0.len() < MAX_VIOLATIONS {
             let detail = detail();
             self.0.push(Violation { invariant, detail });
         }
@@ -114,7 +113,7 @@ fn masters(state: &State, found: &mut Found) {
         let counted = *node == master.node && *node <= state.meta.last_master;
         found.expect(known && counted, "I9", || {
             let last = state.meta.last_master;
-            format!("master {node} with the last id {last} is {master:?}")
+            format!("master {node} has an invalid record (last assigned id {last}): {master:?}")
         });
     }
 }
@@ -139,18 +138,17 @@ fn replacements(state: &State, found: &mut Found) {
         };
         let mutual = new.replacement.places().replaces.as_ref() == Some(id);
         found.expect(mutual, "I10", || {
-            format!("{} took the place of {id} and does not say so", new.id)
+            format!("{} replaced {id} but does not refer to it", new.id)
         });
         let ends = |run: &Run| run.phase.is_terminal() || run.kill.is_some();
         let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready);
         found.expect(away || ends(run) || ends(new), "I10", || {
-            format!("{id} and {} live beside each other", new.id)
+            format!("{id} and its replacement {} are both live", new.id)
         });
     }
 }
 
-/// Each run makes room for one ticket at the most; what is kept is free, and kept once; a drained
-/// node has no run that nobody was told of.
+/// Checks I11 and I12.
 fn tickets(state: &State, found: &mut Found) {
     let mut index = crate::tickets::Index::default();
     let mut victims: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
@@ -160,20 +158,20 @@ fn tickets(state: &State, found: &mut Found) {
         found.expect(
             !ticket.phase.is_over() && ticket.ended.is_none(),
             "I11",
-            || format!("{id} is open and {}", ticket.phase.word()),
+            || format!("{id} is listed as open but is {}", ticket.phase.word()),
         );
         found.expect(id <= state.meta.last_ticket, "I11", || {
-            format!("{id} was never counted")
+            format!("{id} is above the last assigned ticket id")
         });
         for (agent, victim) in ticket.live() {
             let (framework, run) = (victim.framework, &victim.run);
             found.expect(victims.insert((framework, run)), "I11", || {
-                format!("{run} makes room for two tickets, {id} is one")
+                format!("{run} is a victim of two tickets, including {id}")
             });
             let lives = state.run(framework, run);
             let lives = lives.is_some_and(|it| it.agent == agent && !it.phase.is_terminal());
             found.expect(lives, "I11", || {
-                format!("{run} of {id} does not live there")
+                format!("victim {run} of {id} is not live on its agent")
             });
         }
         let told = ticket.evicted.is_none()
@@ -181,16 +179,21 @@ fn tickets(state: &State, found: &mut Found) {
                 let run = state.run(victim.framework, &victim.run);
                 run.is_some_and(|run| run.kill.is_some())
             });
-        found.expect(told, "I11", || format!("{id} has evicted and left some"));
+        found.expect(told, "I11", || {
+            format!("{id} was evicted but has victims that are not being killed")
+        });
     }
     found.expect(index == state.tickets.index, "I6", || {
-        "index of tickets".to_owned()
+        "the ticket index is inconsistent".to_owned()
     });
     for agent in state.agents() {
         let mut free = state.free(agent.id).cloned().unwrap_or_default();
         for (ticket, kept) in state.kept_on(agent.id) {
             found.expect(free.subtract(&kept).is_ok(), "I12", || {
-                format!("{} keeps what is not free on agent {}", ticket.id, agent.id)
+                format!(
+                    "{} holds resources that are not free on agent {}",
+                    ticket.id, agent.id
+                )
             });
         }
         if agent.drain().is_some() {
@@ -207,7 +210,7 @@ fn tickets(state: &State, found: &mut Found) {
     for ticket in state.closed_tickets() {
         let over = ticket.phase.is_over() && ticket.ended.is_some();
         found.expect(over && ticket.live().next().is_none(), "I11", || {
-            format!("{} is in history and not over", ticket.id)
+            format!("{} is in history but has not ended", ticket.id)
         });
     }
 }
@@ -244,8 +247,8 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
     counters(state, holdings, id, found);
 }
 
-/// Devices that have something in common are granted only as far as there is enough of it. An agent
-/// may shrink below its grants: then what was granted later must fit again.
+/// Checks that grants do not overdraw shared device counters. An agent may shrink below its grants,
+/// so only later launches must fit.
 fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
     let Some(there) = holdings.total.counters.left() else {
         return;
@@ -294,7 +297,6 @@ fn amounts(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
     }
 }
 
-/// What an agent has to give.
 fn total_of(agent: &Agent) -> Resources {
     if agent.condition == AgentCondition::Gone {
         Resources::default()
@@ -333,7 +335,7 @@ fn runs(state: &State, found: &mut Found) {
         let name = || format!("{} of {}", run.id, run.framework);
         let over = run.phase.is_terminal();
         found.expect(!over || run.acknowledged < run.sequence, "I3", || {
-            format!("{} is over and acknowledged, and not in history", name())
+            format!("{} is ended and acknowledged but not in history", name())
         });
         let tombstone = state.tombstone(run.framework);
         let known = tombstone.is_some() || state.framework(run.framework).is_some();
@@ -341,7 +343,9 @@ fn runs(state: &State, found: &mut Found) {
         if !over {
             let agent = state.agent(run.agent);
             let lives = agent.is_some_and(|agent| agent.condition != AgentCondition::Gone);
-            found.expect(lives, "I4", || format!("{} lives on no agent", name()));
+            found.expect(lives, "I4", || {
+                format!("{} is live but its agent is gone", name())
+            });
         }
         let unsettled = tombstone.is_none_or(|tombstone| tombstone.settled.is_none());
         found.expect(unsettled, "I4", || {
@@ -356,7 +360,7 @@ fn runs(state: &State, found: &mut Found) {
     }
     for run in state.history() {
         found.expect(run.phase.is_terminal(), "I3", || {
-            format!("{} is in history and {}", run.id, run.phase)
+            format!("{} is in history but is {}", run.id, run.phase)
         });
         one_run(run, found);
     }
@@ -382,7 +386,9 @@ fn one_run(run: &Run, found: &mut Found) {
     });
     found.expect(forward, "I3", || format!("{id} has statuses out of order"));
     let killed = run.kill.is_none() || run.phase >= TaskPhase::Finishing;
-    found.expect(killed, "I3", || format!("{id} is killed and {}", run.phase));
+    found.expect(killed, "I3", || {
+        format!("{id} is being killed but is {}", run.phase)
+    });
 }
 
 fn claims(state: &State, found: &mut Found) {
@@ -411,7 +417,10 @@ fn claims(state: &State, found: &mut Found) {
         let roles = &framework.settings.roles;
         for record in state.claims(framework.id) {
             found.expect(roles.contains(&record.claim.role), "I5", || {
-                format!("claim {} is of a role that is not held", record.claim.id)
+                format!(
+                    "claim {} is in a role that its framework does not hold",
+                    record.claim.id
+                )
             });
         }
     }
@@ -425,21 +434,25 @@ fn indexes(state: &State, found: &mut Found) {
         .map(|agent| (agent.node_name.clone(), agent.id))
         .collect();
     found.expect(names.iter().eq(state.by_node.iter()), "I6", || {
-        "index of node names".to_owned()
+        "the index of node names is inconsistent".to_owned()
     });
     let keys = state.agents().filter(live);
     let keyed = keys
         .into_iter()
         .all(|agent| state.by_key.get(&agent.node_key) == Some(&agent.id));
-    found.expect(keyed, "I6", || "index of node keys".to_owned());
+    found.expect(keyed, "I6", || {
+        "the index of node keys is inconsistent".to_owned()
+    });
     let identities: BTreeMap<_, _> = state
         .frameworks()
         .map(|f| ((f.principal.clone(), f.name.clone()), f.id))
         .collect();
     let equal = identities.iter().eq(state.by_name.iter());
-    found.expect(equal, "I6", || "index of framework names".to_owned());
-    let equal = state.rebuilt_lapses() == state.lapses;
-    found.expect(equal, "I6", || "times at which things lapse".to_owned());
+    found.expect(equal, "I6", || {
+        "the index of framework names is inconsistent".to_owned()
+    });
+    let equal = state.rebuilt_timers() == state.timers;
+    found.expect(equal, "I6", || "the timers are inconsistent".to_owned());
     let mut all: u64 = 0;
     for (framework, store) in &state.stores {
         let size = |(key, record): (&Vec<u8>, &crate::record::StoreRecord)| {
@@ -472,10 +485,16 @@ fn grants(state: &State, found: &mut Found) {
     let mut seen: BTreeSet<GrantId> = BTreeSet::new();
     for run in state.all_runs().chain(state.history()) {
         found.expect(seen.insert(run.grant), "I7", || {
-            format!("grant {} of {} is another run's too", run.grant, run.id)
+            format!(
+                "grant {} of {} also belongs to another run",
+                run.grant, run.id
+            )
         });
         found.expect(run.grant <= state.meta.last_grant, "I7", || {
-            format!("grant {} of {} was never counted", run.grant, run.id)
+            format!(
+                "grant {} of {} is above the last assigned grant id",
+                run.grant, run.id
+            )
         });
     }
 }

@@ -1,7 +1,7 @@
-//! The state taken apart into records and put together again.
+//! Splits the state into a stream of records for a snapshot, and rebuilds it from them.
 //!
-//! The broker's format room encodes the parts one by one, so that a snapshot is written and read
-//! in slices. What is derived (free resources, sums, indexes) is not written but worked out.
+//! The broker's `format` module encodes the parts one by one, so snapshots are written and read
+//! incrementally. Derived data is recomputed instead of stored.
 
 use std::fmt;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub enum Part {
     RoleEdit(Box<RoleEdit>),
 }
 
-/// Why parts do not make a state: the snapshot is damaged or not ours.
+/// Why a sequence of parts is not a valid state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BadParts {
     /// There is no [`Part::Meta`] at the front.
@@ -73,9 +73,9 @@ impl fmt::Display for BadParts {
             Self::NoMeta => f.write_str("snapshot does not begin with its meta record"),
             Self::SecondMeta => f.write_str("snapshot has two meta records"),
             Self::NoFramework(id) => {
-                write!(f, "snapshot speaks of framework {id} and does not have it")
+                write!(f, "snapshot refers to missing framework {id}")
             }
-            Self::NoAgent(id) => write!(f, "snapshot has a run on agent {id} and not the agent"),
+            Self::NoAgent(id) => write!(f, "snapshot has a run on missing agent {id}"),
             Self::Twice(what) => write!(f, "snapshot has two records of {what}"),
         }
     }
@@ -140,7 +140,7 @@ impl State {
         for part in parts {
             state.restore(part)?;
         }
-        state.lapses = state.rebuilt_lapses();
+        state.timers = state.rebuilt_timers();
         Ok(state)
     }
 

@@ -22,7 +22,7 @@ use tokio_stream::{StreamExt, once};
 use tonic::transport::Channel;
 
 use super::NodeClient;
-use super::sessions::{LONGEST_PIECE, MOST_PIECES, down, reference, refused, up};
+use super::sessions::{MAX_CHUNK_BYTES, MAX_QUEUED_CHUNKS, down, reference, refused, up};
 use crate::core::Backoff;
 use crate::error::{Error, Reason, Result};
 
@@ -122,7 +122,7 @@ impl Groups {
         };
         let told = stream.message().await.map_err(|status| refused(&status))?;
         if told.is_none() && self.request.run.is_none() {
-            let text = "the agent has ended the list of its groups";
+            let text = "the agent closed the stream of container states";
             return Err(Error::Unavailable(Reason::new(Code::Unreachable, text)));
         }
         Ok(told)
@@ -216,7 +216,7 @@ impl NodeClient {
             run: Some(reference(framework_id, run)),
             to: Some(to),
         });
-        let (sender, receiver) = mpsc::channel(MOST_PIECES);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let data = ReceiverStream::new(receiver).map(pb::tunnel_request::What::Data);
         let requests = once(begin).chain(data);
         let requests = requests.map(|what| pb::TunnelRequest { what: Some(what) });
@@ -227,9 +227,11 @@ impl NodeClient {
             .unwrap_or(Ok(None))
             .map_err(|status| refused(&status))?;
         let Some(pb::forward_output::What::Url(url)) = first.and_then(|first| first.what) else {
-            return Err(Error::Protocol("a stream without an address".to_owned()));
+            return Err(Error::Protocol(
+                "the agent opened a tunnel without a URL".to_owned(),
+            ));
         };
-        let (stream, ours) = duplex(LONGEST_PIECE);
+        let (stream, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
         tokio::spawn(async move { tokio::join!(up(reading, sender), down(outputs, writing)) });
         Ok(Opened { url, stream })

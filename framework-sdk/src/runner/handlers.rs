@@ -27,13 +27,12 @@ const UPDATES_AT_ONCE: usize = 4_096;
 /// Refusals that wait for the handler.
 const REFUSALS_WAITING: usize = 1_024;
 
-/// After a failed handler its offers are hidden so long: at once would be a storm.
-const AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
+/// How long offers are refused after a handler fails, to avoid a tight loop.
+const REFUSE_AFTER_FAILURE: Refuse = Refuse::For(Duration::from_secs(1));
 
 /// How long a handler may go on after the process was told to stop.
-const FINISH_WITHIN: Duration = Duration::from_secs(5);
+const HANDLER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What came of calling a handler.
 enum Outcome {
     Done,
     Failed,
@@ -48,10 +47,10 @@ pub(super) struct Handlers<F> {
     refusals: mpsc::Receiver<Vec<LaunchVerdict>>,
     refused: mpsc::Sender<Vec<LaunchVerdict>>,
     tick: Option<Interval>,
-    /// Where things stand, and when the framework hears it. Until then it hears nothing else.
+    /// The snapshot to deliver and when to try. No other event is delivered before it.
     connecting: Option<(Connected, Instant)>,
-    /// The framework has heard where things stand. It is not asked for anything before: what it
-    /// would ask for might run already.
+    /// `connected` has succeeded. No other handler runs before that, since it might launch a task
+    /// that already runs.
     told: bool,
     /// Between tries of `connected`, and before it is called anew after a panic.
     backoff: Backoff,
@@ -88,7 +87,7 @@ impl<F: Framework> Handlers<F> {
         let mut stop = pin!(stop);
         let session = self.session.clone();
         // A runner that is dropped leaves no stream behind on which nobody listens.
-        let _ended = Sever(session.clone());
+        let _ended = SeverOnDrop(session.clone());
         let closed = loop {
             let step = tokio::select! {
                 biased;
@@ -104,7 +103,7 @@ impl<F: Framework> Handlers<F> {
                 over = &mut deal => over,
                 () = &mut stop => {
                     // A handler may finish what it does, but cannot keep the process from ending.
-                    let _ = tokio::time::timeout(FINISH_WITHIN, &mut deal).await;
+                    let _ = tokio::time::timeout(HANDLER_STOP_TIMEOUT, &mut deal).await;
                     session.disconnect().await;
                     return Ok(());
                 }
@@ -225,10 +224,12 @@ impl<F: Framework> Handlers<F> {
         warn_when_close(&offers, began);
         match outcome {
             Outcome::Done => {}
-            Outcome::Failed => offers.decline("the framework's handler failed", AFTER_FAILURE),
+            Outcome::Failed => {
+                offers.decline("the framework's handler failed", REFUSE_AFTER_FAILURE)
+            }
             Outcome::Panicked => {
                 offers.forget_launches();
-                offers.decline("the framework's handler panicked", AFTER_FAILURE);
+                offers.decline("the framework's handler panicked", REFUSE_AFTER_FAILURE);
             }
         }
         self.note(&outcome);
@@ -299,7 +300,7 @@ impl<F: Framework> Handlers<F> {
 
     fn note(&mut self, outcome: &Outcome) {
         if matches!(outcome, Outcome::Panicked) {
-            // What the framework knew may be half changed: it hears anew where things stand.
+            // The framework's state may be inconsistent, so deliver a new snapshot.
             let connected = Connected {
                 resumed: true,
                 snapshot: self.session.snapshot(),
@@ -310,9 +311,9 @@ impl<F: Framework> Handlers<F> {
 }
 
 /// Closes the session when the runner ends, in whatever way; after a polite end it changes nothing.
-struct Sever(Session);
+struct SeverOnDrop(Session);
 
-impl Drop for Sever {
+impl Drop for SeverOnDrop {
     fn drop(&mut self) {
         self.0.sever();
     }
@@ -382,10 +383,10 @@ async fn watched(name: &str, call: impl Future<Output = Result<()>>) -> Outcome 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a value that is not text".to_owned())
+        .unwrap_or_else(|| "non-string panic payload".to_owned())
 }
 
-/// Says so when a handler used most of the time that its offers had.
+/// Warns when a handler has used most of its offers' lifetime.
 fn warn_when_close(offers: &Offers, began: Instant) {
     let Some(deadline) = offers.first_deadline() else {
         return;
@@ -396,7 +397,7 @@ fn warn_when_close(offers: &Offers, began: Instant) {
         tracing::warn!(
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             life_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX),
-            "the offers handler comes close to its offers' expiry"
+            "the offers handler used most of the offers' lifetime"
         );
     }
 }

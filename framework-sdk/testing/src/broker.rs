@@ -38,14 +38,14 @@ use crate::wait;
 /// The address at which frameworks reach the broker through [`TestBroker::dial`].
 pub const ADDRESS: &str = "broker:7443";
 
-/// Where the master really listens.
+/// The master's own address, behind the proxy.
 const MASTER: &str = "master:7443";
 
-/// What the wall clock of a test shows when it begins: 2026-01-01.
+/// The simulated wall clock at the start of a test: 2026-01-01.
 const START: Timestamp = Timestamp(1_767_225_600_000);
 
-/// How long a cluster may take to stand, on its own clock.
-const STANDS_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout for the cluster to become ready, in virtual time.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configures a test broker.
 #[derive(Clone, Debug)]
@@ -130,7 +130,6 @@ impl Builder {
     }
 }
 
-/// The master process of a test.
 #[derive(Debug)]
 struct Master {
     handle: mete_broker::handle::Handle,
@@ -148,7 +147,7 @@ impl Master {
         let serving = tokio::spawn(async move {
             let forever = std::future::pending::<()>();
             if let Err(error) = server::serve(routes, incoming, forever).await {
-                tracing::warn!(%error, "the test's master no longer serves");
+                tracing::warn!(%error, "the test master stopped serving");
             }
         });
         let (crash, crashed) = oneshot::channel::<()>();
@@ -159,7 +158,7 @@ impl Master {
                 _ = crashed => {}
                 result = running => {
                     if let Err(fault) = result {
-                        tracing::error!(%fault, "the test's master ended");
+                        tracing::error!(%fault, "the test master exited with an error");
                     }
                 }
             }
@@ -256,7 +255,9 @@ impl TestBroker {
         let task = TaskSpec::command("own", ["own"]).fake(Duration::from_secs(86_400), 0);
         let pool = TaskPool::new();
         let wanted = Wanted::new(cpus, Claim::cpus(1), task);
-        pool.handle().set("own", wanted).expect("a permitted name");
+        pool.handle()
+            .set("own", wanted)
+            .expect("the task name is valid");
         let runner = Runner::new(vec![MASTER.to_owned()])
             .name("owner")
             .role("owner")
@@ -287,7 +288,7 @@ impl TestBroker {
     /// # Panics
     /// On timeout.
     pub async fn until(&self, what: &str, condition: impl FnMut() -> bool) {
-        wait::until(what, STANDS_WITHIN, condition).await;
+        wait::until(what, READY_TIMEOUT, condition).await;
     }
 
     /// Simulates a power cut and restarts the master from the same disk. Unflushed writes are lost
@@ -361,7 +362,7 @@ impl TestBroker {
             ..SetRoleRequest::default()
         };
         let made = AdminServiceClient::new(channel).set_role(request).await;
-        made.expect("the test names a permitted role");
+        made.expect("the role path must be valid");
     }
 
     /// Creates a role, or changes the fields set in `patch`, such as its guarantee, limit or grace.
@@ -369,14 +370,14 @@ impl TestBroker {
     /// # Panics
     /// When the change is refused.
     pub async fn change_role(&self, role: &str, patch: &RolePatch) {
-        let role = RolePath::new(role).expect("the test names a permitted role");
+        let role = RolePath::new(role).expect("the role path must be valid");
         let request = ChangeRolesRequest {
             roles: vec![write_role_change(&role, Some(patch))],
             ..ChangeRolesRequest::default()
         };
         let channel = self.channel().await.expect("the master listens");
         let changed = AdminServiceClient::new(channel).change_roles(request).await;
-        changed.expect("the test wants a permitted change");
+        changed.expect("the master must accept the role change");
     }
 
     /// Adds a node and waits until it is connected.
@@ -408,7 +409,7 @@ impl TestBroker {
             agent.run_playing(unsaid, state, forever).await;
         });
         let linked = seen.clone();
-        wait::until(&format!("node {name} to be linked"), STANDS_WITHIN, || {
+        wait::until(&format!("node {name} to connect"), READY_TIMEOUT, || {
             linked.borrow().linked
         })
         .await;
@@ -482,7 +483,7 @@ impl TestBroker {
             .rescind_offers(request)
             .await
         {
-            tracing::debug!(%error, "offers not taken back");
+            tracing::debug!(%error, "could not rescind offers");
         }
     }
 
@@ -552,7 +553,7 @@ impl Running {
         };
         let (session, end) = runner
             .spawn(framework, stopping)
-            .expect("the test names its framework in a permitted way");
+            .expect("the framework name must be valid");
         Self { session, end, stop }
     }
 
@@ -645,7 +646,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
             .serve_with_incoming(incoming)
             .await;
         if let Err(error) = served {
-            tracing::warn!(%error, "the test's proxy no longer serves");
+            tracing::warn!(%error, "the test proxy stopped serving");
         }
     })
 }

@@ -23,10 +23,10 @@ use tokio::task::JoinHandle;
 use crate::node::NodeBuilder;
 use crate::wait;
 
-/// How long anything may take here: real disks and a loaded machine.
-const WITHIN: Duration = Duration::from_secs(60);
+/// A timeout that allows for real disks and a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to end a master, and its end.
+/// A master's stop signal and task.
 type Master = (oneshot::Sender<()>, JoinHandle<Result<(), RunError>>);
 
 /// A master on a real port, with simulated nodes.
@@ -161,8 +161,8 @@ impl Cluster {
             let forever = std::future::pending::<()>();
             agent.run_playing(unsaid, state, forever).await;
         }));
-        let what = format!("node {name} to be linked");
-        wait::until(&what, WITHIN, || seen.borrow().linked).await;
+        let what = format!("node {name} to connect");
+        wait::until(&what, TIMEOUT, || seen.borrow().linked).await;
     }
 }
 
@@ -178,6 +178,6 @@ fn cannot_listen(address: &str, error: &std::io::Error) -> RunError {
     RunError::new(
         mete_model::Code::AddressInUse,
         format!("listen on {address}: {error}"),
-        "end what listens there",
+        "stop the process that listens on this address",
     )
 }

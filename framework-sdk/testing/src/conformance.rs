@@ -23,22 +23,20 @@ mod witness;
 pub use scripts::{SCRIPTS, Script};
 pub use witness::{Failures, Log, Witness};
 
-/// How long a framework may take to come to rest after the last fault.
-const REST_WITHIN: Duration = Duration::from_secs(300);
+/// How long a framework may take to converge after the last fault.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a framework that keeps tasks running must leave them alone.
 const STEADY_FOR: Duration = Duration::from_secs(30);
 
-/// Nodes of each trial.
 const NODES: u32 = 2;
 
-/// CPUs of each node.
 const CPUS: u32 = 8;
 
 /// The name of the framework under test. A restarted process takes over under the same name.
 pub const NAME: &str = "framework";
 
-/// What a framework makes of its tasks.
+/// How a framework treats its tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     /// Each is launched once; one that is lost is over.
@@ -94,7 +92,7 @@ impl Expect {
     }
 }
 
-/// Starts one process of what is tried.
+/// Starts one process of the framework under test.
 trait Subject: Send + Sync {
     fn start(&self, broker: &TestBroker, log: &Log) -> Running;
 
@@ -102,10 +100,10 @@ trait Subject: Send + Sync {
     fn is_watched(&self) -> bool;
 }
 
-/// What implements [`Framework`], made anew for each process.
-struct Made<M>(M);
+/// A factory for a [`Framework`], called once per process.
+struct FromFactory<M>(M);
 
-impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
+impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for FromFactory<M> {
     fn start(&self, broker: &TestBroker, log: &Log) -> Running {
         broker.run_as(NAME, Witness::new((self.0)(), log.clone()))
     }
@@ -115,10 +113,9 @@ impl<F: Framework, M: Fn() -> F + Send + Sync> Subject for Made<M> {
     }
 }
 
-/// What has a loop of its own.
-struct Own<S>(S);
+struct WithOwnLoop<S>(S);
 
-impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for Own<S> {
+impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for WithOwnLoop<S> {
     fn start(&self, broker: &TestBroker, _: &Log) -> Running {
         (self.0)(broker)
     }
@@ -182,9 +179,8 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Waits until this holds.
     async fn until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<(), String> {
-        wait::try_until(what, REST_WITHIN, condition)
+        wait::try_until(what, CONVERGE_TIMEOUT, condition)
             .await
             .map_err(|late| format!("{late}\n{}", self.picture()))
     }
@@ -196,7 +192,7 @@ impl<'a> Trial<'a> {
         match expect.work {
             Work::Once | Work::UntilFinished => {
                 let all = |count: usize| count >= expect.tasks;
-                self.until("all tasks to be over and told", || {
+                self.until("all tasks to end and be reported", || {
                     let tasks = faults.tasks();
                     let over = match expect.work {
                         Work::UntilFinished => tasks.finished(),
@@ -209,15 +205,16 @@ impl<'a> Trial<'a> {
             Work::Always => {
                 self.steady(expect.tasks, "all tasks to run").await?;
                 self.broker.advance(STEADY_FOR).await;
-                self.steady(expect.tasks, "all tasks to run on").await?;
+                self.steady(expect.tasks, "all tasks to keep running")
+                    .await?;
             }
         }
         if expect.ends {
             let running = &self.running;
-            self.until("the framework to end itself", || running.is_over())
+            self.until("the framework to tear itself down", || running.is_over())
                 .await?;
         } else {
-            self.until("every end to be acknowledged", || {
+            self.until("every terminal update to be acknowledged", || {
                 faults.unacknowledged_ends().is_empty()
             })
             .await?;
@@ -237,7 +234,9 @@ impl<'a> Trial<'a> {
         if nodes == tasks {
             Ok(())
         } else {
-            Err(format!("{nodes} tasks run on nodes where {tasks} are told"))
+            Err(format!(
+                "{nodes} tasks run on the nodes, but {tasks} were reported as running"
+            ))
         }
     }
 
@@ -253,7 +252,7 @@ impl<'a> Trial<'a> {
         };
         if tasks.launched() != wanted {
             wrong.push(format!(
-                "{} tasks were launched where {wanted} were wanted",
+                "{} tasks were launched, expected {wanted}",
                 tasks.launched()
             ));
         }
@@ -268,7 +267,9 @@ impl<'a> Trial<'a> {
         }
         let risen = self.broker.faults().risen();
         if !risen.is_empty() {
-            wrong.push(format!("told two different ends of {risen:?}"));
+            wrong.push(format!(
+                "two different terminal phases were reported for {risen:?}"
+            ));
         }
         if wrong.is_empty() {
             Ok(())
@@ -279,7 +280,7 @@ impl<'a> Trial<'a> {
 
     fn picture(&self) -> String {
         format!(
-            "tasks: {:?}\nlive for the SDK: {}, wanted: {}, closed: {:?}\ntold: {:?}",
+            "tasks: {:?}\nlive for the SDK: {}, wanted: {}, closed: {:?}\nreceived: {:?}",
             self.broker.tasks(),
             self.running.session.live_tasks(),
             self.running.session.wanted(),
@@ -299,7 +300,7 @@ where
     F: Framework,
     M: Fn() -> F + Send + Sync,
 {
-    all(&Made(make), expect).await;
+    all(&FromFactory(make), expect).await;
 }
 
 /// Runs a framework with its own event loop through the scripts. `start` must start one process
@@ -311,7 +312,7 @@ pub async fn conformance_of<S>(start: S, expect: Expect)
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,
 {
-    all(&Own(start), expect).await;
+    all(&WithOwnLoop(start), expect).await;
 }
 
 async fn all(subject: &dyn Subject, expect: Expect) {
@@ -343,7 +344,7 @@ where
     F: Framework,
     M: Fn() -> F + Send + Sync,
 {
-    try_one(script, &Made(make), expect).await
+    try_one(script, &FromFactory(make), expect).await
 }
 
 /// Runs a framework with its own event loop through one script.
@@ -354,7 +355,7 @@ pub async fn conform_process_to<S>(script: Script, start: S, expect: Expect) -> 
 where
     S: Fn(&TestBroker) -> Running + Send + Sync,
 {
-    try_one(script, &Own(start), expect).await.map(drop)
+    try_one(script, &WithOwnLoop(start), expect).await.map(drop)
 }
 
 async fn try_one(script: Script, subject: &dyn Subject, expect: Expect) -> Result<Log, String> {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Between two looks. On a paused clock it costs nothing.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// The polling interval. On a paused clock it costs no real time.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until `condition` holds.
 ///
@@ -29,9 +29,9 @@ pub async fn try_until(
     let began = Instant::now();
     while !condition() {
         if began.elapsed() >= longest {
-            return Err(format!("waited {longest:?} in vain for: {what}"));
+            return Err(format!("timed out after {longest:?} waiting for: {what}"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! What a name may look like, and the error that says so.
+//! Validation of names, and the parse error that the whole crate uses.
 
-/// A name that was refused: what it was, and the rule it broke.
+/// A text that failed to parse, with the rule that it violates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadText {
     /// What kind of name was read, for example "role path".
@@ -35,7 +35,7 @@ impl std::fmt::Display for BadText {
 
 impl std::error::Error for BadText {}
 
-/// Says whether `text` is 1 to `longest` bytes of printable characters without white space.
+/// Whether `text` is 1 to `longest` bytes of printable characters without white space.
 #[must_use]
 pub fn is_printable(text: &str, longest: usize) -> bool {
     !text.is_empty()
@@ -58,7 +58,7 @@ pub fn check_node_name(name: &str) -> Result<(), BadText> {
     Err(BadText::new("node name", name, rule))
 }
 
-/// Says whether `text` is 1 to `longest` of letters, digits, `-`, `_` and `.`.
+/// Whether `text` is 1 to `longest` of letters, digits, `-`, `_` and `.`.
 #[must_use]
 pub fn is_word(text: &str, longest: usize) -> bool {
     !text.is_empty()

@@ -1,4 +1,4 @@
-//! Ids and names.
+//! Converts ids and names.
 
 use std::fmt::Display;
 
@@ -24,14 +24,13 @@ pub fn read_framework(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Fra
     noted(text.parse(), at, faults)
 }
 
-/// Characters of a framework's name at the most.
-const LONGEST_FRAMEWORK_NAME: usize = 128;
+const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 
-/// Holds a framework's name against what a master takes.
+/// Checks a framework's name by the masters' rule.
 pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
     let characters = name.chars().count();
-    if !(1..=LONGEST_FRAMEWORK_NAME).contains(&characters) {
-        let most = LONGEST_FRAMEWORK_NAME;
+    if !(1..=MAX_FRAMEWORK_NAME_LEN).contains(&characters) {
+        let most = MAX_FRAMEWORK_NAME_LEN;
         faults.add(
             at,
             format_args!("{characters} characters are not within 1 to {most}"),

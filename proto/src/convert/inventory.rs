@@ -1,4 +1,4 @@
-//! What an agent has, as it says itself.
+//! Converts an agent's inventory.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::topology::{read_topology, write_topology};
 use crate::types::v1 as wire;
 
 /// Kinds of enforcement that one agent may name.
-const MOST_KINDS: usize = 64;
+const MAX_KINDS: usize = 64;
 
 /// Reads an inventory. Every device of the total must be described, with the same class.
 pub fn read_inventory(
@@ -99,17 +99,17 @@ fn check_described(total: &Resources, devices: &[Device], at: At<'_>, faults: &m
     }
 }
 
-/// Reads enforcement by kind; a promise that this release does not know reads as the weakest.
+/// Reads enforcement by kind. An unknown value reads as the weakest level.
 pub fn read_enforcement(
     enforcement: &BTreeMap<String, i32>,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<BTreeMap<String, Enforcement>> {
-    if enforcement.len() > MOST_KINDS {
+    if enforcement.len() > MAX_KINDS {
         faults.add(
             at,
             format_args!(
-                "{} kinds are more than the {MOST_KINDS} permitted",
+                "{} kinds are more than the {MAX_KINDS} permitted",
                 enforcement.len()
             ),
         );

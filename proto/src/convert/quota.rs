@@ -1,5 +1,5 @@
-//! What a role is promised. One message serves both a change, in which most is not set, and an
-//! answer, in which everything is.
+//! Converts role quota. The same message serves as a patch, with most fields unset, and as a full
+//! description.
 
 use mete_model::quota::{
     Amounts, AmountsPatch, Band, CountedName, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch,
@@ -13,12 +13,12 @@ use super::quantity::read_amount;
 use crate::types::v1 as wire;
 
 /// Kinds of one list of amounts.
-const MOST_KINDS: usize = 256;
+const MAX_KINDS: usize = 256;
 
 /// One role of a change, as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleChange {
-    /// Which.
+    /// The role.
     pub path: RolePath,
     /// What changes; `None` = it is removed.
     pub patch: Option<RolePatch>,
@@ -108,7 +108,7 @@ pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
     }
 }
 
-/// Writes all that a role is promised.
+/// Writes a role's full quota.
 #[must_use]
 pub fn write_role_quota(quota: &RoleQuota) -> wire::RoleQuota {
     write_role_patch(&RolePatch::to(quota))
@@ -157,11 +157,11 @@ pub(super) fn read_amounts(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<AmountsPatch> {
-    if amounts.len() > MOST_KINDS {
+    if amounts.len() > MAX_KINDS {
         let count = amounts.len();
         faults.add(
             at,
-            format_args!("{count} kinds, at most {MOST_KINDS} are permitted"),
+            format_args!("{count} kinds, at most {MAX_KINDS} are permitted"),
         );
         return None;
     }
@@ -182,7 +182,7 @@ pub(super) fn read_amounts(
         };
         let Some(number) = number else { continue };
         if read.contains_key(&kind) {
-            faults.add(here.field("kind"), format_args!("{kind} stands twice"));
+            faults.add(here.field("kind"), format_args!("{kind} is listed twice"));
         }
         read.insert(kind, number);
     }
@@ -197,7 +197,7 @@ pub(super) fn write_amounts(amounts: &AmountsPatch) -> Vec<wire::Amount> {
     amounts.iter().map(write).collect()
 }
 
-/// Reads what no agent has: each name once, with an amount above zero.
+/// Reads cluster-wide counted resources. Each name appears once, with a positive amount.
 pub(super) fn read_counts(
     amounts: Vec<wire::Amount>,
     at: At<'_>,
@@ -213,13 +213,16 @@ pub(super) fn read_counts(
             (Kind::Counted(name), Some(amount)) => counts.push((name, amount)),
             (Kind::Counted(name), None) => {
                 let name = name.as_str();
-                faults.add(at, format_args!("of '{name}' at least 1 must be asked for"));
+                faults.add(
+                    at,
+                    format_args!("the amount of '{name}' must be at least 1"),
+                );
                 return None;
             }
             (kind, _) => {
                 faults.add(
                     at,
-                    format_args!("{kind} has a field of its own; here stands count/NAME"),
+                    format_args!("{kind} has its own field; only count/NAME is allowed here"),
                 );
                 return None;
             }
@@ -228,7 +231,6 @@ pub(super) fn read_counts(
     Some(counts.into_iter().collect())
 }
 
-/// Writes what no agent has.
 pub(super) fn write_counts(counts: &Counts) -> Vec<wire::Amount> {
     let write = |(name, amount): (&CountedName, u64)| wire::Amount {
         kind: Kind::Counted(name.clone()).to_string(),

@@ -1,4 +1,4 @@
-//! The size of a run of containers.
+//! Converts the sizes used to resize a container group.
 
 use mete_model::container::MOST_CONTAINERS;
 use mete_model::cpu_set::LARGEST_CPU;
@@ -10,10 +10,9 @@ use super::resources::{read_resources, write_resources};
 use super::text::read_name;
 use crate::types::v1 as wire;
 
-/// Of a container's name, in bytes.
-const LONGEST_NAME: usize = 63;
+const MAX_NAME_LEN: usize = 63;
 
-/// Reads a size. Whether a run may have it, [`Size::fault`] says.
+/// Reads a size. [`Size::fault`] checks whether a given run may take it.
 pub fn read_size(size: Option<wire::Size>, at: At<'_>, faults: &mut Faults) -> Option<Size> {
     let size = size.unwrap_or_default();
     let resources = read_resources(size.resources, at.field("resources"), faults);
@@ -22,7 +21,7 @@ pub fn read_size(size: Option<wire::Size>, at: At<'_>, faults: &mut Faults) -> O
         size.restart,
         at.field("restart"),
         faults,
-        |name, at, faults| read_name(name, LONGEST_NAME, at, faults),
+        |name, at, faults| read_name(name, MAX_NAME_LEN, at, faults),
     );
     Some(Size {
         resources: resources?,
@@ -56,7 +55,10 @@ fn each<W, T>(
     read: impl Fn(W, At<'_>, &mut Faults) -> Option<T>,
 ) -> Option<Vec<T>> {
     if list.len() > MOST_CONTAINERS {
-        faults.add(at, format_args!("are more than {MOST_CONTAINERS}"));
+        faults.add(
+            at,
+            format_args!("must have at most {MOST_CONTAINERS} items"),
+        );
         return None;
     }
     let all = list.into_iter().enumerate();
@@ -67,7 +69,7 @@ fn each<W, T>(
 }
 
 fn read_one(size: wire::ContainerSize, at: At<'_>, faults: &mut Faults) -> Option<ContainerSize> {
-    let name = read_name(size.name, LONGEST_NAME, at.field("name"), faults);
+    let name = read_name(size.name, MAX_NAME_LEN, at.field("name"), faults);
     let cpu = read_cpu(size.cpu_milli, at.field("cpu_milli"), faults);
     let limit = read_cpu(size.cpu_limit_milli, at.field("cpu_limit_milli"), faults);
     let memory = read_bytes(size.memory_bytes, at.field("memory_bytes"), faults);

@@ -1,4 +1,4 @@
-//! Memory by NUMA node, huge pages, wishes for a layout, and how a machine's parts lie.
+//! Converts machine topologies, layouts, huge pages and per-NUMA-node memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,12 @@ use super::text::read_text;
 use crate::types::v1 as wire;
 
 /// NUMA nodes of one machine; the kernel's own limit.
-const MOST_NODES: usize = 1024;
+const MAX_NODES: usize = 1024;
 
 /// Sizes of huge pages that one machine has; architectures have up to eight.
-const MOST_SIZES: usize = 16;
+const MAX_SIZES: usize = 16;
 
-/// Physical cores of one machine.
-const MOST_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
+const MAX_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
 
 fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bool {
     if count > most {
@@ -32,7 +31,7 @@ fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bo
     count > most
 }
 
-/// Notes a text without meaning.
+/// Records a parse error.
 fn parsed<T>(read: Result<T, BadText>, at: At<'_>, faults: &mut Faults) -> Option<T> {
     read.map_err(|error| faults.add(at, error)).ok()
 }
@@ -43,7 +42,7 @@ pub(super) fn read_local(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Local> {
-    if is_too_long(amounts.len(), MOST_NODES * MOST_SIZES, at, faults) {
+    if is_too_long(amounts.len(), MAX_NODES * MAX_SIZES, at, faults) {
         return None;
     }
     let mut read: BTreeMap<NodeMemory, u64> = BTreeMap::new();
@@ -63,7 +62,6 @@ pub(super) fn read_local(
     (read.len() == amounts.len()).then(|| read.into_iter().collect())
 }
 
-/// Writes memory by NUMA node.
 pub(super) fn write_local(local: &Local) -> Vec<wire::LocalAmount> {
     let write = |(of, amount): (&NodeMemory, u64)| wire::LocalAmount {
         node: of.node,
@@ -75,7 +73,7 @@ pub(super) fn write_local(local: &Local) -> Vec<wire::LocalAmount> {
 
 /// Reads huge pages: each size once, a power of two, with a count above zero.
 pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults) -> Option<Pages> {
-    if is_too_long(pages.len(), MOST_SIZES, at, faults) {
+    if is_too_long(pages.len(), MAX_SIZES, at, faults) {
         return None;
     }
     let mut read: BTreeMap<Bytes, u64> = BTreeMap::new();
@@ -92,7 +90,6 @@ pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults)
     (read.len() == pages.len()).then(|| read.into_iter().collect())
 }
 
-/// Writes huge pages.
 pub(super) fn write_pages(pages: &Pages) -> Vec<wire::Pages> {
     let write = |(size, count): (&Bytes, u64)| wire::Pages {
         size_bytes: size.0,
@@ -101,7 +98,7 @@ pub(super) fn write_pages(pages: &Pages) -> Vec<wire::Pages> {
     pages.iter().map(write).collect()
 }
 
-/// Reads wishes for a layout; absent = anywhere.
+/// Reads a layout. An absent message means no requirements.
 pub(super) fn read_layout(
     layout: Option<wire::Layout>,
     at: At<'_>,
@@ -120,7 +117,6 @@ pub(super) fn read_layout(
     })
 }
 
-/// Writes wishes for a layout.
 pub(super) fn write_layout(layout: Layout) -> Option<wire::Layout> {
     (!layout.is_any()).then(|| wire::Layout {
         whole_cores: layout.whole_cores,
@@ -133,7 +129,7 @@ pub(super) fn write_layout(layout: Layout) -> Option<wire::Layout> {
     })
 }
 
-/// Reads how the parts of a machine lie to each other; absent = in one place.
+/// Reads a machine's topology, which may be absent.
 pub fn read_topology(
     topology: Option<wire::Topology>,
     at: At<'_>,
@@ -143,8 +139,8 @@ pub fn read_topology(
         return Some(None);
     };
     let lists = [
-        (topology.cores.len(), MOST_CORES, "cores"),
-        (topology.nodes.len(), MOST_NODES, "nodes"),
+        (topology.cores.len(), MAX_CORES, "cores"),
+        (topology.nodes.len(), MAX_NODES, "nodes"),
         (topology.devices.len(), MOST_DEVICES, "devices"),
         (topology.links.len(), MOST_DEVICES, "links"),
         (topology.disks.len(), MOST_DEVICES, "disks"),
@@ -169,7 +165,7 @@ pub fn read_topology(
     for (index, device) in topology.devices.into_iter().enumerate() {
         let here = list.index(index);
         let id = parsed(DeviceId::new(&device.id), here.field("id"), faults)?;
-        if is_too_long(device.nodes.len(), MOST_NODES, here.field("nodes"), faults) {
+        if is_too_long(device.nodes.len(), MAX_NODES, here.field("nodes"), faults) {
             return None;
         }
         devices.insert(id, device.nodes);
@@ -204,7 +200,7 @@ fn read_disk(disk: wire::BlockDevice, at: At<'_>, faults: &mut Faults) -> Option
 fn read_core(core: &wire::Core, at: At<'_>, faults: &mut Faults) -> Option<Core> {
     let threads: CpuSet = parsed(core.threads.parse(), at.field("threads"), faults)?;
     if threads.is_empty() {
-        faults.add(at.field("threads"), "must name one CPU at least");
+        faults.add(at.field("threads"), "must name at least one CPU");
         return None;
     }
     let kind = wire::CoreKind::try_from(core.kind).unwrap_or(wire::CoreKind::Unspecified);
@@ -227,7 +223,7 @@ fn read_core(core: &wire::Core, at: At<'_>, faults: &mut Faults) -> Option<Core>
 fn read_node(node: wire::NumaNode, at: At<'_>, faults: &mut Faults) -> Option<Node> {
     if is_too_long(
         node.distances.len(),
-        MOST_NODES,
+        MAX_NODES,
         at.field("distances"),
         faults,
     ) {
@@ -240,7 +236,7 @@ fn read_node(node: wire::NumaNode, at: At<'_>, faults: &mut Faults) -> Option<No
     })
 }
 
-/// Writes how the parts of a machine lie to each other.
+/// Writes a machine's topology.
 #[must_use]
 pub fn write_topology(topology: &Topology) -> wire::Topology {
     let core = |core: &Core| wire::Core {

@@ -8,20 +8,20 @@ use mete_model::{ClaimId, FrameworkId, Span};
 
 use super::Fill;
 use crate::contend::{Contender, Next};
-use crate::view::{Asker, ClaimView, Place, View};
+use crate::view::{ClaimView, QueueKey, Requester, View};
 
 /// Claims that are put in order at one time.
 const WINDOW: usize = 256;
 
-/// The first claim of a contender that waits for room which it asked to be kept, and how long.
-pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(Place, Span)> {
-    let own = view.shadows_of(&contender.queue.path);
+/// The contender's first claim with a requested reservation, and the time until that starts.
+pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(QueueKey, Span)> {
+    let own = view.reservations_of(&contender.queue.path);
     let own = own.filter(|(framework, _)| *framework == contender.framework);
     let holes = own.filter_map(|(framework, id)| {
         let claim = view.claim(*framework, id)?;
         claim.terms.reserve_after?;
-        let start = view.shadow(*framework, id)?.start?;
-        Some((Place::of(id, claim), start.since(view.now)))
+        let start = view.reservation(*framework, id)?.start?;
+        Some((QueueKey::of(id, claim), start.since(view.now)))
     });
     holes.min().filter(|(_, hole)| *hole > Span::ZERO)
 }
@@ -55,33 +55,34 @@ impl<'a> Contender<'a> {
 }
 
 impl Fill<'_> {
-    /// Claims that got room which is kept for others later on, and for how long they may have it.
+    /// The backfill window of each claim that was placed on reserved capacity.
     pub(crate) fn holes(&self) -> BTreeMap<(FrameworkId, ClaimId), Span> {
         let mut holes = BTreeMap::new();
         let drafts = self
             .scratch
             .drafts
             .iter()
-            .take_while(|_| self.view.has_shadows());
+            .take_while(|_| self.view.has_reservations());
         let found = drafts.filter_map(|draft| {
             let looked = self
                 .looked
                 .get(draft.to)
                 .filter(|it| it.claim.terms.shortest.is_some())?;
-            let asker = looked.hidden(self.view, self.pass).asker?;
+            let requester = looked.hidden(self.view, self.pass).requester?;
             let left = self
                 .scratch
                 .resources(&self.scratch.find(draft.agent)?.entry)?;
-            let (_, role) = self.view.role_entries.find(asker.role)?;
+            let (_, role) = self.view.role_entries.find(requester.role)?;
             let task = (role, self.shapes.get(looked.shape)?.entry.charge.as_slice());
-            let lacks_quota = |whole: &Asker<'_>| {
-                self.standing
+            let lacks_quota = |whole: &Requester<'_>| {
+                self.role_table
                     .iter()
-                    .any(|it| it.beside_first(self.view, (whole, &self.served), task) == 0)
+                    .any(|it| it.after_reservations(self.view, (whole, &self.served), task) == 0)
             };
             Some((
                 looked,
-                self.view.hole(&asker, (draft.agent, &left), lacks_quota)?,
+                self.view
+                    .hole(&requester, (draft.agent, &left), lacks_quota)?,
             ))
         });
         for (looked, hole) in found {
@@ -101,14 +102,14 @@ impl Fill<'_> {
             return;
         };
         let was_first = looked.claim.terms.reserve_after.is_some()
-            && self.view.shadow(looked.framework, looked.id).is_some();
+            && self.view.reservation(looked.framework, looked.id).is_some();
         if looked.placed >= looked.claim.remaining && (was_first || contender.front.is_some()) {
             contender.front = contender.front.max(contender.head.map(|head| head.place));
         }
     }
 
-    /// Says whether a claim would pass one that has become the first in this very round, and has no
-    /// room kept yet. It comes again when the offers of this round are answered.
+    /// Whether a claim would overtake one that reached the front in this round and has no
+    /// reservation yet. It is retried once this round's offers are answered.
     pub(super) fn would_jump(&self, contender: &Contender<'_>) -> bool {
         let between = contender.front.zip(contender.head.map(|head| head.place));
         let Some((front, own)) = between.filter(|(front, own)| front < own) else {
@@ -117,15 +118,15 @@ impl Fill<'_> {
         contender.queue.sources.iter().any(|source| {
             let mut passed = source
                 .places
-                .range::<Place, _>((Excluded(front), Excluded(own)));
+                .range::<QueueKey, _>((Excluded(front), Excluded(own)));
             let passed = passed.next();
             let passed = passed.and_then(|it| self.view.claim(contender.framework, &it.claim));
             passed.is_some_and(|claim| self.view.is_due(claim))
         })
     }
 
-    /// Says whether a claim brings a gang that runs back to its minimum.
-    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &Place) -> bool {
+    /// Whether a claim brings a gang that runs back to its minimum.
+    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &QueueKey) -> bool {
         let Some(members) = view.members(contender.framework, &place.claim) else {
             return false;
         };

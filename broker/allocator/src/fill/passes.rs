@@ -1,12 +1,12 @@
-//! The passes of a round: what is owned first, then what is due, then what nobody else is due.
+//! Runs the three passes of a round: guarantees, fair-share targets, then spill.
 //!
-//! A framework that has as much out as it may gets no more in this round, but what its role is due
-//! is not given away meanwhile: an owner would have to take it back.
+//! A framework at its offer cap gets nothing more, but what its role is due is withheld from later
+//! passes. Lending it would force a preemption.
 
 use mete_model::FrameworkId;
 
 use super::{Contender, Fill, Line};
-use crate::quota::Room;
+use crate::quota::Allowance;
 use crate::round::Pass;
 use crate::view::Queue;
 
@@ -15,14 +15,14 @@ impl<'a> Fill<'a> {
     pub(crate) fn run(&mut self) {
         self.gather();
         self.gathered = self.scratch.examined;
-        if self.standing.is_some() {
+        if self.role_table.is_some() {
             for pass in [Pass::Owned, Pass::Shared] {
                 self.run_pass(pass);
                 self.keep_due(pass);
             }
         }
         self.run_pass(Pass::Spill);
-        if self.standing.is_some() && !self.unfinished {
+        if self.role_table.is_some() && !self.unfinished {
             self.finish_served();
         }
     }
@@ -45,7 +45,7 @@ impl<'a> Fill<'a> {
         self.take_turns();
     }
 
-    /// Says whether a contender wants something that is due to its role in this pass.
+    /// Whether a contender wants something that is due to its role in this pass.
     fn is_due_any(&self, number: usize) -> bool {
         let Some(contender) = self.contenders.get(number) else {
             return false;
@@ -57,15 +57,15 @@ impl<'a> Fill<'a> {
     }
 
     /// Tasks of a shape that the role with this number in the view may still get in this pass.
-    pub(super) fn room(&self, role: usize, shape: usize) -> Room {
-        let known = self.standing.as_ref().zip(self.shapes.get(shape));
-        known.map_or(Room::WIDE, |(standing, shape)| {
-            standing.room(role, &shape.entry.charge, self.pass)
+    pub(super) fn room(&self, role: usize, shape: usize) -> Allowance {
+        let known = self.role_table.as_ref().zip(self.shapes.get(shape));
+        known.map_or(Allowance::WIDE, |(role_table, shape)| {
+            role_table.room(role, &shape.entry.charge, self.pass)
         })
     }
 
-    /// Keeps from later passes what is due in this one to frameworks that have to answer first. Who
-    /// let offers expire has nothing kept.
+    /// Withholds from later passes what this one owes to frameworks at their offer cap. Nothing is
+    /// withheld for a framework that lets offers expire.
     fn keep_due(&mut self, pass: Pass) {
         let view = self.view;
         for (id, framework) in &view.frameworks {
@@ -79,12 +79,12 @@ impl<'a> Fill<'a> {
                 }
             }
         }
-        if let Some(standing) = &mut self.standing {
-            standing.keep_all(view);
+        if let Some(role_table) = &mut self.role_table {
+            role_table.keep_all(view);
         }
     }
 
-    /// What is out to a framework now; `before` is what was out before the round.
+    /// A framework's outstanding offers now; `before` is their amount before the round.
     fn amounts_out<'b>(&'b self, framework: FrameworkId, before: &'b [u64]) -> &'b [u64] {
         let known = self
             .out
@@ -109,11 +109,11 @@ impl<'a> Fill<'a> {
             if shape.dead || !is_capped {
                 continue;
             }
-            if let Some(standing) = &mut self.standing {
+            if let Some(role_table) = &mut self.role_table {
                 let task = &shape.entry.charge;
-                let due = standing.room(queue.role, task, pass).tasks;
+                let due = role_table.room(queue.role, task, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                standing.keep(queue.role, task, due.min(waiting));
+                role_table.keep(queue.role, task, due.min(waiting));
             }
         }
     }

@@ -1,14 +1,14 @@
-//! Super-gangs: enough of their sets get their minimum in one turn, or none gets anything.
+//! Places super-gangs: enough of their sets get their minimum in one turn, or all are rolled back.
 
 use super::Fill;
 use super::booking::Part;
 use crate::contend::Domain;
-use crate::place::Apart;
+use crate::place::GangShortfall;
 use crate::round::Pass;
-use crate::view::Place;
+use crate::view::QueueKey;
 
 impl Fill<'_> {
-    /// Places a claim whose tasks mind one another, with the other sets that it needs to start.
+    /// Places a gang together with the other sets that it needs to start.
     pub(super) fn place_sets(&mut self, number: usize, head: usize) {
         let looked = self.looked.get(head);
         let missing = looked.map_or(0, |it| self.view.missing_sets(it.framework, it.id));
@@ -26,7 +26,7 @@ impl Fill<'_> {
         let (role, out) = (contender.role, contender.out);
         let booked = (
             self.scratch.clone(),
-            self.standing.clone(),
+            self.role_table.clone(),
             self.served.clone(),
         );
         let counted = (
@@ -53,7 +53,7 @@ impl Fill<'_> {
         }
 
         let examined = self.scratch.examined;
-        (self.scratch, self.standing, self.served) = booked;
+        (self.scratch, self.role_table, self.served) = booked;
         // The copy is work too, and the round is bounded by that.
         self.scratch.examined = examined.saturating_add(self.scratch.drafts.len());
         (
@@ -66,19 +66,19 @@ impl Fill<'_> {
         }
         // In an earlier pass it may have been the quota, which is wider in the next.
         if self.pass == Pass::Spill {
-            self.looked.get_mut(head)?.apart = Some(Apart::sets(missing, have));
+            self.looked.get_mut(head)?.apart = Some(GangShortfall::sets(missing, have));
         }
         None
     }
 
-    /// The numbers among the looked-at claims of all sets that wait with this one, itself too.
+    /// The indexes among the examined claims of this set and all that wait with it.
     fn look_at_sets(&mut self, number: usize, head: usize) -> Option<Vec<usize>> {
         let (view, looked) = (self.view, self.looked.get(head)?);
         let (framework, own) = (looked.framework, looked.id);
         let mut sets = vec![head];
         for (id, claim) in view.waiting_sets(framework, own).filter(|it| it.0 != own) {
             let contender = self.contenders.get(number)?;
-            let (queue, place) = (contender.queue, Place::of(id, claim));
+            let (queue, place) = (contender.queue, QueueKey::of(id, claim));
             let place = queue.sources.iter().find_map(|it| it.places.get(&place))?;
             let known = contender.known.get(place).copied();
             let set = known.or_else(|| self.note(framework, place, (Domain::All, None), false))?;

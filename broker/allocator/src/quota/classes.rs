@@ -1,12 +1,14 @@
-//! Which devices a task gets that takes any of a class: those of the narrower class of which most
-//! is neither used nor owned. So nobody finds used up by the undemanding what he owns by name.
+//! Chooses the device subclass for a task that accepts any device of a class.
+//!
+//! It takes the subclass with the most capacity that is neither used nor guaranteed, so generic
+//! requests do not exhaust a model that another role owns.
 
 use std::cmp::Reverse;
 
 use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
 
-use super::Standing;
+use super::RoleTable;
 use crate::view::View;
 
 /// One narrower class, in thousandths of devices.
@@ -27,7 +29,7 @@ pub(crate) struct Classes {
     narrow: Vec<Narrow>,
 }
 
-impl Standing {
+impl RoleTable {
     /// The choice that a role has for a shape; `None` where nobody owns anything narrower than what
     /// is wanted: then any device is as good as another.
     pub(crate) fn classes(&self, view: &View, role: usize, shape: &Shape) -> Option<Classes> {

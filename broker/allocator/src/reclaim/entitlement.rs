@@ -8,7 +8,7 @@ use mete_model::fraction::Fraction;
 use mete_model::quota::{Band, Cause};
 
 use super::judge::{Judge, Refusal};
-use super::short::Short;
+use super::shortage::Short;
 use super::trial::Trial;
 use crate::quota::companions::{brings, is_in_proportion, rank};
 
@@ -27,7 +27,7 @@ pub(super) enum Stake {
     Lead,
 }
 
-/// What some tasks of the claim preempt for, and by which right.
+/// The rule under which some tasks preempt, and the kinds that they contest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Contest {
     pub(super) rule: Cause,
@@ -43,12 +43,12 @@ pub(super) fn is_by_right(rule: Cause) -> bool {
 }
 
 impl Judge<'_> {
-    /// Says whether a kind has a say in a rule: everybody has a fair part of every kind.
+    /// Whether a rule applies to a kind. Fair share applies to every kind.
     pub(super) fn counts(&self, rule: Cause, kind: usize) -> bool {
         self.managed[kind] || rule.is_fair()
     }
 
-    /// Kinds that are short and have a say.
+    /// The short kinds to which the rule applies.
     pub(super) fn judged<'s>(&'s self, contest: &'s Contest) -> impl Iterator<Item = usize> + 's {
         (0..self.shape.len())
             .filter(|kind| contest.short[*kind] && self.counts(contest.rule, *kind))
@@ -65,7 +65,8 @@ impl Judge<'_> {
         self.tasks_in(kind, owned.saturating_sub(self.committed(role, kind)))
     }
 
-    /// The levels that own something for so many tasks, lowest first; the lowest alone if none does.
+    /// The levels that own something for so many tasks, lowest first; the lowest alone if none
+    /// does.
     pub(super) fn scopes(&self, tasks: u32) -> Vec<usize> {
         let levels = (0..self.path.len()).take(self.claim.levels.unwrap_or(usize::MAX));
         let levels = levels.filter(|level| !self.planner.is_root(self.path[*level]));
@@ -178,15 +179,15 @@ impl Judge<'_> {
         unmanaged.filter(|_| !is_entitled).map_or(Ok(()), Err)
     }
 
-    /// Says whether so much is more than fair share gives a role.
+    /// Whether so much is more than fair share gives a role.
     fn passes_target(&self, rule: Cause, role: usize, kind: usize, want: u64) -> bool {
         let target = self.target.at(role, kind);
-        // A lump may pass the target of a role that is below it.
+        // A large claim may exceed the target of a role that is below it.
         let is_lump = rule == Cause::R2L && self.used.at(role, kind) < target;
         want > target && !is_lump
     }
 
-    /// Fairness does not move units for a trifle.
+    /// Whether the role is far enough below its target to preempt for fair share.
     fn lacks_enough(&self, kind: usize) -> bool {
         let target = self.target.at(self.claim.role, kind);
         let lacks = target.saturating_sub(self.used.at(self.claim.role, kind));
@@ -223,7 +224,7 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Says whether one more task lies within the limits and the targets on the claimant's path.
+    /// Whether one more task lies within the limits and the targets on the claimant's path.
     pub(super) fn is_due(&self) -> bool {
         let is_due = |role: usize, kind: usize| {
             self.used.at(role, kind).saturating_add(self.shape[kind]) <= self.target.at(role, kind)
@@ -248,8 +249,8 @@ impl Judge<'_> {
         shares.max().unwrap_or(Fraction::ZERO)
     }
 
-    /// Says whether production has no less in all than before. Fairness is for what is equally
-    /// urgent: what it took from production a band would take back, and so in turns.
+    /// Whether production work does not shrink in total. Otherwise the band rule would take it
+    /// back, and the two rules would alternate.
     fn keeps_band(&self, trial: &Trial) -> bool {
         let urgent = |unit: &&usize| self.planner.unit(**unit).band >= Band::Production;
         self.judged(&trial.contest).all(|kind| {
@@ -259,8 +260,8 @@ impl Judge<'_> {
         })
     }
 
-    /// Fairness: of the roles that give and the one that gets, the worst off must be better off
-    /// afterwards; if it is not, the next.
+    /// Whether the trial improves the shares of the claimant and the victims' roles in max-min
+    /// order: the worst off first, then the next.
     pub(super) fn is_fairer(&self, trial: &Trial) -> bool {
         if !trial.contest.rule.is_fair() {
             return true;

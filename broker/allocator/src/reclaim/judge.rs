@@ -1,6 +1,7 @@
-//! The numbers that the rules need for one claim: every role, in the kinds that concern the claim.
+//! The per-claim context of the preemption rules: every role's usage, guarantee, target, limit and
+//! reserves, in the kinds that concern the claim.
 //!
-//! [`super::entitlement`] has the rules for the claimant and [`super::victims`] those for its
+//! [`super::entitlement`] has the rules for the claimant and [`super::victim_rules`] those for
 //! victims.
 
 use std::borrow::Cow;
@@ -10,7 +11,7 @@ use mete_model::fit::{Miss, carve_on, fit_on};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, Shape};
 
-use super::answer::{Bound, Lump, NoPlan};
+use super::outcome::{Bound, Lump, NoPlan};
 use super::planner::Planner;
 use super::problem::{Claimant, Role};
 use super::trial::Trial;
@@ -88,7 +89,7 @@ pub(super) struct Loss {
     pub(super) strict: Option<usize>,
 }
 
-/// A claim, and all roles in the kinds that concern it.
+/// Evaluates the preemption rules for one claim.
 #[derive(Debug)]
 pub(super) struct Judge<'a> {
     pub(super) planner: &'a Planner<'a>,
@@ -117,15 +118,13 @@ impl<'a> Judge<'a> {
     pub(super) fn new(planner: &'a Planner<'a>, claim: &'a Claimant) -> Result<Self, NoPlan> {
         let cluster = planner.cluster();
         if claim.role >= cluster.roles.len() {
-            return Err(NoPlan::Invalid("the role of the claim is not there"));
+            return Err(NoPlan::Invalid("the claim's role does not exist"));
         }
         if claim.shape.is_zero() || claim.most() == 0 {
             return Err(NoPlan::Invalid("the claim asks for nothing"));
         }
         if claim.min > super::MOST_TASKS {
-            return Err(NoPlan::Invalid(
-                "the gang has more members than one plan places",
-            ));
+            return Err(NoPlan::Invalid("the gang is too large for one plan"));
         }
         let wanted = Charge::of_shape(&claim.shape);
         let (mut kinds, shape): (Vec<Kind>, Vec<u64>) =
@@ -291,7 +290,6 @@ impl<'a> Judge<'a> {
         (self.want(kind, tasks), removed)
     }
 
-    /// What a role uses after a trial.
     pub(super) fn used_after(&self, trial: &Trial, role: usize, kind: usize) -> u64 {
         let (more, less) = self.change(trial, role, kind);
         let used = self.used.at(role, kind);
@@ -304,7 +302,6 @@ impl<'a> Judge<'a> {
         used.saturating_add(self.reserved.at(role, kind))
     }
 
-    /// The same after a trial.
     pub(super) fn committed_after(
         &self,
         (trial, reserved): (&Trial, &Reserved),
@@ -320,7 +317,6 @@ impl<'a> Judge<'a> {
         self.path.get(self.meets[role]) == Some(&role)
     }
 
-    /// What so many tasks want of a kind.
     pub(super) fn want(&self, kind: usize, tasks: u32) -> u64 {
         let one = self.shape.get(kind).copied().unwrap_or(0);
         one.saturating_mul(u64::from(tasks))
@@ -332,7 +328,7 @@ impl<'a> Judge<'a> {
         tasks.map_or(u32::MAX, |tasks| u32::try_from(tasks).unwrap_or(u32::MAX))
     }
 
-    /// Says whether agents have a kind. Of others it does not matter where they are used.
+    /// Whether agents have a kind. Of others it does not matter where they are used.
     pub(super) fn is_on_agents(&self, kind: usize) -> bool {
         !matches!(self.kinds[kind], Kind::Counted(_))
     }
@@ -407,7 +403,6 @@ impl<'a> Judge<'a> {
         self.carve(agent, (&self.claim.shape, free), most).1
     }
 
-    /// What one task lacks on an agent.
     pub(super) fn miss(&self, agent: usize, free: &Resources) -> Option<Miss> {
         let topology = self.planner.cluster().agents[agent].topology.as_deref();
         fit_on(&self.claim.shape, &self.suitable(agent, free), topology).err()
@@ -425,7 +420,6 @@ impl<'a> Judge<'a> {
             .fold(0, u64::saturating_add)
     }
 
-    /// A refusal for people.
     pub(super) fn explain(&self, refusal: Refusal) -> NoPlan {
         let bound = |role: usize, kind: usize, want: u64, bounds: &Grid| Bound {
             role,

@@ -1,49 +1,50 @@
-//! Whom to take units from, so that one claim gets the place it may have.
+//! The preemption planner: chooses agents and victims so that one claim can start.
 //!
-//! Pure: the same [`Problem`] gives the same [`Plan`]. The rules are those of
-//! [`Cause`], tried in this order; a plan follows one:
+//! A *unit* is a live run, and a *lump* is an indivisible victim: a task or gang that only partly
+//! borrows. The same [`Problem`] always gives the same [`Plan`]. A plan follows one rule of
+//! [`Cause`], tried in this order:
 //!
-//! - `R1` a role inside its own or an ancestor's guarantee takes from roles above theirs;
-//! - `R0` a claim takes from lower bands, for a gang's minimum only;
-//! - `R1L` a lump may push owners below their guarantee, by no more than the claim gains;
-//! - `R2` a role inside its target takes from those above their guarantee, if the worst off of them
-//!   is better off afterwards; `R2L` the same for a lump that passes the target. Only if
-//!   [`Rules`] say so, and no faster than the [`Pace`].
+//! - `R1`: a role within its own or an ancestor's guarantee preempts roles above theirs.
+//! - `R0`: a claim preempts lower bands, only up to a gang's minimum.
+//! - `R1L`: like `R1`, but a lump may take its role below its guarantee, by no more than the claim
+//!   gains.
+//! - `R2`: a role within its target preempts roles above their guarantee, if the worst off ends up
+//!   better. `R2L` also lets a large claim exceed its target. Both need [`Rules`] to allow them and
+//!   are limited by the [`Pace`].
 //!
-//! Only kinds that are short are judged, on the chosen agents or under a limit. `entitlement` has
-//! the rules for the claimant and `victims` those for the other side. Every set of victims is judged
-//! by them while it grows, and once more when what is not needed was put back.
+//! Only kinds that are short, on the chosen agents or under a limit, are considered. `agent_search`
+//! chooses agents, `victim_search` chooses victims and `cost` ranks them. `entitlement` and
+//! `victim_rules` hold the rules, which are checked as a victim set grows and again after it is
+//! trimmed.
 //!
-//! Where what is idle would do, but not on one agent, [`Planner::move_for`] finds units that may
-//! begin again elsewhere.
-//!
-//! A [`Planner`] is made once for a round. [`plan`] is for a single claim.
+//! If enough is idle but fragmented, [`Planner::move_for`] finds units that can restart elsewhere.
+//! Build one [`Planner`] per round, or call [`plan`] for a single claim.
 
-mod answer;
-mod clear;
+mod agent_search;
 mod cost;
-mod enforce;
 mod entitlement;
 mod judge;
+mod lowered_limit;
 mod moves;
+mod outcome;
 mod planner;
 mod problem;
 pub mod reference;
-mod search;
-mod short;
+mod shortage;
 mod trial;
-mod victims;
+mod victim_rules;
+mod victim_search;
 
 use mete_model::quota::{Band, Cause};
 
-pub use answer::{Bound, Lump, NoPlan, Place, Plan};
-pub use enforce::over_limit;
+pub use lowered_limit::over_limit;
+pub use outcome::{Bound, Lump, NoPlan, Place, Plan};
 pub use planner::Planner;
 pub use problem::{Agent, Claimant, Cluster, Ending, Pace, Role, Rules, Spread, Unit};
 
+use agent_search::{AgentSearch, agents_for, answer, fill};
 use entitlement::is_by_right;
 use judge::{Judge, Refusal};
-use search::{Search, agents_for, answer, fill};
 use trial::Trial;
 
 /// Most tasks that one plan places; what remains of a larger claim is planned next time.
@@ -68,7 +69,7 @@ pub fn plan(problem: Problem<'_>) -> Result<Plan, NoPlan> {
     planner.plan(problem.claim, Rules::Guarantee)
 }
 
-/// Says whether [`plan`] could find a victim at all; never wrongly false.
+/// Whether [`plan`] could find a victim at all; never wrongly false.
 #[must_use]
 pub fn may_reclaim(problem: Problem<'_>) -> bool {
     let planner = Planner::new(problem.cluster.clone());
@@ -95,7 +96,7 @@ impl Planner<'_> {
                 continue;
             }
             for &scope in if is_by_right(rule) { &scopes[..] } else { &[0] } {
-                let mut search = Search::new(&judge, &agents, &idle, (rule, scope));
+                let mut search = AgentSearch::new(&judge, &agents, &idle, (rule, scope));
                 if search.take_back() {
                     return Ok(answer(&judge, &search.into_needed()));
                 }
@@ -142,7 +143,7 @@ impl Planner<'_> {
 
 /// What owners would lose, if that alone is in the way: the search again without that rule.
 fn lump(judge: &Judge<'_>, agents: &[usize], idle: &Trial, scope: usize) -> Option<NoPlan> {
-    let mut search = Search::new(judge, agents, idle, (Cause::R1L, scope)).without_net();
+    let mut search = AgentSearch::new(judge, agents, idle, (Cause::R1L, scope)).without_net();
     if !search.take_back() {
         return None;
     }

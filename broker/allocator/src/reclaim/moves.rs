@@ -1,5 +1,5 @@
-//! Room by moving: what is idle would do in sum, but no agent has it alone. Units that may begin
-//! again elsewhere leave for a claim, if together they are no larger than what it wants.
+//! Defragmentation (rule `MOVE`): when enough is idle in total but on no single agent, preempts
+//! movable units that fit elsewhere and together are no larger than the claim's task.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{Resources, Shape};
 
-use super::answer::{Place, Plan};
+use super::agent_search::agents_for;
 use super::judge::Judge;
+use super::outcome::{Place, Plan};
 use super::planner::Planner;
 use super::problem::Claimant;
-use super::search::agents_for;
 
 /// Agents that are looked at closely.
-const CLOSE_LOOKS: usize = 64;
+const CANDIDATE_AGENTS: usize = 64;
 
 /// Agents that are asked for a place for what moves, in one plan.
-const PLACES: u32 = 100_000;
+const MAX_DESTINATIONS: u32 = 100_000;
 
 impl Planner<'_> {
     /// Finds an agent where one task of the claim has room once some units have begun again
@@ -27,7 +27,7 @@ impl Planner<'_> {
     pub fn move_for(&self, claim: &Claimant) -> Option<Plan> {
         let judge = Judge::new(self, claim).ok()?;
         let is_idle = |kind: usize| {
-            // What no agent has is a matter of limits.
+            // Counted resources are handled as limits.
             !judge.is_on_agents(kind) || self.idle(&judge.kinds[kind]) >= judge.shape[kind]
         };
         if claim.least() > 1 || !judge.is_due() || !(0..judge.shape.len()).all(is_idle) {
@@ -45,8 +45,8 @@ impl Planner<'_> {
             }
         }
         close.sort_unstable();
-        close.truncate(CLOSE_LOOKS);
-        let mut looks = PLACES;
+        close.truncate(CANDIDATE_AGENTS);
+        let mut looks = MAX_DESTINATIONS;
         let mut agents = close.into_iter().map(|(_, agent)| agent);
         agents.find_map(|agent| self.move_from(agent, &judge, &mut looks))
     }
@@ -106,7 +106,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Says whether each of the units finds a place on what is idle on other agents.
+    /// Whether each of the units finds a place on what is idle on other agents.
     fn have_places(&self, moved: &[usize], from: usize, looks: &mut u32) -> bool {
         let mut taken: BTreeMap<usize, Resources> = BTreeMap::new();
         let agents = &self.cluster().agents;

@@ -1,4 +1,4 @@
-//! What all claims of a round are planned with, worked out once.
+//! The [`Planner`]: indexes that all plans of a round share, and the booking of finished plans.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -9,13 +9,13 @@ use mete_model::fit::carve_on;
 use mete_model::quota::{Amounts, Band, Cause, Charge, Kind};
 use mete_model::{Resources, Shape};
 
-use super::answer::{NoPlan, Plan};
+use super::outcome::{NoPlan, Plan};
 use super::problem::{Claimant, Cluster, Pace, Role, Unit};
 
-/// Plans claims one after another on one cluster.
+/// Plans preemptions for successive claims on one cluster.
 ///
-/// Making one costs a glance at each unit; a plan then costs as much as the agents and units that
-/// it looks at. What a plan takes is booked, so that the next one does not count on it.
+/// Building it visits every unit once. A plan then costs only the agents and units that it
+/// examines. Book each plan, so that the next one does not count on the same victims.
 #[derive(Debug, Default)]
 pub struct Planner<'a> {
     cluster: Cluster<'a>,
@@ -34,14 +34,15 @@ pub struct Planner<'a> {
     charges: Vec<OnceCell<Charge>>,
     edges: Vec<OnceCell<Edges>>,
     totals: Vec<OnceCell<Charge>>,
-    /// By role: room under its limit that tickets free beyond their need, and only at their deadline.
+    /// By role: room under its limit that tickets free beyond their need, and only at their
+    /// deadline.
     deferred: BTreeMap<usize, Charge>,
     has_reserves: bool,
-    /// Place of the role above all, where there is one.
+    /// Index of the role above all, where there is one.
     root: Option<usize>,
 }
 
-/// Place of a unit in its role: what stands first is owned first.
+/// Index of a unit in its role: what stands first is owned first.
 type Rank = (Reverse<(bool, Band, i32, u64)>, usize);
 
 /// By kind: the first unit of a role beyond its guarantee, and the first beyond its target.
@@ -49,7 +50,7 @@ type Edges = BTreeMap<Kind, [Option<Rank>; 2]>;
 
 /// How firmly a role holds a unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum Ownership {
     /// Beyond the target.
     #[default]
     Spill,
@@ -168,7 +169,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// What was taken for the sake of fairness is not taken once more within the same time.
+    /// Charges fair-share victims to the rate limit.
     fn slow_down(&mut self, victims: &[usize]) {
         let Some(mut pace) = self.cluster.pace.take() else {
             return;
@@ -179,8 +180,8 @@ impl<'a> Planner<'a> {
         self.cluster.pace = Some(pace);
     }
 
-    /// Takes nothing more for the sake of fairness: what there is to take is kept for a claim that
-    /// needs more at once, or small ones would pass it for ever.
+    /// Stops fair-share preemption for this round. This saves the budget for a large claim, which
+    /// small ones would otherwise overtake forever.
     pub fn stop_fairness(&mut self) {
         self.cluster.pace = Some(Pace::default());
     }
@@ -211,7 +212,7 @@ impl<'a> Planner<'a> {
         Some(self.totals[agent].get_or_init(|| Charge::of(total)))
     }
 
-    /// Says whether a role is the one above all: it is entitled to everything.
+    /// Whether a role is the one above all: it is entitled to everything.
     pub(super) fn is_root(&self, role: usize) -> bool {
         self.root == Some(role)
     }
@@ -226,7 +227,6 @@ impl<'a> Planner<'a> {
         &self.cluster.units[place]
     }
 
-    /// What a unit counts.
     pub(super) fn charge(&self, unit: usize) -> &Charge {
         self.charges[unit].get_or_init(|| Charge::of(&self.cluster.units[unit].resources))
     }
@@ -269,15 +269,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Ownership is positional: what fits the guarantee is owned, up to the target shared.
-    pub(super) fn standing(&self, place: usize, kind: &Kind) -> Standing {
+    pub(super) fn ownership(&self, place: usize, kind: &Kind) -> Ownership {
         let role = self.unit(place).role;
         let edges = self.edges[role].get_or_init(|| self.find_edges(role));
         let rank = self.rank(place);
         let within = |edge: &Option<Rank>| edge.as_ref().is_none_or(|edge| rank < *edge);
         match edges.get(kind) {
-            Some([owned, _]) if within(owned) => Standing::Owned,
-            Some([_, shared]) if within(shared) => Standing::Shared,
-            _ => Standing::Spill,
+            Some([owned, _]) if within(owned) => Ownership::Owned,
+            Some([_, shared]) if within(shared) => Ownership::Shared,
+            _ => Ownership::Spill,
         }
     }
 
@@ -308,7 +308,7 @@ impl<'a> Planner<'a> {
             .collect()
     }
 
-    /// Says whether a plan could find a victim at all; a glance at the roles, never wrongly false.
+    /// Whether a plan could find a victim at all; a glance at the roles, never wrongly false.
     #[must_use]
     pub fn may_reclaim(&self, claim: &Claimant) -> bool {
         let shape = Charge::of_shape(&claim.shape);
@@ -324,8 +324,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Kinds that no agent has, and kinds with a reserve, are bounded for the cluster as a whole: by the
-/// limit of a role above all others, whose units may be anywhere.
+/// Bounds counted resources and reserved kinds cluster-wide, as the limit of a synthetic root role.
 fn add_root(cluster: &mut Cluster<'_>) -> Option<usize> {
     let reserved = cluster.roles.iter().flat_map(|role| role.reserve.iter());
     let reserved = reserved.map(|(kind, _)| (kind.clone(), cluster.capacity.get(kind)));
@@ -364,7 +363,9 @@ fn check(cluster: &Cluster<'_>) -> Result<(), NoPlan> {
         unit.role < roles && unit.agent < cluster.agents.len() && gang
     };
     if !cluster.units.iter().all(there) {
-        return Err(NoPlan::Invalid("a unit names what is not there"));
+        return Err(NoPlan::Invalid(
+            "a unit refers to a missing role, agent or gang",
+        ));
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What the planner is told: roles, agents, units and one claim. Places in lists and whole numbers;
-//! no clock, no ids of records.
+//! The preemption planner's input: roles, agents, live runs (*units*) and one claim. They refer to
+//! each other by index (*place*), and there is no clock.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ pub struct Cluster<'a> {
     pub roles: Vec<Role>,
     /// Kinds for which some role has a guarantee above zero. Others veto nothing.
     pub managed: BTreeSet<Kind>,
-    /// How many there are of kinds that no agent has, for example licences.
+    /// The totals of cluster-wide counted resources, such as licences.
     pub counted: Amounts,
     /// What all roles together can use. Only kinds with a reserve matter.
     pub capacity: Charge,
@@ -27,22 +27,22 @@ pub struct Cluster<'a> {
     pub units: Vec<Unit<'a>>,
     /// Minimum of each gang that units name; fewer of it do not run.
     pub gangs: Vec<u32>,
-    /// Places of units that are not taken for the sake of fairness alone: they started a moment
-    /// ago, or units like them were taken again and again.
+    /// Indexes of units exempt from fair-share preemption, because they started recently or were
+    /// preempted repeatedly.
     pub settling: BTreeSet<usize>,
     /// How much may be taken for the sake of fairness alone at this moment; `None`: any amount.
     pub pace: Option<Pace>,
-    /// Places of roles that took from each other in turns, who asks and who gives: fairness rests
-    /// between them.
+    /// Pairs of (claimant, victim) roles that preempted each other in turn. Fair-share preemption
+    /// between them is paused.
     pub apart: BTreeSet<(usize, usize)>,
 }
 
-/// Fairness takes its time: a little in each minute.
+/// The rate limit on fair-share preemption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
     /// By kind, what may still be taken.
     pub left: Charge,
-    /// Nothing was taken for a while: one task, or one gang, is served whatever it takes.
+    /// Nothing was preempted recently, so one task or gang may exceed the budget.
     pub is_rested: bool,
 }
 
@@ -54,14 +54,14 @@ pub enum Rules {
     Guarantee,
     /// Up to its role's target as well: `R2`.
     Fair,
-    /// It has waited long: a lump may pass the target, `R2L`.
+    /// The claim has waited long, so it may exceed the target: `R2L`.
     Starved,
 }
 
 /// One role with its numbers of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// Place of the parent, which is before this one; anything else counts as none.
+    /// Index of the parent, which is before this one; anything else counts as none.
     pub parent: Option<usize>,
     /// Charge of the role and all below it: live units.
     /// Units that are `leaving` are in it; the planner takes them off.
@@ -79,7 +79,7 @@ pub struct Role {
     pub target: Charge,
     /// The role's own limit; a kind that is absent is not limited.
     pub limit: Amounts,
-    /// Never pushed below its guarantee for the sake of a lump.
+    /// An indivisible victim never takes the role below its guarantee.
     pub strict_owner: bool,
 }
 
@@ -92,7 +92,7 @@ pub struct Agent {
     pub ending: Vec<Ending>,
     /// Unreachable, or no place for new tasks: nothing is planned onto it.
     pub away: bool,
-    /// How its parts lie to each other; `None` = in one place.
+    /// The hardware topology, if known.
     pub topology: Option<Arc<Topology>>,
 }
 
@@ -108,21 +108,21 @@ pub struct Ending {
 /// One live run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unit<'a> {
-    /// Place of its role.
+    /// Index of its role.
     pub role: usize,
-    /// Place of its agent.
+    /// Index of its agent.
     pub agent: usize,
     /// What it was granted, by name.
     pub resources: Cow<'a, Resources>,
     /// How urgent it is.
     pub band: Band,
-    /// Place of its gang, if it has a minimum above one.
+    /// Index of its gang, if it has a minimum above one.
     pub gang: Option<usize>,
     /// Since its start, ms.
     pub age: u64,
     /// Since its start or its last checkpoint, whichever is later, ms: what would be lost.
     pub unsaved: u64,
-    /// How often it was started anew.
+    /// How often it has restarted.
     pub restarts: u32,
     /// Of units of the same role and band the framework gives up the lower first.
     pub preference: i32,
@@ -140,7 +140,7 @@ pub struct Unit<'a> {
 /// and [`Band::Spill`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claimant {
-    /// Place of its role.
+    /// Index of its role.
     pub role: usize,
     /// How urgent it is.
     pub band: Band,
@@ -152,7 +152,7 @@ pub struct Claimant {
     pub min: u32,
     /// The grace `W` of its role, ms: ends that are certain within it are waited for.
     pub grace: u64,
-    /// Places of the agents that may serve it; `None`: all.
+    /// Indexes of the agents that may serve it; `None`: all.
     pub agents: Option<Vec<usize>>,
     /// How many tasks may share a node, a rack or another domain.
     pub spread: Option<Spread>,

@@ -1,5 +1,5 @@
-//! A made-up cluster that one role has filled, and a planner written the plain way: what
-//! `mete bench reclaim` works on and compares with. The broker itself uses none of it.
+//! A synthetic full cluster and a brute-force preemption planner, for `mete bench reclaim`. The
+//! master uses neither.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,17 +8,15 @@ use mete_model::fit::carve;
 use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
-use crate::reference::Numbers;
+use crate::reference::XorShift;
 
 use super::{Agent, Claimant, Cluster, Problem, Role, Unit};
 
 /// Roles that borrow; one more owns and waits.
 const BORROWERS: u64 = 20;
 
-/// Units on each agent.
 const UNITS: u32 = 10;
 
-/// What one unit holds.
 fn unit() -> Resources {
     Resources {
         cpu: MilliCpu(1000),
@@ -49,7 +47,7 @@ pub fn scenario(agents: u32, gang: u32, seed: u64) -> (Cluster<'static>, Claiman
         target: owned,
         ..Role::default()
     });
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = XorShift::new(seed);
     for agent in 0..cluster.agents.len() {
         for _ in 0..UNITS {
             let role = usize::try_from(numbers.below(BORROWERS)).unwrap_or(0);

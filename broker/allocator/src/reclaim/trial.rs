@@ -1,4 +1,4 @@
-//! A set of victims in the making.
+//! A tentative plan: the tasks placed and victims taken so far, with undo for backtracking.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,8 @@ use super::judge::Judge;
 #[derive(Clone, Debug)]
 pub(super) struct Trial {
     pub(super) contest: Contest,
-    /// Owners may lose no more than the claim gains. Without it only reasons are looked for.
+    /// Victims' roles may lose no more guarantee than the claim gains. Cleared only to diagnose a
+    /// failure.
     pub(super) is_net: bool,
     /// The claimant's ancestors may not grow beyond what the rule gives them.
     pub(super) bounds_ancestors: bool,
@@ -107,7 +108,6 @@ impl Trial {
         }
     }
 
-    /// Whether the tasks on an agent fit.
     pub(super) fn has_room(&self, judge: &Judge<'_>, agent: usize) -> bool {
         let tasks = self.tasks_on(agent);
         tasks == 0 || judge.count(agent, &self.free(judge, agent), tasks) >= tasks
@@ -146,7 +146,6 @@ impl Trial {
         }
     }
 
-    /// Takes units, as the pick at `at`.
     pub(super) fn take(&mut self, judge: &Judge<'_>, at: usize, pick: Vec<usize>) {
         for &place in &pick {
             let unit = judge.planner.unit(place);
@@ -172,7 +171,6 @@ impl Trial {
         self.picks.insert(at, pick);
     }
 
-    /// Takes back the pick at `at`.
     pub(super) fn put_back(&mut self, judge: &Judge<'_>, at: usize) -> Vec<usize> {
         let pick = self.picks.remove(at);
         for &place in &pick {
@@ -198,7 +196,6 @@ impl Trial {
         pick
     }
 
-    /// Takes picks, after those that are there.
     pub(super) fn take_all(&mut self, judge: &Judge<'_>, picks: Vec<Vec<usize>>) {
         for pick in picks {
             self.take(judge, self.picks.len(), pick);
@@ -228,7 +225,7 @@ impl Trial {
             && (self.placed < judge.claim.least() || judge.is_fairer(self))
     }
 
-    /// Says whether what was placed on these agents has its room.
+    /// Whether what was placed on these agents has its room.
     pub(super) fn rooms_hold(
         &self,
         judge: &Judge<'_>,
@@ -237,7 +234,6 @@ impl Trial {
         agents.all(|agent| self.has_room(judge, agent))
     }
 
-    /// Says so of each victim alone.
     pub(super) fn victims_are_open(&self, judge: &Judge<'_>) -> bool {
         let mut units = self.taken.iter();
         units.all(|unit| judge.is_open(*unit, &self.contest))

@@ -1,13 +1,13 @@
-//! What no agent has, for example floating licences: how many there are, and how many are free.
+//! The view's totals and free amounts of cluster-wide counted resources, such as floating licences.
 
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, Counts, FrameworkId};
 
-use super::book::View;
 use super::kinds::Sums;
 use super::queues::ShapeEntry;
+use super::store::View;
 
-/// Pieces of the whole cluster.
+/// Cluster-wide counted resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CountedView {
     /// As set at the root of the role tree.
@@ -17,13 +17,12 @@ pub struct CountedView {
 }
 
 impl View {
-    /// What there is of kinds that no agent has.
+    /// The cluster-wide counted resources.
     #[must_use]
     pub fn counted(&self) -> &CountedView {
         &self.counted
     }
 
-    /// Pieces count in the sums like an agent of their own.
     pub(super) fn patch_counted(&mut self, now: CountedView) {
         let before = std::mem::replace(&mut self.counted, now.clone());
         let (had, has) = (self.pairs_of(&before.total), self.pairs_of(&now.total));
@@ -43,7 +42,7 @@ impl View {
             .collect()
     }
 
-    /// Claims that want pieces of what no agent has: to be looked at when some have become free.
+    /// The claims that need counted resources, to re-examine when some become free.
     #[must_use]
     pub fn wanting_pieces(&self) -> Vec<(FrameworkId, ClaimId)> {
         let mut claims = Vec::new();
@@ -62,7 +61,6 @@ impl View {
         claims
     }
 
-    /// Pieces that are taken are not free any more.
     pub(crate) fn take_counted(&mut self, taken: &Counts) {
         if !taken.is_empty() {
             let mut now = self.counted.clone();
@@ -71,7 +69,7 @@ impl View {
         }
     }
 
-    /// Tasks of a shape for which there are pieces; the largest number if it wants none.
+    /// How many tasks the free counted resources allow; `u32::MAX` if the shape needs none.
     pub(crate) fn tasks_with_pieces(&self, shape: &ShapeEntry, taken: &Sums) -> u32 {
         let tasks = shape.counted.iter().map(|(kind, want)| {
             let free = self.free.get(*kind).saturating_sub(taken.get(*kind));
@@ -80,8 +78,7 @@ impl View {
         u32::try_from(tasks.min().unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
     }
 
-    /// The first kind of which a task wants more pieces than there are, with what it wants and what
-    /// there is. `of` gives what there is.
+    /// The first counted resource that `tasks` tasks lack, with the need and the amount from `of`.
     pub(crate) fn short_of_pieces(
         &self,
         shape: &ShapeEntry,

@@ -1,7 +1,7 @@
-//! One agent's free resources in a few numbers, and what a shape needs in the same ones.
+//! A fixed-size summary of an agent's free resources or a shape's needs, for fast fit checks.
 //!
-//! Comparing them is the fast half of "does it fit". It is exact for everything but devices of
-//! several classes on one agent, where [`mete_model::fit`] has the last word.
+//! Comparing summaries is a necessary test. [`mete_model::fit`] has to confirm it where device
+//! classes, shared counters or topology matter.
 
 use mete_model::device::WHOLE;
 use mete_model::{Resources, Shape};
@@ -26,7 +26,6 @@ pub(crate) struct Free {
 }
 
 impl Free {
-    /// The numbers of some resources.
     pub(crate) fn of(resources: &Resources) -> Self {
         let mut free = Self {
             cpu: resources.cpu.0,
@@ -45,7 +44,6 @@ impl Free {
         free
     }
 
-    /// The needs of one task.
     pub(crate) fn need(shape: &Shape) -> Self {
         let mut need = Self {
             cpu: shape.cpu_in_all().0,
@@ -65,7 +63,7 @@ impl Free {
         need
     }
 
-    /// Says whether these numbers are all at least `need`.
+    /// Whether these numbers are all at least `need`.
     pub(crate) fn covers(&self, need: &Self) -> bool {
         self.cpu >= need.cpu
             && self.memory >= need.memory
@@ -87,10 +85,8 @@ impl Free {
         self.best = self.best.max(other.best);
     }
 
-    /// How many numbers there are.
     pub(crate) const NUMBERS: usize = 7;
 
-    /// All numbers.
     pub(crate) fn numbers(&self) -> [u64; Self::NUMBERS] {
         [
             self.devices,
@@ -103,7 +99,6 @@ impl Free {
         ]
     }
 
-    /// One of them.
     pub(crate) fn number(&self, number: usize) -> u64 {
         match number {
             0 => self.devices,

@@ -1,16 +1,15 @@
-//! Patches: each puts or removes one thing and keeps every index true.
+//! Applies patches to the view, keeping every derived index consistent.
 
 use std::collections::BTreeMap;
 
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, ClassPath, Counts, FrameworkId, Resources, RolePath};
 
-use super::book::{AgentEntry, FrameworkEntry, View};
+use super::agent_tree::Entry;
 use super::free::Free;
-use super::tree::Entry;
+use super::store::{AgentEntry, FrameworkEntry, View};
 use super::{AgentView, Change, ClaimView, FrameworkView, RefusalView, RoleView, Site};
 
-/// What a framework holds, by role.
 type Held = BTreeMap<RolePath, Vec<(usize, u64)>>;
 
 impl View {
@@ -35,7 +34,9 @@ impl View {
             }
             Change::Promised(promised) => self.promised = promised,
             Change::Clock(now) => self.now = now,
-            Change::Shadow(framework, id, shadow) => self.patch_shadow((framework, id), shadow),
+            Change::Reservation(framework, id, reservation) => {
+                self.patch_reservation((framework, id), reservation)
+            }
         }
     }
 

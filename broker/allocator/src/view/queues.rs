@@ -1,5 +1,5 @@
-//! Who contends: one queue for each framework and role with waiting claims, patched with every
-//! change, so that a round does not work out again what each of them holds and is first to want.
+//! The queues of waiting claims, one per framework and role, grouped by shape and sorted by
+//! urgency. Patches maintain them, so a round need not rebuild them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -7,32 +7,32 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Band, Charge};
 use mete_model::{ClaimId, FrameworkId, RolePath};
 
-use super::book::View;
 use super::free::Free;
 use super::kinds::{Amounts, add};
+use super::store::View;
 use super::{ClaimView, Want};
 
 /// What a point of priority is worth, in milliseconds of waiting: after so long a claim goes before
 /// new ones with a point more.
-const POINT: i64 = 10 * 60 * 1000;
+const PRIORITY_POINT_MS: i64 = 10 * 60 * 1000;
 
 /// How urgent a claim is inside its role; the smallest goes first. Claims age all at the same rate,
 /// so that their order never changes while they wait.
 pub(crate) fn urgency(claim: &ClaimView) -> (Reverse<Band>, i64) {
-    let worth = i64::from(claim.priority).saturating_mul(POINT);
+    let worth = i64::from(claim.priority).saturating_mul(PRIORITY_POINT_MS);
     let submitted = i64::try_from(claim.submitted).unwrap_or(i64::MAX);
     (Reverse(claim.terms.band), submitted.saturating_sub(worth))
 }
 
-/// A claim's place in its framework's order.
+/// A claim's sort key in its framework's queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct QueueKey {
     pub(crate) urgency: (Reverse<Band>, i64),
     pub(crate) submitted: u64,
     pub(crate) claim: ClaimId,
 }
 
-impl Place {
+impl QueueKey {
     pub(crate) fn of(claim: &ClaimId, view: &ClaimView) -> Self {
         Self {
             urgency: urgency(view),
@@ -47,7 +47,7 @@ impl Place {
 pub(crate) struct ShapeEntry {
     pub(crate) need: Free,
     pub(crate) charge: Vec<(usize, u64)>,
-    /// The part of it that no agent has.
+    /// The counted resources in the charge.
     pub(crate) counted: Vec<(usize, u64)>,
     /// Queues with claims of it.
     pub(super) queues: usize,
@@ -74,7 +74,7 @@ pub(crate) struct Source {
     pub(crate) shape: usize,
     /// Tasks of all of them together.
     pub(crate) remaining: u64,
-    pub(crate) places: BTreeSet<Place>,
+    pub(crate) places: BTreeSet<QueueKey>,
 }
 
 impl View {
@@ -96,7 +96,6 @@ impl View {
         held
     }
 
-    /// Says anew of each queue of a framework what follows from the framework.
     pub(super) fn settle_queues(&mut self, framework: FrameworkId) {
         let Some(mut queues) = self.queues.remove(&framework) else {
             return;
@@ -139,7 +138,7 @@ impl View {
             place
         });
         if let Some(source) = queue.sources.get_mut(place) {
-            source.places.insert(Place::of(id, claim));
+            source.places.insert(QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_add(u64::from(claim.remaining));
         }
     }
@@ -208,7 +207,7 @@ impl View {
             return;
         };
         if let Some(source) = queue.sources.get_mut(of) {
-            source.places.remove(&Place::of(id, claim));
+            source.places.remove(&QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_sub(u64::from(claim.remaining));
             if !source.places.is_empty() {
                 return;

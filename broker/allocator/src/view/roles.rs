@@ -1,14 +1,13 @@
-//! The role tree: every role that was put, or in which something is held or wanted, and all above
-//! them.
+//! The view's role tree: every role that is configured, holds resources or has claims, and all its
+//! ancestors.
 
 use mete_model::quota::{Amounts as Set, Kind, RoleQuota};
 use mete_model::{ClassPath, RolePath, Span};
 
-use super::book::View;
 use super::kinds::{Amounts, Sums};
+use super::store::View;
 use crate::share::Weight;
 
-/// A role of the tree.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoleEntry {
     pub(crate) weight: Weight,
@@ -165,7 +164,6 @@ impl View {
     }
 }
 
-/// The role above.
 fn above(path: &RolePath) -> Option<RolePath> {
     let text = path.as_str();
     RolePath::new(text.get(..text.rfind('/')?)?).ok()

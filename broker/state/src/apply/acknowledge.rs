@@ -1,15 +1,14 @@
-//! Acknowledgements: cumulative for each run, idempotent, never refused for being too many.
+//! Applies a framework's status acknowledgements. They are cumulative per run and idempotent.
 
 use mete_model::{Code, FrameworkId, RunId};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::effect::{ItemVerdict, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// What a framework has handled.
 #[derive(Debug)]
 pub(crate) struct Acknowledgement<'a> {
     framework: FrameworkId,
@@ -64,10 +63,10 @@ impl Plan for Acknowledgement<'_> {
         preview_of(self.changes, &Verdict::Acknowledged(self.verdicts.clone()))
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         for ((run, sequence), verdict) in self.items.iter().zip(&self.verdicts) {
             if verdict.code == Code::Ok {
-                runs::acknowledge(state, turn, self.framework, run, *sequence);
+                runs::acknowledge(state, ctx, self.framework, run, *sequence);
             }
         }
         Verdict::Acknowledged(self.verdicts)

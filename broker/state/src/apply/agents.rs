@@ -1,8 +1,8 @@
-//! Agents: admitted by their key, lost and found, gone by an operator's word.
+//! Admits agents, tracks their reachability and removes them.
 //!
-//! One record for each machine however often it registers. What an agent brings with it is
-//! compared with the state's runs: those that cannot live any more end `Lost` with the reason,
-//! those it should not have are discarded, those it never got are started.
+//! A machine has one record, however often it registers. On registration the agent's runs are
+//! reconciled with the state's: runs that cannot have survived end as `Lost`, unknown ones are
+//! discarded, and those that the agent never received are started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use mete_model::text::check_node_name;
 use mete_model::{AgentId, Code, FrameworkId, Inventory, Resources, RunId, Status, StatusSource};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, replace, runs};
+use super::{ApplyContext, Plan, preview_of, replace, runs};
 use crate::command::{AdmitAgent, AgentCondition, HeldRun};
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::AGENTS;
@@ -19,10 +19,10 @@ use crate::record::{Agent, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Why a run ends, as code and in words.
+/// The reason code and message of a lost run.
 type Why = (Code, &'static str);
 
-/// An agent that may come in.
+/// A validated registration.
 #[derive(Debug)]
 pub(crate) struct Admission<'a> {
     admit: &'a AdmitAgent,
@@ -30,7 +30,7 @@ pub(crate) struct Admission<'a> {
     /// Runs that end with its return, and why.
     ends: Vec<(FrameworkId, RunId, Why)>,
     discard: Vec<(FrameworkId, RunId)>,
-    /// How runs go on of which the agent has told more than a restored state has heard.
+    /// Statuses that bring a restored state up to date with the agent's runs.
     told_before: Vec<(FrameworkId, Status)>,
     changes: bool,
 }
@@ -40,8 +40,8 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
     let by_key = state
         .agent_of_key(admit.node_key)
         .filter(|agent| agent.condition != AgentCondition::Gone);
-    // What an agent was taken in with may stay, also if it would be at fault by later rules: tasks
-    // run there. Thousands come back unchanged after a change of leader.
+    // Tolerate errors that the agent's record already has under newer rules, since tasks run there.
+    // Skip validation for an unchanged agent: thousands return after a failover.
     if !by_key.is_some_and(|known| is_as_before(known, admit)) {
         let mut faults = faults_of(&admit.node_name, &admit.inventory);
         if let Some(known) = by_key {
@@ -58,13 +58,13 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
             ),
         )),
         (Some(known), _) => Ok(come_back(state, admit, known, false)),
-        // Another machine of this name, or the same one with an empty disk: nobody can tell as long
-        // as the first may come back, and what runs there would be given up.
+        // This is another machine with the same name, or the same one with a wiped disk. Assuming
+        // the latter while the first is reachable would give up its runs.
         (None, Some(known)) if known.condition == AgentCondition::Ready => Err(Rejection::new(
             Code::Busy,
             format!(
-                "node name '{}' belongs to agent {}, which is not known to be lost; come again, \
-                 or give this node another name",
+                "node name '{}' belongs to agent {}, which is still considered reachable; retry \
+                 later, or give this node another name",
                 admit.node_name, known.id
             ),
         )),
@@ -88,8 +88,8 @@ fn faults_of(node_name: &str, inventory: &Inventory) -> Faults {
 }
 
 impl Agent {
-    /// What of it would be refused if it came for the first time now: it was taken in under older
-    /// rules. `None` where all is as it should be.
+    /// The validation error that the agent would get if it registered for the first time under the
+    /// current rules, if any.
     #[must_use]
     pub fn outdated(&self) -> Option<String> {
         let faults = faults_of(&self.node_name, &self.inventory);
@@ -177,15 +177,14 @@ fn come_back<'a>(
     }
 }
 
-/// Launched by the cluster that this one was restored from.
+/// Whether the run was launched before the cluster was restored from a backup.
 fn is_older_than_restore(state: &State, run: &Run) -> bool {
     let restored = state.restored();
     restored.is_some_and(|restored| run.launched_at <= restored.revision)
 }
 
-/// How a run goes on whose last statuses went to the cluster that this one was restored from: the
-/// agent has forgotten them and does not send them again. Only of a run that nothing has happened
-/// to since, and not of one that is over: its end is not forgotten yet and comes as it was.
+/// Builds the status of a live run whose latest statuses were lost in a restore; the agent will not
+/// resend them. An ended run needs none, because the agent still holds its terminal status.
 fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     let restored = state.restored()?;
     let untouched = run.revision <= restored.revision && held.last_sequence > run.sequence;
@@ -206,7 +205,7 @@ fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     })
 }
 
-/// Why a live run cannot live any more, by what its agent brings back; `None` if it can.
+/// Why a live run is lost, given what its agent reports; `None` if it is not.
 fn why_lost(
     run: &Run,
     held: Option<&HeldRun>,
@@ -252,22 +251,22 @@ impl Plan for Admission<'_> {
         preview_of(self.changes, &self.verdict())
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let verdict = self.verdict();
         if !self.changes {
             return verdict;
         }
         let (id, admit) = (self.agent, self.admit);
-        let was_ready = put_agent(state, turn, id, admit);
+        let was_ready = put_agent(state, ctx, id, admit);
         for (framework, status) in self.told_before {
-            runs::record(state, turn, framework, status);
+            runs::record(state, ctx, framework, status);
         }
         for (framework, run, (reason, message)) in &self.ends {
-            runs::lose(state, turn, *framework, run, *reason, message);
+            runs::lose(state, ctx, *framework, run, *reason, message);
         }
-        replace::settle(state, turn, id, Some(&admit.held));
+        replace::settle(state, ctx, id, Some(&admit.held));
         if !was_ready {
-            tell_frameworks(state, turn, id, AgentCondition::Ready);
+            tell_frameworks(state, ctx, id, AgentCondition::Ready);
         }
         // A run that the agent has needs no start, though nothing was reported of it yet.
         let held = admit.held.iter().map(|held| (held.framework, &held.run));
@@ -276,7 +275,7 @@ impl Plan for Admission<'_> {
             let begun = matches!(&effect, Effect::StartTask { framework, run, .. }
                 if held.contains(&(*framework, run)));
             if !begun {
-                turn.owe(effect);
+                ctx.owe(effect);
             }
         }
         state.refresh_agent(id);
@@ -284,17 +283,17 @@ impl Plan for Admission<'_> {
     }
 }
 
-/// Puts the agent's record and says whether it was known and ready before.
-fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent) -> bool {
+/// Writes the agent's record. Returns whether it was already known and ready.
+fn put_agent(state: &mut State, ctx: &mut ApplyContext, id: AgentId, admit: &AdmitAgent) -> bool {
     let before = state.agents.get(&id);
     let was_ready = before.is_some_and(|agent| agent.condition == AgentCondition::Ready);
     let since = before
         .filter(|_| was_ready)
-        .map_or(turn.at, |agent| agent.since);
+        .map_or(ctx.at, |agent| agent.since);
     let is_resized = before.is_none_or(|agent| {
         agent.condition == AgentCondition::Gone || agent.inventory.total != admit.inventory.total
     });
-    let admitted = before.map_or(turn.at, |agent| agent.admitted);
+    let admitted = before.map_or(ctx.at, |agent| agent.admitted);
     let activity = before.map_or_else(Default::default, |agent| agent.activity.clone());
     let draining = before.map_or_else(Default::default, |agent| agent.draining.clone());
     if let Some(before) = before {
@@ -306,7 +305,7 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
     state.by_node.insert(admit.node_name.clone(), id);
     state.ledger.set_total(id, &admit.inventory.total);
     if is_resized {
-        super::percent::refresh(state, turn);
+        super::percent::refresh(state, ctx);
     }
     state.agents.insert(
         id,
@@ -320,17 +319,22 @@ fn put_agent(state: &mut State, turn: &mut Turn, id: AgentId, admit: &AdmitAgent
             admitted,
             activity,
             draining,
-            revision: turn.revision,
+            revision: ctx.revision,
         },
     );
-    turn.changed(Change::Agent(id));
+    ctx.changed(Change::Agent(id));
     was_ready
 }
 
-/// Frameworks with runs on the agent hear how it is, after the statuses this causes.
-fn tell_frameworks(state: &State, turn: &mut Turn, agent: AgentId, condition: AgentCondition) {
+/// Notifies the frameworks that have runs on the agent of its condition.
+fn tell_frameworks(
+    state: &State,
+    ctx: &mut ApplyContext,
+    agent: AgentId,
+    condition: AgentCondition,
+) {
     for framework in state.frameworks_on(agent) {
-        turn.owe(Effect::TellAgent {
+        ctx.owe(Effect::TellAgent {
             framework,
             agent,
             condition,
@@ -338,7 +342,6 @@ fn tell_frameworks(state: &State, turn: &mut Turn, agent: AgentId, condition: Ag
     }
 }
 
-/// A change of an agent's condition.
 #[derive(Debug)]
 pub(crate) struct Condition {
     agent: AgentId,
@@ -353,16 +356,13 @@ pub(crate) fn set_condition(
 ) -> Result<Condition, Rejection> {
     let known = find(state, agent)?;
     if condition == AgentCondition::Gone {
-        let fault = "only an operator says that an agent is gone: remove it";
+        let fault = "cannot be set to gone; remove the agent instead";
         return Err(Rejection::field("condition", fault));
     }
     if known.condition == AgentCondition::Gone {
         return Err(Rejection::new(
             Code::AgentUnavailable,
-            format!(
-                "agent '{}' is gone for good; admit it anew",
-                known.node_name
-            ),
+            format!("agent '{}' was removed; register it again", known.node_name),
         ));
     }
     Ok(Condition {
@@ -384,19 +384,19 @@ impl Plan for Condition {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Some(agent) = state.agents.get_mut(&self.agent).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         agent.condition = self.condition;
-        agent.since = turn.at;
-        agent.revision = turn.revision;
-        turn.changed(Change::Agent(self.agent));
-        tell_frameworks(state, turn, self.agent, self.condition);
+        agent.since = ctx.at;
+        agent.revision = ctx.revision;
+        ctx.changed(Change::Agent(self.agent));
+        tell_frameworks(state, ctx, self.agent, self.condition);
         if self.condition == AgentCondition::Ready {
-            replace::settle(state, turn, self.agent, None);
+            replace::settle(state, ctx, self.agent, None);
             for effect in state.owed_to_agent(self.agent) {
-                turn.owe(effect);
+                ctx.owe(effect);
             }
         }
         state.refresh_agent(self.agent);
@@ -404,7 +404,6 @@ impl Plan for Condition {
     }
 }
 
-/// An agent that never comes back.
 #[derive(Debug)]
 pub(crate) struct Remove {
     agent: AgentId,
@@ -424,17 +423,17 @@ impl Plan for Remove {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.agent;
         let Some(agent) = state.agents.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         agent.condition = AgentCondition::Gone;
-        agent.since = turn.at;
-        agent.revision = turn.revision;
+        agent.since = ctx.at;
+        agent.revision = ctx.revision;
         let name = agent.node_name.clone();
         state.by_node.remove(&name);
-        turn.changed(Change::Agent(id));
+        ctx.changed(Change::Agent(id));
         let frameworks = state.frameworks_on(id);
         let lost: Vec<(FrameworkId, RunId)> = state
             .runs_on(id)
@@ -442,20 +441,20 @@ impl Plan for Remove {
             .collect();
         for (framework, run) in &lost {
             let message = "an operator removed its agent for good";
-            runs::lose(state, turn, *framework, run, Code::GoneByOperator, message);
+            runs::lose(state, ctx, *framework, run, Code::GoneByOperator, message);
         }
         // Its capacity counts no more.
         state.ledger.set_total(id, &Resources::default());
-        super::percent::refresh(state, turn);
+        super::percent::refresh(state, ctx);
         for framework in frameworks {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition: AgentCondition::Gone,
             });
         }
         state.refresh_agent(id);
-        state.drop_surplus_agents(turn);
+        state.drop_surplus_agents(ctx);
         Verdict::Done
     }
 }

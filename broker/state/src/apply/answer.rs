@@ -1,5 +1,7 @@
-//! What a framework says to a ticket. It may choose itself which of its runs make room, there or on
-//! other agents, as long as the claim gets what it needs; otherwise the suggestion stands.
+//! Applies a framework's answer to a preemption notice.
+//!
+//! The framework may choose other victims, on the same or on other agents, as long as the claim
+//! still gets what it needs. Otherwise the original victims stand.
 
 use std::collections::BTreeSet;
 
@@ -11,42 +13,42 @@ use mete_model::{
 };
 
 use super::freed_quota::shortfall;
-use super::settle::{finish, look_again};
+use super::settle::{finish, reconcile_ticket};
 use super::tickets::victims;
 use super::validate::Faults;
-use super::{Plan, Turn, launch};
+use super::{ApplyContext, Plan, launch};
 use crate::effect::Verdict;
 use crate::limits::ITEMS_OF_A_CALL;
 use crate::record::Run;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
-use crate::ticket::{Answer, Place, Said, Ticket, Victim, VictimEnd};
+use crate::ticket::{Answer, AnswerKind, Place, Ticket, Victim, VictimEnd};
 
-/// An answer that is sound: the ticket as it will be.
+/// A validated answer, with the ticket's new places.
 #[derive(Debug)]
 pub(crate) struct Answering {
     framework: FrameworkId,
     ticket: TicketId,
     places: Vec<Place>,
-    said: Said,
+    said: AnswerKind,
 }
 
 pub(crate) fn answer(
     state: &State,
     framework: FrameworkId,
     id: TicketId,
-    said: &Said,
+    said: &AnswerKind,
 ) -> Result<Answering, Rejection> {
     let mut faults = Faults::default();
     match said {
-        Said::Accept(runs) => faults.list("victims", runs.len(), ITEMS_OF_A_CALL),
-        Said::Counter(agents) => {
+        AnswerKind::Accept(runs) => faults.list("victims", runs.len(), ITEMS_OF_A_CALL),
+        AnswerKind::Counter(agents) => {
             faults.list("agents", agents.len(), ITEMS_OF_A_CALL);
             if agents.is_empty() {
                 faults.add("agents", "name at least one, or decline");
             }
         }
-        Said::Decline(reason) => faults.words("reason", reason),
+        AnswerKind::Decline(reason) => faults.words("reason", reason),
     }
     faults.result()?;
     let ticket = state.tickets.open.get(&id);
@@ -57,15 +59,17 @@ pub(crate) fn answer(
     let Some(ticket) = ticket.filter(own) else {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no open ticket {id} wants anything of this framework"),
+            format!("the framework has no victims in an open ticket {id}"),
         ));
     };
     let places = match said {
-        Said::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
-        Said::Counter(agents) if ticket.frees_quota.is_empty() => {
+        AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
+        AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
             elsewhere(state, framework, ticket, agents)
         }
-        Said::Accept(_) | Said::Counter(_) | Said::Decline(_) => ticket.places.clone(),
+        AnswerKind::Accept(_) | AnswerKind::Counter(_) | AnswerKind::Decline(_) => {
+            ticket.places.clone()
+        }
     };
     Ok(Answering {
         framework,
@@ -88,7 +92,7 @@ fn constraints_of<'a>(state: &'a State, ticket: &Ticket) -> Option<&'a Constrain
     Some(&record.claim.terms.constraints)
 }
 
-/// Says whether tasks with these constraints may run on an agent, with any of its devices.
+/// Whether tasks with these constraints may run on an agent, with any of its devices.
 fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
     state.agent(agent).is_some_and(|known| {
         let mut labels = known.inventory.labels.clone();
@@ -97,7 +101,8 @@ fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
     })
 }
 
-/// A run of the framework that may make room: live, in no other ticket, of a role that is asked.
+/// Checks that a run may be a victim: it is live, in no other ticket, and in a role being
+/// preempted.
 fn eligible<'a>(
     state: &'a State,
     (framework, id): (FrameworkId, &RunId),
@@ -109,19 +114,22 @@ fn eligible<'a>(
         .run(framework, id)
         .filter(|run| !run.phase.is_terminal())
     else {
-        return fault(format!("{id} does not run"));
+        return fault(format!("{id} is not running"));
     };
     let other = state.ticket_of_run(framework, id);
     if let Some(other) = other.filter(|other| other.id != ticket) {
-        return fault(format!("{id} makes room for {} already", other.id));
+        return fault(format!("{id} is already a victim of {}", other.id));
     }
     if !roles.contains(&run.role) {
-        return fault(format!("{id} is of role {}, which is not asked", run.role));
+        return fault(format!(
+            "{id} is in role {}, which the ticket does not preempt",
+            run.role
+        ));
     }
     Ok(run)
 }
 
-/// Roles of the framework's runs that are asked to make room.
+/// The roles of the framework's victims.
 fn roles_asked<'a>(
     state: &'a State,
     framework: FrameworkId,
@@ -132,7 +140,7 @@ fn roles_asked<'a>(
     own.map(|run| &run.role).collect()
 }
 
-/// Says whether the victim is replaced by what its framework chose: what stops already stays.
+/// Whether the framework's choice replaces this victim. One that is already stopping stays.
 fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim) -> bool {
     let run = state.run(victim.framework, &victim.run);
     victim.framework == framework
@@ -153,7 +161,10 @@ fn chosen(
     for id in runs.iter().filter(|id| named.insert(*id)) {
         let run = eligible(state, (framework, id), ticket.id, &roles)?;
         if !ticket.places.iter().any(|place| place.agent == run.agent) {
-            let fault = format!("{id} runs on agent {}, which is not asked", run.agent);
+            let fault = format!(
+                "{id} runs on agent {}, which is not part of the ticket",
+                run.agent
+            );
             return Err(Rejection::field("victims", fault));
         }
         chosen.push(run);
@@ -178,13 +189,13 @@ fn chosen(
         }
     }
     if let Some((role, kind)) = shortfall(state, ticket, &places) {
-        let fault = format!("give back less {kind} of role {role} than is asked");
+        let fault = format!("free less {kind} of role {role} than the ticket needs");
         return Err(Rejection::field("victims", fault));
     }
     Ok(places)
 }
 
-/// Finds the slots of a place anew in what will be free with these runs gone.
+/// Fits the place's slots again into what will be free once the new victims have ended.
 fn refit(
     state: &State,
     ticket: TicketId,
@@ -196,7 +207,7 @@ fn refit(
     pool.add(held);
     for slot in &mut place.slots {
         let found = fit_on(shape, &pool, topology).map_err(|miss| {
-            let fault = format!("leave too little on agent {}: {miss}", place.agent);
+            let fault = format!("free too little on agent {}: {miss}", place.agent);
             Rejection::field("victims", fault)
         })?;
         pool.saturating_subtract(&found);
@@ -205,7 +216,6 @@ fn refit(
     Ok(())
 }
 
-/// How the parts of an agent lie to each other.
 fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
     state.agent(agent)?.inventory.topology.as_deref()
 }
@@ -216,15 +226,16 @@ fn as_much(agent: AgentId, before: &Resources, after: &Resources) -> Result<(), 
     for (kind, asked) in before.iter() {
         let given = after.get(kind);
         if given < asked {
-            let fault = format!("give back {given} of {kind} on agent {agent}, {asked} are asked");
+            let fault =
+                format!("free {given} of {kind} on agent {agent}, but the ticket needs {asked}");
             return Err(Rejection::field("victims", fault));
         }
     }
     Ok(())
 }
 
-/// Room on agents that the framework would rather give up. Places where others are asked too, or
-/// for which nothing is found, stay as they are.
+/// Moves places to the agents that the framework proposes. A place stays if it has other
+/// frameworks' victims or no alternative fits.
 fn elsewhere(
     state: &State,
     framework: FrameworkId,
@@ -271,7 +282,7 @@ fn elsewhere(
     places
 }
 
-/// Room for so many tasks on one agent when the framework's newest runs there end.
+/// Plans `slots` tasks on one agent by preempting the framework's newest runs there.
 fn room_on(
     state: &State,
     ticket: TicketId,
@@ -316,7 +327,7 @@ impl Plan for Answering {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let (framework, id) = (self.framework, self.ticket);
         let Some(before) = state.tickets.open.get(&id).cloned() else {
             return Verdict::Done;
@@ -330,14 +341,14 @@ impl Plan for Answering {
             .retain(|answer| answer.framework != framework);
         ticket.answers.push(Answer {
             framework,
-            at: turn.at,
+            at: ctx.at,
             said: self.said,
         });
-        ticket.revision = turn.revision;
-        look_again(state, turn, &mut ticket);
+        ticket.revision = ctx.revision;
+        reconcile_ticket(state, ctx, &mut ticket);
         let own = ticket.live().filter(|(_, it)| it.framework == framework);
         let own = own.map(|(_, victim)| victim.run.clone()).collect();
-        finish(state, turn, ticket, &before);
+        finish(state, ctx, ticket, &before);
         Verdict::ReclaimAnswered(own)
     }
 }

@@ -1,9 +1,9 @@
-//! Agents taken out of new work and back in. What runs on them goes on.
+//! Deactivates and reactivates agents, like a Kubernetes cordon. Running tasks are not affected.
 
 use mete_model::{AgentId, Code, FrameworkId, Span, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, agents, masters, preview_of};
+use super::{ApplyContext, Plan, agents, masters, preview_of};
 use crate::command::AgentCondition;
 use crate::deactivation::{Activity, Deactivation};
 use crate::effect::{Change, Effect, Verdict};
@@ -14,7 +14,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows deactivated agents.
 const LEVEL: u32 = 1;
 
-/// What becomes of an agent's activity.
 #[derive(Debug)]
 pub(crate) struct Activate {
     agent: AgentId,
@@ -37,7 +36,7 @@ pub(crate) fn deactivate(
     masters::all_know(state, LEVEL, "deactivated nodes")?;
     let known = that_may_come_back(state, agent)?;
     let stands = known.activity.deactivation();
-    // An operator's word is not made shorter by anything that the masters find.
+    // An automatic deactivation never shortens an operator's.
     let is_kept = stands.is_some_and(|stands| {
         let said_again = stands.actor == actor && stands.reason == reason;
         pause.map_or(said_again && stands.until.is_none(), |_| {
@@ -80,7 +79,7 @@ pub(crate) fn reactivate(
 fn that_may_come_back(state: &State, agent: AgentId) -> Result<&Agent, Rejection> {
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
-        let detail = format!("agent '{}' is gone for good", known.node_name);
+        let detail = format!("agent '{}' was removed", known.node_name);
         return Err(Rejection::new(Code::AgentUnavailable, detail));
     }
     Ok(known)
@@ -97,35 +96,35 @@ impl Plan for Activate {
         preview_of(self.becomes.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if let Some(activity) = self.becomes {
-            state.set_activity(turn, self.agent, activity);
+            state.set_activity(ctx, self.agent, activity);
         }
         Verdict::Done
     }
 }
 
 impl State {
-    /// The time of an agent that was deactivated for a while is over.
-    pub(crate) fn end_deactivation(&mut self, turn: &mut Turn, id: AgentId) {
+    /// Ends a temporary deactivation that has expired.
+    pub(crate) fn end_deactivation(&mut self, ctx: &mut ApplyContext, id: AgentId) {
         if let Some(agent) = self.agents.get(&id) {
-            let activity = ended(agent, turn.at);
-            self.set_activity(turn, id, activity);
+            let activity = ended(agent, ctx.at);
+            self.set_activity(ctx, id, activity);
         }
     }
 
-    fn set_activity(&mut self, turn: &mut Turn, id: AgentId, activity: Activity) {
+    fn set_activity(&mut self, ctx: &mut ApplyContext, id: AgentId, activity: Activity) {
         let Some(agent) = self.agents.get_mut(&id) else {
             return;
         };
         agent.activity = activity;
-        agent.revision = turn.revision;
+        agent.revision = ctx.revision;
         let condition = agent.condition;
-        turn.changed(Change::Agent(id));
+        ctx.changed(Change::Agent(id));
         // Whoever has work there may want to have it elsewhere.
         let frameworks: Vec<FrameworkId> = self.frameworks_on(id);
         for framework in frameworks {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition,

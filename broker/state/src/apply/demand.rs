@@ -1,4 +1,5 @@
-//! Demand: versioned claims. Declaring again is harmless; launches count against a claim for ever.
+//! Applies versioned updates to a framework's claims. Redeclaring a claim is idempotent and keeps
+//! its launch count.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +8,13 @@ use mete_model::{Claim, ClaimId, ClaimTerms, Code, FrameworkId, RolePath, Terms}
 
 use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
-use super::{Plan, Turn, calls, preview_of};
+use super::{ApplyContext, Plan, calls, preview_of};
 use crate::effect::{Change, Verdict};
 use crate::limits::{CLAIMS_OF_A_FRAMEWORK, ITEMS_OF_A_CALL};
 use crate::record::ClaimRecord;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A change of demand.
 #[derive(Debug)]
 pub(crate) struct Update<'a> {
     framework: FrameworkId,
@@ -25,8 +25,8 @@ pub(crate) struct Update<'a> {
     changes: bool,
 }
 
-/// A version that was used before passes only if it would change nothing; with other content it
-/// is `STALE_DEMAND` like a lower one, since the way out is the same: send a newer version.
+/// Repeating the current version passes only if it changes nothing. Otherwise it is `STALE_DEMAND`,
+/// like a lower version, since the remedy is the same.
 pub(crate) fn update<'a>(
     state: &State,
     framework: FrameworkId,
@@ -42,10 +42,13 @@ pub(crate) fn update<'a>(
     for (at, claim) in upsert.iter().enumerate() {
         let field = format!("upsert[{at}]");
         if !named.insert(&claim.id) {
-            faults.add(format!("{field}.id"), "each claim once");
+            faults.add(format!("{field}.id"), "each claim must be listed once");
         }
         if known.settings.roles.binary_search(&claim.role).is_err() {
-            let fault = format!("framework '{}' does not hold '{}'", known.name, claim.role);
+            let fault = format!(
+                "framework '{}' does not hold role '{}'",
+                known.name, claim.role
+            );
             faults.add(format!("{field}.role"), fault);
         }
         faults.claim(&field, claim);
@@ -57,13 +60,12 @@ pub(crate) fn update<'a>(
     if state.level() < QUOTA_LEVEL && upsert.iter().any(is_new) {
         return Err(Rejection::new(
             Code::Unsupported,
-            "not every master has a release that knows the terms of claims; upgrade the others \
-             first",
+            "not every master runs a release that supports claim terms; upgrade the others first",
         ));
     }
     for (at, id) in remove.iter().enumerate() {
         if named.contains(id) {
-            faults.add(format!("remove[{at}]"), "is put by the same call");
+            faults.add(format!("remove[{at}]"), "is also upserted by this call");
         }
     }
     faults.result()?;
@@ -84,7 +86,7 @@ pub(crate) fn update<'a>(
         return Err(stale(
             version,
             known.demand_version,
-            "has other content than",
+            "has different content from",
         ));
     }
     limit(state, framework, &puts, remove)?;
@@ -98,7 +100,7 @@ pub(crate) fn update<'a>(
 }
 
 impl State {
-    /// The terms of a claim as they count: no more urgent than its role may be.
+    /// A claim's effective terms, with its band capped at the role's `max_band`.
     #[must_use]
     pub fn terms_of(&self, claim: &Claim) -> Terms {
         let highest = self.highest_band(&claim.role);
@@ -111,21 +113,20 @@ impl State {
         })
     }
 
-    /// How urgent the claims of a role may be.
     pub(crate) fn highest_band(&self, role: &RolePath) -> Band {
         let role = self.role(role);
         role.map_or_else(Band::default, |role| role.quota.max_band)
     }
 }
 
-/// What is wrong with a band that is above what the claim's role may use. Who asks for none has the
-/// usual one, and it counts as what the role may use.
+/// The error for a band above the role's `max_band`. The default band always passes, and is capped
+/// later.
 fn band_at_fault(state: &State, claim: &Claim) -> Option<String> {
     let highest = state.highest_band(&claim.role).max(Band::default());
     let (band, role) = (claim.terms.band, &claim.role);
     let (band, highest) = (band > highest).then(|| (band.as_str(), highest.as_str()))?;
     Some(format!(
-        "is {band}, role '{role}' may use {highest} at the most"
+        "is {band}, but the highest band of role '{role}' is {highest}"
     ))
 }
 
@@ -174,40 +175,40 @@ impl Plan for Update<'_> {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.framework;
         let Some(framework) = state.frameworks.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };
         framework.demand_version = self.version;
-        framework.revision = turn.revision;
-        turn.changed(Change::Framework(id));
+        framework.revision = ctx.revision;
+        ctx.changed(Change::Framework(id));
         let roles = &framework.settings.roles;
         let claims = state.claims.entry(id).or_default();
         for gone in self.remove {
             if let Some(record) = claims.remove(gone) {
-                turn.changed(Change::Claim(id, gone.clone()));
+                ctx.changed(Change::Claim(id, gone.clone()));
                 // A role shows how much waits in it.
-                turn.changed(Change::Role(record.claim.role));
+                ctx.changed(Change::Role(record.claim.role));
             }
         }
         for mut claim in self.puts {
-            turn.changed(Change::Claim(id, claim.id.clone()));
+            ctx.changed(Change::Claim(id, claim.id.clone()));
             // One copy of the role's text for all that name it.
             if let Ok(at) = roles.binary_search(&claim.role)
                 && let Some(role) = roles.get(at)
             {
                 claim.role = role.clone();
             }
-            turn.changed(Change::Role(claim.role.clone()));
+            ctx.changed(Change::Role(claim.role.clone()));
             match claims.get_mut(&claim.id) {
                 Some(record) => {
                     claim.id = record.claim.id.clone();
                     if record.claim.role != claim.role {
-                        turn.changed(Change::Role(record.claim.role.clone()));
+                        ctx.changed(Change::Role(record.claim.role.clone()));
                     }
                     record.claim = claim;
-                    record.revision = turn.revision;
+                    record.revision = ctx.revision;
                 }
                 None => {
                     // The sets of a super-gang wait in the place of the first.
@@ -215,7 +216,7 @@ impl Plan for Update<'_> {
                     let sets = sets.filter_map(|id| claims.get(id));
                     let sets = sets
                         .filter(|it| it.launched == 0 && it.claim.terms.sets == claim.terms.sets);
-                    let submitted = sets.map(|it| it.submitted).min().unwrap_or(turn.at);
+                    let submitted = sets.map(|it| it.submitted).min().unwrap_or(ctx.at);
                     claims.insert(
                         claim.id.clone(),
                         ClaimRecord {
@@ -223,8 +224,8 @@ impl Plan for Update<'_> {
                             claim,
                             launched: 0,
                             submitted,
-                            declared: turn.revision,
-                            revision: turn.revision,
+                            declared: ctx.revision,
+                            revision: ctx.revision,
                         },
                     );
                 }

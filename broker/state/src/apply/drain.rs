@@ -1,11 +1,13 @@
-//! Nodes drained and given back. Each run on a drained node is in an open ticket: its framework is
-//! told and may answer, and at the deadline the rest is evicted like anywhere else.
+//! Starts and ends node drains.
+//!
+//! Every run on a draining node is in an open ticket, so its framework is notified and it is
+//! evicted at the deadline like any other victim.
 
 use mete_model::quota::Cause;
 use mete_model::{AgentId, Code, FrameworkId, Resources, RunId, Span, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, agents, preview_of, roles, tickets};
+use super::{ApplyContext, Plan, agents, preview_of, roles, tickets};
 use crate::command::AgentCondition;
 use crate::drain::{Drain, Draining};
 use crate::effect::{Change, Effect, Verdict};
@@ -14,9 +16,8 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, Ticket, TicketPhase};
 
-/// A drain begun, changed or ended.
 #[derive(Debug)]
-pub(crate) struct Redrain {
+pub(crate) struct DrainChange {
     agent: AgentId,
     /// `None` = nothing changes.
     becomes: Option<Option<Drain>>,
@@ -28,27 +29,31 @@ pub(crate) fn drain(
     agent: AgentId,
     (within, kill_grace): (Span, Span),
     actor: &str,
-) -> Result<Redrain, Rejection> {
+) -> Result<DrainChange, Rejection> {
     let known = ready_for(state, agent, actor)?;
     roles::known_to_all(state)?;
     let before = known.drain();
     let since = before.map_or(now, |before| before.since);
     let drain = Drain {
         since,
-        // From its beginning: whoever asks for the same again does not put it off.
+        // Counted from the drain's start, so that repeating the call does not postpone it.
         deadline: since.after(within),
         kill_grace,
         actor: actor.to_owned(),
     };
-    Ok(Redrain {
+    Ok(DrainChange {
         agent,
         becomes: (before != Some(&drain)).then_some(Some(drain)),
     })
 }
 
-pub(crate) fn end_drain(state: &State, agent: AgentId, actor: &str) -> Result<Redrain, Rejection> {
+pub(crate) fn end_drain(
+    state: &State,
+    agent: AgentId,
+    actor: &str,
+) -> Result<DrainChange, Rejection> {
     let known = ready_for(state, agent, actor)?;
-    Ok(Redrain {
+    Ok(DrainChange {
         agent,
         becomes: known.drain().map(|_| None),
     })
@@ -64,18 +69,18 @@ fn ready_for<'a>(
     faults.result()?;
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
-        let detail = format!("agent '{}' is gone for good", known.node_name);
+        let detail = format!("agent '{}' was removed", known.node_name);
         return Err(Rejection::new(Code::AgentUnavailable, detail));
     }
     Ok(known)
 }
 
-impl Plan for Redrain {
+impl Plan for DrainChange {
     fn preview(&self) -> Preview {
         preview_of(self.becomes.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let (Some(becomes), id) = (self.becomes, self.agent) else {
             return Verdict::Done;
         };
@@ -84,10 +89,10 @@ impl Plan for Redrain {
         };
         let condition = agent.condition;
         agent.draining = Draining::from(becomes.clone());
-        agent.revision = turn.revision;
-        turn.changed(Change::Agent(id));
+        agent.revision = ctx.revision;
+        ctx.changed(Change::Agent(id));
         for framework in state.frameworks_on(id) {
-            turn.owe(Effect::TellAgent {
+            ctx.owe(Effect::TellAgent {
                 framework,
                 agent: id,
                 condition,
@@ -103,16 +108,16 @@ impl Plan for Redrain {
             "the drain was ended"
         };
         for ticket in own {
-            tickets::end(state, turn, ticket, TicketPhase::Cancelled, reason);
+            tickets::end(state, ctx, ticket, TicketPhase::Cancelled, reason);
         }
         Verdict::Done
     }
 }
 
-/// Opens tickets for what runs on drained agents that the turn has touched and is in none: all of
-/// it at first, later what another ticket has spared.
-pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
-    let drained = turn.changes().filter_map(|change| {
+/// Opens tickets for uncovered runs on the draining agents that the command changed: all runs at
+/// first, and later those that another ticket spares.
+pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
+    let drained = ctx.changes().filter_map(|change| {
         let Change::Agent(agent) = change else {
             return None;
         };
@@ -139,8 +144,8 @@ pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
                 places: vec![place],
                 frees_quota: crate::QuotaKinds::default(),
                 phase: TicketPhase::Planned,
-                opened: turn.at,
-                deadline: drain.deadline.max(turn.at),
+                opened: ctx.at,
+                deadline: drain.deadline.max(ctx.at),
                 kill_grace: drain.kill_grace,
                 evicted: None,
                 kept_until: None,
@@ -149,9 +154,9 @@ pub(crate) fn cover(state: &mut State, turn: &mut Turn) {
                 targets: 0,
                 answers: Vec::new(),
                 reason: String::new(),
-                revision: turn.revision,
+                revision: ctx.revision,
             };
-            tickets::begin(state, turn, ticket);
+            tickets::begin(state, ctx, ticket);
         }
     }
 }

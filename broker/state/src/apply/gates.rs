@@ -1,20 +1,21 @@
-//! The gate of a gang: its tasks are made ready, wait, and begin at once.
+//! The start barrier (gate) of a gang: tasks prepare, wait, and start together once enough are
+//! ready.
 //!
-//! Whether it is open follows from the phases of its tasks, which are committed: neither a
-//! framework nor a leader has to live through the start.
+//! The gate's state derives from the tasks' committed phases, so it survives the loss of the
+//! framework or the leader.
 
 use std::collections::BTreeSet;
 
 use mete_model::{AgentId, FrameworkId, RunId};
 
-use super::Turn;
+use super::ApplyContext;
 use crate::effect::Effect;
 use crate::ledger::Stage;
 use crate::record::Run;
 use crate::state::State;
 
-/// A task is ready. If with it enough are, all that wait may begin.
-pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: &RunId) {
+/// Handles a task that became ready, and opens the gate if enough are.
+pub(crate) fn ready(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
     let run = state.run(framework, id);
     let Some((run, claim)) = run.and_then(|run| Some((run, run.claim.as_ref()?))) else {
         return;
@@ -24,22 +25,22 @@ pub(crate) fn ready(state: &State, turn: &mut Turn, framework: FrameworkId, id: 
         .gate(framework, claim)
         .has_just_opened(run.terms.min)
     {
-        turn.owed(state.owed_gate(run));
+        ctx.owed(state.owed_gate(run));
         return;
     }
     let agents = state.places_of(framework, claim).into_iter().flatten();
-    // A task that does not mind the others' places is not listed by its own.
+    // A claim without gang, affinity or spread terms has no member list.
     let agents = agents.map(|(agent, _)| *agent).chain([run.agent]);
     let agents: BTreeSet<AgentId> = agents.collect();
     for agent in agents {
         let own = |run: &&Run| run.framework == framework && run.claim.as_ref() == Some(claim);
         for run in state.runs_on(agent).filter(own) {
-            turn.owed(state.owed_gate(run));
+            ctx.owed(state.owed_gate(run));
         }
     }
 }
 
-impl Turn {
+impl ApplyContext {
     fn owed(&mut self, effect: Option<Effect>) {
         if let Some(effect) = effect {
             self.owe(effect);
@@ -48,7 +49,7 @@ impl Turn {
 }
 
 impl State {
-    /// Leave to begin, if the run waits for it and its gate is open.
+    /// The `OpenGate` effect, if the run waits at an open gate.
     pub(crate) fn owed_gate(&self, run: &Run) -> Option<Effect> {
         let claim = run.claim.as_ref()?;
         let waits = Stage::of(run) == Some(Stage::Ready);

@@ -1,9 +1,8 @@
-//! Launches: an offer is a hint, this is the law.
+//! Validates launches against the ledger and grants their resources.
 //!
-//! All tasks of a launch are checked together against the ledger, so that two of them never name
-//! one core. All or nothing, unless each was asked to stand alone. A refusal leaves no record of
-//! the task, and its verdict names exactly what is missing. Whether an offer was behind the launch
-//! is not known here.
+//! This is the authoritative check; offers are unknown here. A launch's tasks are checked together,
+//! so no two get the same core, and one refusal refuses all unless `each_alone` is set. A refused
+//! task leaves no record, and its verdict names what is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use mete_model::{
 
 use super::role_tree::{self, Limit};
 use super::validate::{Faults, bytes_of};
-use super::{Plan, Turn, calls, gangs, preview_of, replace, tickets};
+use super::{ApplyContext, Plan, calls, gangs, preview_of, replace, tickets};
 use crate::command::{AgentCondition, Caller, Launch, LaunchTask, LaunchTogether};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, LaunchVerdict, Verdict};
@@ -90,7 +89,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
         verdicts.extend(launch.tasks.iter().map(|task| judge.verdict(task)));
     }
     let is_ok = |verdict: &LaunchVerdict| verdict.code == Code::Ok;
-    // Where one refusal refuses all, it says why, and not what follows from it.
+    // If one refusal refuses all, report its cause rather than the resulting incomplete gang.
     if launch.each_alone || verdicts.iter().all(is_ok) {
         gangs::whole_or_none(state, launch.caller.framework, tasks, &mut verdicts);
     }
@@ -108,7 +107,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
     })
 }
 
-/// Says whether a run could be granted so much more, by the rules of a launch without a claim.
+/// Checks that a run may be granted `more`, by the rules of a launch without a claim.
 pub(super) fn room_for(
     state: &State,
     caller: Caller,
@@ -140,7 +139,7 @@ pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
     }
 }
 
-/// What is wrong whatever the state is.
+/// The validation that does not depend on the state.
 fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     if launches.iter().any(|launch| launch.tasks.is_empty()) {
@@ -153,7 +152,7 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     for (at, task) in tasks.enumerate() {
         let field = format!("launches[{at}]");
         if task.run.attempt == 0 {
-            faults.add(format!("{field}.run.attempt"), "counts from 1");
+            faults.add(format!("{field}.run.attempt"), "must be at least 1");
         }
         if !runs.insert(&task.run) {
             let fault = format!("{} is launched twice", task.run);
@@ -178,18 +177,18 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
     faults.result()
 }
 
-/// One agent as the tasks before have left it.
-struct Here<'a> {
+/// One agent's resources after the launch's earlier tasks.
+struct AgentResources<'a> {
     /// Why no task can pass at all.
     unavailable: Option<(Code, String)>,
     total: Resources,
     /// Neither granted nor kept for tickets.
     left: Resources,
-    /// What is kept there for claims of this framework: theirs beside what is left.
+    /// What tickets hold there for this framework's claims, in addition to `left`.
     kept: BTreeMap<&'a ClaimId, Resources>,
 }
 
-impl<'a> Here<'a> {
+impl<'a> AgentResources<'a> {
     fn of(state: &'a State, launch: &Launch) -> Self {
         let holdings = state.ledger.holdings(launch.agent);
         Self {
@@ -201,23 +200,23 @@ impl<'a> Here<'a> {
     }
 }
 
-/// Goes through the tasks in order and keeps what the earlier ones have taken.
+/// Checks tasks in order, tracking what the earlier ones have taken.
 struct Judge<'a> {
     state: &'a State,
     launch: &'a Launch,
-    here: Here<'a>,
-    /// Agents of the same launch that were left.
-    elsewhere: BTreeMap<AgentId, Here<'a>>,
+    here: AgentResources<'a>,
+    /// The launch's other agents.
+    elsewhere: BTreeMap<AgentId, AgentResources<'a>>,
     claimed: BTreeMap<&'a ClaimId, u32>,
-    /// Runs whose places earlier tasks take.
+    /// Runs that earlier tasks replace.
     replaced: BTreeSet<&'a RunId>,
-    /// Pieces that nobody holds of what no agent has.
+    /// Free cluster-wide counted resources.
     pieces: Counts,
     sums: Sums,
     limits: Vec<Limit<'a>>,
 }
 
-/// Sums of all grants in the cluster; they may not pass the largest number.
+/// The sums of all grants in the cluster, which must not overflow.
 struct Sums {
     cpu: u64,
     memory: u64,
@@ -231,7 +230,7 @@ impl<'a> Judge<'a> {
         Self {
             state,
             launch,
-            here: Here::of(state, launch),
+            here: AgentResources::of(state, launch),
             elsewhere: BTreeMap::new(),
             claimed: BTreeMap::new(),
             replaced: BTreeSet::new(),
@@ -249,7 +248,7 @@ impl<'a> Judge<'a> {
     fn go_to(&mut self, launch: &'a Launch) {
         if launch.agent != self.launch.agent {
             let there = self.elsewhere.remove(&launch.agent);
-            let there = there.unwrap_or_else(|| Here::of(self.state, launch));
+            let there = there.unwrap_or_else(|| AgentResources::of(self.state, launch));
             let left = std::mem::replace(&mut self.here, there);
             self.elsewhere.insert(self.launch.agent, left);
         }
@@ -299,7 +298,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The run whose place the task takes may be replaced, and by this task alone.
+    /// Checks that the run which the task replaces is replaceable, and by this task alone.
     fn place(&self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
         let Some(old) = &task.replaces else {
             return Ok(());
@@ -334,7 +333,7 @@ impl<'a> Judge<'a> {
                 "claim '{id}' is of role '{has}', the launch says '{says}'"
             ));
         }
-        // Nothing on a node would keep it from using what it does not name.
+        // No node enforces counted resources, so the launch must include the claim's.
         let pieces = &task.resources.counted;
         if let Some((name, want, have)) = pieces.shortage(&record.claim.shape.counted) {
             return no(format!(
@@ -369,7 +368,7 @@ impl<'a> Judge<'a> {
         taken
     }
 
-    /// What the task counts, if no limit on the way to the top is passed by it.
+    /// The task's charge, if it exceeds no limit of the role or its ancestors.
     fn within_limits(&self, wanted: &Resources) -> Result<Charge, LaunchVerdict> {
         if self.limits.is_empty() {
             return Ok(Charge::default());
@@ -412,7 +411,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Names that the agent does not have at its present epoch.
+    /// Refuses cores and devices that the agent does not have at its current epoch.
     fn gone(&self, wanted: &Resources) -> Result<(), LaunchVerdict> {
         let cores = wanted.cores.difference(&self.here.total.cores);
         let device = wanted.devices.iter().find(|want| {
@@ -490,7 +489,7 @@ pub(crate) fn unavailable(state: &State, agent: AgentId) -> Option<(Code, String
     Some((code, format!("agent '{}' is {how}", agent.node_name)))
 }
 
-/// The facts of an earlier launch of this run, if there was one.
+/// The `ALREADY_EXISTS` verdict, if this run was launched before.
 fn existing(state: &State, framework: FrameworkId, id: &RunId) -> Option<LaunchVerdict> {
     let found = |phase, agent: AgentId, grant: GrantId| LaunchVerdict {
         code: Code::AlreadyExists,
@@ -512,12 +511,12 @@ impl Plan for Launching<'_> {
         preview_of(self.passes, &Verdict::Launched(self.verdicts.clone()))
     }
 
-    fn write(mut self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let launches = self.launches.into_iter();
         let tasks = launches.flat_map(|launch| launch.tasks.iter().map(move |task| (launch, task)));
         for ((launch, task), verdict) in tasks.zip(&mut self.verdicts) {
             if verdict.code == Code::Ok {
-                verdict.grant = Some(book(state, turn, launch, task));
+                verdict.grant = Some(book(state, ctx, launch, task));
             }
         }
         Verdict::Launched(self.verdicts)
@@ -525,7 +524,7 @@ impl Plan for Launching<'_> {
 }
 
 /// Grants the task what it names, counts its claim down, and stages it.
-fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) -> GrantId {
+fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &LaunchTask) -> GrantId {
     let framework = launch.caller.framework;
     let grant = GrantId(state.meta.last_grant.0.saturating_add(1));
     state.meta.last_grant = grant;
@@ -546,8 +545,8 @@ fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) 
         environment: Texts::from(&task.environment),
         labels: Texts::from(&task.labels),
         phase: mete_model::TaskPhase::Staging,
-        launched: turn.at,
-        launched_at: turn.revision,
+        launched: ctx.at,
+        launched_at: ctx.revision,
         started: None,
         ended: None,
         sequence: 0,
@@ -559,27 +558,27 @@ fn book(state: &mut State, turn: &mut Turn, launch: &Launch, task: &LaunchTask) 
             replaces: task.replaces.clone(),
             ..Places::default()
         }),
-        revision: turn.revision,
+        revision: ctx.revision,
     };
     let claims = state.claims.get_mut(&framework);
     if let Some(id) = &run.claim
         && let Some(record) = claims.and_then(|claims| claims.get_mut(id))
     {
         record.launched = record.launched.saturating_add(1);
-        record.revision = turn.revision;
-        turn.changed(Change::Claim(framework, id.clone()));
+        record.revision = ctx.revision;
+        ctx.changed(Change::Claim(framework, id.clone()));
     }
-    tickets::launched(state, turn, &run);
-    turn.holdings_changed(&run);
-    turn.changed(Change::Run(framework, run.id.clone()));
-    turn.owe(Effect::StartTask {
+    tickets::launched(state, ctx, &run);
+    ctx.holdings_changed(&run);
+    ctx.changed(Change::Run(framework, run.id.clone()));
+    ctx.owe(Effect::StartTask {
         agent: run.agent,
         framework,
         run: run.id.clone(),
     });
     state.put_run(run);
     if let Some(old) = &task.replaces {
-        replace::replaced(state, turn, framework, old, &task.run);
+        replace::replaced(state, ctx, framework, old, &task.run);
     }
     grant
 }

@@ -1,20 +1,19 @@
-//! The masters themselves: named, changed, removed, and the level their releases share.
+//! Maintains the desired Raft membership and the cluster's feature level.
 //!
-//! The state says where each master is and what its seat shall be. Who has which seat at the
-//! moment, the replicated log's own membership says; the leader brings it here step by step.
+//! The state holds each master's address and desired membership. The leader moves the actual Raft
+//! configuration toward it, one step at a time.
 
 use mete_model::Code;
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of};
+use super::{ApplyContext, Plan, preview_of};
 use crate::command::{AddMaster, SetMaster};
 use crate::effect::{Change, Verdict};
 use crate::limits::{LONGEST_ADDRESS, MASTERS};
-use crate::record::{Master, Seat};
+use crate::record::{DesiredMembership, Master};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A master that is to join.
 #[derive(Debug)]
 pub(crate) struct Add<'a> {
     add: &'a AddMaster,
@@ -44,7 +43,7 @@ impl Plan for Add<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Self { add, node } = self;
         state.masters.insert(
             node,
@@ -53,18 +52,18 @@ impl Plan for Add<'_> {
                 address: add.address.clone(),
                 seat: add.seat,
                 replaces: add.replaces,
-                added: turn.at,
-                revision: turn.revision,
+                added: ctx.at,
+                revision: ctx.revision,
                 birth: 0,
             },
         );
         state.meta.last_master = node;
-        turn.changed(Change::Master(node));
+        ctx.changed(Change::Master(node));
         Verdict::MasterAdded { node }
     }
 }
 
-/// A master to be changed, or one that names itself.
+/// A validated change of a master, or its self-registration.
 #[derive(Debug)]
 pub(crate) struct Set {
     master: Master,
@@ -75,7 +74,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", &set.actor);
     if set.node == 0 {
-        faults.add("node", "0 is nobody; node ids begin with 1");
+        faults.add("node", "must be at least 1");
     }
     if let Some(given) = &set.address {
         address(given, &mut faults);
@@ -97,7 +96,8 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
         return Err(Rejection::new(
             Code::InUse,
             format!(
-                "node id {node} was a master's before and is never used again; the next one is {}",
+                "node id {node} belonged to an earlier master and cannot be reused; the next free \
+                 id is {}",
                 last.saturating_add(1)
             ),
         ));
@@ -106,7 +106,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut master = before.clone().unwrap_or(Master {
         node,
         address: String::new(),
-        seat: Seat::Voter,
+        seat: DesiredMembership::Voter,
         replaces: 0,
         added: state.meta.clock,
         revision: state.meta.revision,
@@ -121,7 +121,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
         if state.is_another_life(node, birth) {
             return Err(Rejection::new(
                 Code::InUse,
-                format!("master {node} has its seat with another store than the one that says so"),
+                format!("master {node} is registered with a different store"),
             ));
         }
         master.birth = birth;
@@ -182,26 +182,25 @@ impl Plan for Set {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let Self {
             mut master,
             changes,
         } = self;
         if changes {
             let node = master.node;
-            master.revision = turn.revision;
+            master.revision = ctx.revision;
             if !state.masters.contains_key(&node) {
-                master.added = turn.at;
+                master.added = ctx.at;
             }
             state.masters.insert(node, master);
             state.meta.last_master = state.meta.last_master.max(node);
-            turn.changed(Change::Master(node));
+            ctx.changed(Change::Master(node));
         }
         Verdict::Done
     }
 }
 
-/// A master whose record goes.
 #[derive(Debug)]
 pub(crate) struct Remove {
     node: u64,
@@ -225,31 +224,30 @@ impl Plan for Remove {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         state.masters.remove(&self.node);
-        turn.changed(Change::Master(self.node));
+        ctx.changed(Change::Master(self.node));
         for master in state.masters.values_mut() {
             if master.replaces == self.node {
                 master.replaces = 0;
-                master.revision = turn.revision;
-                turn.changed(Change::Master(master.node));
+                master.revision = ctx.revision;
+                ctx.changed(Change::Master(master.node));
             }
         }
         Verdict::Done
     }
 }
 
-/// What came with a level means something only where every master has reached it.
+/// Refuses a feature until the cluster has reached its `level`.
 pub(super) fn all_know(state: &State, level: u32, what: &str) -> Result<(), Rejection> {
     if state.meta.level >= level {
         return Ok(());
     }
     let detail =
-        format!("not every master has a release that knows {what}; upgrade the others first");
+        format!("not every master runs a release that supports {what}; upgrade the others first");
     Err(Rejection::new(Code::Unsupported, detail))
 }
 
-/// A level to be raised.
 #[derive(Debug)]
 pub(crate) struct RaiseLevel {
     level: u32,
@@ -268,7 +266,7 @@ impl Plan for RaiseLevel {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, _turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, _turn: &mut ApplyContext) -> Verdict {
         if self.changes {
             state.meta.level = self.level;
         }

@@ -11,7 +11,7 @@ use mete_model::quantity::LARGEST;
 use mete_model::quota::{HUNDRED_PERCENT, Kind, Percentages, RoleQuota, RootQuota};
 use mete_model::{Code, RolePath};
 
-use super::Turn;
+use super::ApplyContext;
 use super::validate::Faults;
 use crate::effect::Change;
 use crate::rejection::Rejection;
@@ -20,7 +20,6 @@ use crate::state::State;
 /// Roles by path. Ancestors sort before their descendants.
 pub(super) type Tree<'a> = BTreeMap<&'a str, (Cow<'a, RoleQuota>, &'a Percentages)>;
 
-/// The current roles.
 pub(super) fn tree(state: &State) -> Tree<'_> {
     let roles = state.roles().map(|role| {
         let quota = Cow::Borrowed(&role.quota);
@@ -30,7 +29,7 @@ pub(super) fn tree(state: &State) -> Tree<'_> {
 }
 
 /// Rewrites the amounts that no longer match their percentages.
-pub(super) fn refresh(state: &mut State, turn: &mut Turn) {
+pub(super) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     if state.roles().all(|role| role.extras.percent.is_empty()) {
         return;
     }
@@ -42,13 +41,14 @@ pub(super) fn refresh(state: &mut State, turn: &mut Turn) {
     });
     for (path, quota) in stale.collect::<Vec<_>>() {
         if let Some(role) = state.roles.get_mut(&path) {
-            (role.quota, role.revision) = (quota, turn.revision);
+            (role.quota, role.revision) = (quota, ctx.revision);
         }
-        turn.changed(Change::Role(path));
+        ctx.changed(Change::Role(path));
     }
 }
 
-/// Computes the amount of every percentage. Returns the kinds for which it used the nodes' capacity.
+/// Computes the amount of every percentage. Returns the kinds for which it used the nodes'
+/// capacity.
 pub(super) fn resolve(tree: &mut Tree<'_>, state: &State, root: &RootQuota) -> BTreeSet<Kind> {
     let mut of_nodes = BTreeSet::new();
     let mut capacity = |kind: &Kind| {
@@ -97,7 +97,7 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
         }
     }
     for ((base, kind), _) in sums.into_iter().filter(|(_, sum)| *sum > HUNDRED_PERCENT) {
-        let fault = format!("the guarantees of {kind} below it add up to more than 100%");
+        let fault = format!("its children's guarantees of {kind} add up to more than 100%");
         match base {
             Some(path) => faults.add(path, format!("{fault}; lower some")),
             None if root.overcommit => {}
@@ -107,8 +107,8 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
     faults.result()
 }
 
-/// Refuses to remove a role whose guarantee is the base of a percentage, which would then apply to a
-/// larger base unchecked.
+/// Refuses to remove a role whose guarantee is the base of a percentage, which would then apply to
+/// a larger base unchecked.
 pub(super) fn check_removal(state: &State, removed: &RolePath) -> Result<(), Rejection> {
     let tree = tree(state);
     for (path, (_, percent)) in &tree {

@@ -1,23 +1,22 @@
-//! Runs whose agent is away for too long: they may be replaced, and one of the two goes when it is
-//! back.
+//! Replaces runs whose agent stays unreachable, and resolves the duplicate if the agent returns.
 //!
-//! The time counts from the replicated moment at which the agent was lost, so a change of leader
-//! may extend it, never shorten it. A mark gives leave, it ends nothing: an agent that comes back
-//! before anybody made use of it finds everything as it was.
+//! The timeout counts from the replicated time at which the agent was lost, so a failover can
+//! extend it but never shorten it. Marking a run as replaceable stops nothing: if the agent returns
+//! before a replacement is launched, the run continues.
 
 use std::collections::BTreeMap;
 
 use mete_model::{AgentId, Code, FrameworkId, Keep, RunId, Span, TaskPhase, Timestamp};
 
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::{AgentCondition, HeldRun};
-use crate::due::Lapse;
+use crate::due::Timer;
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Places, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Runs of one agent of which the time has come.
+/// The runs of one agent whose `replace_after` has passed.
 #[derive(Debug)]
 pub(crate) struct Mark {
     agent: AgentId,
@@ -35,7 +34,7 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
     Ok(Mark { agent: id, runs })
 }
 
-/// When a live run on an agent that is lost since then is to be marked; `None` = never, or it is.
+/// When a run on an agent lost at `lost` becomes replaceable; `None` = never, or already marked.
 pub(crate) fn when(run: &Run, lost: Timestamp) -> Option<Timestamp> {
     let patience = run.spec.partition.replace_after?;
     let marked = run.replacement.places().replaceable.is_some();
@@ -47,23 +46,23 @@ impl Plan for Mark {
         preview_of(!self.runs.is_empty(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
-        let at = turn.at;
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        let at = ctx.at;
         for (framework, run) in &self.runs {
-            put(state, turn, *framework, run, |places| {
+            put(state, ctx, *framework, run, |places| {
                 places.replaceable = Some(at);
             });
-            tell(state, turn, *framework, run);
+            tell(state, ctx, *framework, run);
         }
-        state.refresh_lapse(Lapse::Runs(self.agent));
+        state.refresh_timer(Timer::Runs(self.agent));
         Verdict::Done
     }
 }
 
-/// Changes what stands of a run's replacement.
+/// Changes a run's replacement record.
 fn put(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     id: &RunId,
     change: impl FnOnce(&mut Places),
@@ -72,18 +71,18 @@ fn put(
     if let Some(run) = runs.and_then(|runs| runs.get_mut(id)) {
         let run = std::sync::Arc::make_mut(run);
         run.replacement.change(change);
-        run.revision = turn.revision;
-        turn.changed(Change::Run(framework, id.clone()));
+        run.revision = ctx.revision;
+        ctx.changed(Change::Run(framework, id.clone()));
     }
 }
 
 /// Tells the framework that a run of it may be replaced, if it may.
-pub(crate) fn tell(state: &State, turn: &mut Turn, framework: FrameworkId, id: &RunId) {
+pub(crate) fn tell(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
     let Some(run) = state.run(framework, id) else {
         return;
     };
     if state.frameworks.contains_key(&framework) && state.is_replaceable(run) {
-        turn.owe(Effect::TellReplaceable {
+        ctx.owe(Effect::TellReplaceable {
             framework,
             agent: run.agent,
             run: id.clone(),
@@ -94,20 +93,25 @@ pub(crate) fn tell(state: &State, turn: &mut Turn, framework: FrameworkId, id: &
 /// A run was booked that takes the place of another.
 pub(crate) fn replaced(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     old: &RunId,
     new: &RunId,
 ) {
-    put(state, turn, framework, old, |places| {
+    put(state, ctx, framework, old, |places| {
         places.replaced_by = Some(new.clone());
     });
 }
 
-/// The agent is back: of each of its runs that was replaced, the run stays that its spec says; what
-/// was not replaced goes on as if nothing had been. `held` is what it brings back, if it said so: a
-/// run that is over there needs no choice, and one that never began has nothing to be kept for.
-pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: Option<&[HeldRun]>) {
+/// Applies the `keep` policy to the replaced runs of a returning agent, and unmarks the others.
+/// `held` lists the agent's runs, if known. A run that has ended there needs no decision, and one
+/// that never started is not kept.
+pub(crate) fn settle(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    agent: AgentId,
+    held: Option<&[HeldRun]>,
+) {
     let touched = state.runs_on(agent).filter(|run| {
         let places = run.replacement.places();
         places.replaceable.is_some() || places.replaced_by.is_some()
@@ -129,7 +133,7 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: O
         })
         .collect();
     for (framework, old, new, stays) in touched {
-        put(state, turn, framework, &old, |places| {
+        put(state, ctx, framework, &old, |places| {
             places.replaceable = None;
             if stays != Stays::Newest {
                 places.replaced_by = None;
@@ -137,10 +141,10 @@ pub(crate) fn settle(state: &mut State, turn: &mut Turn, agent: AgentId, held: O
         });
         match (new, stays) {
             (None, _) | (_, Stays::WhatLives) => {}
-            (Some(new), Stays::Newest) => end(state, turn, framework, &old, &new, "took its place"),
+            (Some(new), Stays::Newest) => end(state, ctx, framework, &old, &new, "took its place"),
             (Some(new), Stays::Oldest) => {
                 for new in chain(state, framework, new) {
-                    end(state, turn, framework, &new, &old, "is back");
+                    end(state, ctx, framework, &new, &old, "is back");
                 }
             }
         }
@@ -161,7 +165,7 @@ enum Stays {
 
 fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
     let back = held.map(|held| held.get(&(run.framework, &run.id)));
-    // A successor that came to nothing is no reason to end the one that still works.
+    // A failed replacement must not end a live original.
     let has_failed = || {
         let successor = run.replacement.places().replaced_by.as_ref();
         successor.is_some_and(|new| {
@@ -178,7 +182,7 @@ fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
     }
 }
 
-/// The run, the one that took its place, and so on.
+/// A run and its successive replacements.
 fn chain(state: &State, framework: FrameworkId, first: RunId) -> Vec<RunId> {
     let mut chain = vec![first];
     while let Some(next) = chain
@@ -195,25 +199,25 @@ fn chain(state: &State, framework: FrameworkId, first: RunId) -> Vec<RunId> {
 
 fn end(
     state: &mut State,
-    turn: &mut Turn,
+    ctx: &mut ApplyContext,
     framework: FrameworkId,
     run: &RunId,
     other: &RunId,
     why: &str,
 ) {
-    let wish = Kill {
-        since: turn.at,
+    let request = Kill {
+        since: ctx.at,
         grace: None,
         by: Code::Replaced,
         actor: String::new(),
         reason: format!("{other} {why}"),
         reclaimed: None,
     };
-    runs::kill(state, turn, framework, run, &wish);
+    runs::kill(state, ctx, framework, run, &request);
 }
 
 impl State {
-    /// Says whether a launch may take the place of this run: it is marked, and no run that took its
+    /// Whether a launch may take the place of this run: it is marked, and no run that took its
     /// place is live.
     #[must_use]
     pub fn is_replaceable(&self, run: &Run) -> bool {
@@ -258,7 +262,7 @@ impl State {
         })
     }
 
-    /// A run wherever it is kept whole.
+    /// A run's full record, live or in history.
     fn any_run(&self, framework: FrameworkId, id: &RunId) -> Option<&Run> {
         let live = self.run(framework, id);
         live.or_else(|| self.past_run(framework, id))
@@ -267,11 +271,11 @@ impl State {
     /// Agents with runs that have waited past the time at which they may be replaced; the longest
     /// wait first.
     pub fn replaceable_agents(&self, now: Timestamp) -> impl Iterator<Item = AgentId> {
-        self.lapses.replaceable(now)
+        self.timers.replaceable(now)
     }
 
-    /// The longest `stop_if_silent` of the agent's runs that may be replaced at `now`: so long they
-    /// may go on out of reach.
+    /// The longest `stop_if_silent` among the agent's runs that are due for replacement at `now`.
+    /// They may keep running that long without contact.
     #[must_use]
     pub fn longest_silence(&self, agent: AgentId, now: Timestamp) -> Option<Span> {
         let lost = self.agents.get(&agent)?.since;

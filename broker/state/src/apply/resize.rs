@@ -1,12 +1,12 @@
-//! A run gets another size in two steps. It is granted what it gains at once, and holds the old and
-//! the new size together; what it loses is free when its agent says that it has let go of it.
+//! Resizes a run in two steps. The commit grants any growth, so the run holds both sizes. What it
+//! gives up is freed when the agent confirms the resize.
 
 use std::sync::Arc;
 
 use mete_model::{Code, FrameworkId, GroupSize, Resources, RunId, Size, TaskPhase};
 
 use super::validate::Faults;
-use super::{Plan, Turn, launch, masters};
+use super::{ApplyContext, Plan, launch, masters};
 use crate::command::Caller;
 use crate::effect::{Change, Effect, Verdict};
 use crate::ledger::{Ledger, Stage};
@@ -17,7 +17,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows runs that change their size.
 const LEVEL: u32 = 1;
 
-/// A size that a run may have, and for which there is room.
 #[derive(Debug)]
 pub(crate) struct Resize<'a> {
     framework: FrameworkId,
@@ -31,7 +30,7 @@ pub(crate) fn resize<'a>(
     id: &'a RunId,
     size: &'a Size,
 ) -> Result<Resize<'a>, Rejection> {
-    masters::all_know(state, LEVEL, "runs that change their size")?;
+    masters::all_know(state, LEVEL, "resizing")?;
     let mut faults = Faults::default();
     faults.grant("size.resources", &size.resources);
     faults.result()?;
@@ -43,7 +42,7 @@ pub(crate) fn resize<'a>(
     let Some(group) = &run.spec.containers else {
         return no(
             Code::Unsupported,
-            "only containers change their size; launch the command anew",
+            "only containers can be resized; launch the command again",
         );
     };
     if let Some((field, rule)) = size.fault(&run.resources, &GroupSize::of(group)) {
@@ -52,7 +51,7 @@ pub(crate) fn resize<'a>(
     if run.phase != TaskPhase::Running {
         return no(
             Code::NotReady,
-            &format!("it is {}, and has to be running", run.phase),
+            &format!("it is {}, but must be running", run.phase),
         );
     }
     let growth = size.growth(&run.resources);
@@ -60,11 +59,11 @@ pub(crate) fn resize<'a>(
         if let Some(ticket) = state.ticket_of_run(framework, id) {
             return no(
                 Code::Reclaiming,
-                &format!("it has to make room for {}", ticket.id),
+                &format!("it is being preempted by {}", ticket.id),
             );
         }
         if let Err(verdict) = launch::room_for(state, caller, run, &growth) {
-            // What follows the facts is advice to those who launch.
+            // Drop the advice after the semicolon, which is meant for launches.
             let facts = verdict.detail.split(';').next().unwrap_or_default();
             return no(verdict.code, &format!("{facts}; it keeps its size"));
         }
@@ -81,7 +80,7 @@ impl Plan for Resize<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let runs = state.runs.get_mut(&self.framework);
         let Some(run) = runs.and_then(|runs| runs.get_mut(self.run)) else {
             return Verdict::Done;
@@ -89,14 +88,14 @@ impl Plan for Resize<'_> {
         let run = Arc::make_mut(run);
         let mut both = run.resources.clone();
         both.add(&self.size.growth(&run.resources));
-        regrant(&mut state.ledger, turn, run, both);
+        regrant(&mut state.ledger, ctx, run, both);
         if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
             self.size.group.apply(group);
         }
-        run.resizing = Resizing::to(turn.revision, self.size.clone());
-        run.revision = turn.revision;
-        turn.changed(Change::Run(self.framework, run.id.clone()));
-        turn.owe(Effect::ResizeTask {
+        run.resizing = Resizing::to(ctx.revision, self.size.clone());
+        run.revision = ctx.revision;
+        ctx.changed(Change::Run(self.framework, run.id.clone()));
+        ctx.owe(Effect::ResizeTask {
             agent: run.agent,
             framework: self.framework,
             run: run.id.clone(),
@@ -105,20 +104,20 @@ impl Plan for Resize<'_> {
     }
 }
 
-/// The agent of a live run says that the resize of this number is in force. An earlier one than the
-/// last frees nothing: the agent may be on its way to any that came since.
-pub(super) fn confirm(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, number: u64) {
+/// Handles the agent's confirmation of resize `number`. Only the latest resize frees resources,
+/// because the agent may still apply any that came after an earlier one.
+pub(super) fn confirm(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, number: u64) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
-        regrant(ledger, turn, run, grant);
+        regrant(ledger, ctx, run, grant);
         run.resizing = Resizing::default();
     }
 }
 
-fn regrant(ledger: &mut Ledger, turn: &mut Turn, run: &mut Run, grant: Resources) {
+fn regrant(ledger: &mut Ledger, ctx: &mut ApplyContext, run: &mut Run, grant: Resources) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
     run.resources = grant;
     ledger.book(run);
-    turn.holdings_changed(run);
+    ctx.holdings_changed(run);
 }

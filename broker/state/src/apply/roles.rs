@@ -1,6 +1,6 @@
-//! Roles: made, changed, removed. A role that somebody holds or uses stays.
+//! Creates, changes and removes roles. A role that is in use cannot be removed.
 //!
-//! A change is judged by the tree as it would be ([`super::role_tree`]), whole or not at all.
+//! A change is atomic, and [`super::role_tree`] validates the tree that would result.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use mete_model::quota::{
 use mete_model::{Code, RolePath, Span};
 
 use super::validate::Faults;
-use super::{Plan, Turn, masters, percent, preview_of, role_tree};
+use super::{ApplyContext, Plan, masters, percent, preview_of, role_tree};
 use crate::EXTRAS_LEVEL;
 use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
@@ -27,9 +27,9 @@ use crate::state::{Preview, State};
 pub(crate) const QUOTA_LEVEL: u32 = 1;
 
 /// Frameworks named in a refusal.
-const NAMED: usize = 3;
+const MAX_NAMED_FRAMEWORKS: usize = 3;
 
-/// Changes of the tree that pass: only what differs from what is.
+/// A validated change of the role tree, reduced to what differs.
 #[derive(Debug)]
 pub(crate) struct Changing {
     puts: Vec<(RolePath, RoleQuota, RoleExtras)>,
@@ -75,12 +75,11 @@ fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
     role.map(|role| role.extras.clone()).unwrap_or_default()
 }
 
-/// Quotas and tickets mean something only where every master knows them.
+/// Refuses quotas and tickets until every master supports them.
 pub(super) fn known_to_all(state: &State) -> Result<(), Rejection> {
     masters::all_know(state, QUOTA_LEVEL, "quotas")
 }
 
-/// Several roles and the root.
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
     known_to_all(state)?;
     if !change.extras.is_empty() {
@@ -93,7 +92,8 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
         return Err(Rejection::new(
             Code::Conflict,
             format!(
-                "the role tree has changed at revision {}, the plan is of {basis}; plan again",
+                "the role tree changed at revision {}, after the plan was made at revision \
+                 {basis}; plan again",
                 state.meta.tree_changed
             ),
         ));
@@ -150,7 +150,7 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     })
 }
 
-/// What is wrong whatever the tree is.
+/// The validation that does not depend on the tree.
 fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", &change.actor);
@@ -248,12 +248,12 @@ impl Plan for Changing {
         preview_of(changes, &self.verdict)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
-        // Of a mixed cluster every master must hold the same: the mark is of the new level.
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        // Older masters do not record this, so it is gated on the level to keep replicas equal.
         let changes = !self.puts.is_empty() || !self.removes.is_empty() || self.root.is_some();
         if changes && state.meta.level >= QUOTA_LEVEL {
-            state.meta.tree_changed = turn.revision;
-            self.note(state, turn);
+            state.meta.tree_changed = ctx.revision;
+            self.note(state, ctx);
         }
         for (path, quota, extras) in self.puts {
             let present = state.roles.get(&path);
@@ -261,30 +261,30 @@ impl Plan for Changing {
                 path: path.clone(),
                 quota,
                 extras,
-                created: present.map_or(turn.at, |role| role.created),
-                revision: turn.revision,
+                created: present.map_or(ctx.at, |role| role.created),
+                revision: ctx.revision,
             };
             state.roles.insert(path.clone(), role);
-            turn.changed(Change::Role(path));
+            ctx.changed(Change::Role(path));
         }
         for path in self.removes {
             state.roles.remove(&path);
-            turn.changed(Change::Role(path));
+            ctx.changed(Change::Role(path));
         }
         if let Some(root) = self.root {
             (state.meta.root, state.meta.root_extras) = root;
             for ticket in state.tickets_with_counted().collect::<Vec<_>>() {
-                turn.changed(Change::Ticket(ticket));
+                ctx.changed(Change::Ticket(ticket));
             }
         }
-        percent::refresh(state, turn);
+        percent::refresh(state, ctx);
         self.verdict
     }
 }
 
 impl Changing {
-    /// Remembers who changes what.
-    fn note(&self, state: &mut State, turn: &Turn) {
+    /// Appends the change to the audit history.
+    fn note(&self, state: &mut State, ctx: &ApplyContext) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
         let puts = self.puts.iter();
         let puts = puts.map(|(path, after, extras)| (path, Some(after.clone()), extras.clone()));
@@ -307,8 +307,8 @@ impl Changing {
         });
         for (what, extras) in root.chain(roles).collect::<Vec<_>>() {
             state.edits.put(RoleEdit {
-                revision: turn.revision,
-                at: turn.at,
+                revision: ctx.revision,
+                at: ctx.at,
                 actor: self.actor.clone(),
                 what,
                 extras,
@@ -317,7 +317,6 @@ impl Changing {
     }
 }
 
-/// A role to be removed.
 pub(crate) fn remove(state: &State, path: &RolePath, actor: &str) -> Result<Changing, Rejection> {
     let mut faults = Faults::default();
     faults.words("actor", actor);
@@ -346,7 +345,7 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
         .values()
         .filter(|framework| framework.settings.roles.contains(path))
         .map(|framework| framework.name.as_str());
-    let named: Vec<&str> = holders.by_ref().take(NAMED).collect();
+    let named: Vec<&str> = holders.by_ref().take(MAX_NAMED_FRAMEWORKS).collect();
     if !named.is_empty() {
         let more = holders.count();
         let more = if more > 0 {
@@ -357,14 +356,17 @@ fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
         let named = named.join("', '");
         return Err(Rejection::new(
             Code::InUse,
-            format!("role '{path}' is held by framework '{named}'{more}; let them leave it first"),
+            format!(
+                "role '{path}' is held by framework '{named}'{more}; remove it from their roles \
+                 first"
+            ),
         ));
     }
     // A framework that left the role, or was torn down, may still have runs in it.
     if state.ledger.is_charged(path) {
         return Err(Rejection::new(
             Code::InUse,
-            format!("role '{path}' is charged for runs that have not ended; wait for their end"),
+            format!("role '{path}' is charged for runs that have not ended; wait for them to end"),
         ));
     }
     Ok(())

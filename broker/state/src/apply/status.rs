@@ -1,18 +1,17 @@
-//! Statuses that agents send: recorded once, in order, then the agent may forget them.
+//! Records status updates from agents, once and in order, and then lets the agent forget them.
 //!
-//! Nothing here refuses an odd status, or a stuck one would block its agent's stream for ever: what
-//! is old is forgotten again, what should not live is discarded, what is too long is cut.
+//! No status is refused, because that would block the agent's stream. A duplicate is confirmed
+//! again, an unknown run is discarded, and a long message is truncated.
 
 use mete_model::{AgentId, Code, FrameworkId, Status};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::effect::{Effect, Verdict};
 use crate::limits::{ITEMS_OF_A_CALL, STATUS_BYTES};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// Statuses of a known agent.
 #[derive(Debug)]
 pub(crate) struct Record<'a> {
     agent: AgentId,
@@ -30,19 +29,19 @@ pub(crate) fn record<'a>(
     if !state.agents.contains_key(&agent) {
         return Err(Rejection::new(
             Code::NotFound,
-            format!("no agent {agent} is known; let it be admitted first"),
+            format!("no agent {agent} is known; it must register first"),
         ));
     }
     Ok(Record { agent, statuses })
 }
 
-/// What one status is to the state.
+/// How a status relates to the state.
 enum Judgement {
     /// To be recorded.
     New,
-    /// Recorded before, or of a run that is over; the agent may forget everything up to here. For
-    /// a run that lives this is the last number recorded: an agent that has lost its memory of the
-    /// run numbers from 1 again, and learns from it that its numbers mean nothing here.
+    /// A duplicate, or a status of an ended run. The agent may forget up to this number. For a live
+    /// run it is the last recorded number, which tells an agent that restarted its numbering from
+    /// 1.
     Old(u64),
     /// The run should not be on this agent.
     Stray,
@@ -76,7 +75,7 @@ impl Plan for Record<'_> {
         preview_of(!self.statuses.is_empty(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let agent = self.agent;
         for (framework, status) in self.statuses {
             let framework = *framework;
@@ -85,22 +84,22 @@ impl Plan for Record<'_> {
                 Judgement::New => {
                     let mut status = status.clone();
                     cut(&mut status.message);
-                    runs::record(state, turn, framework, status);
+                    runs::record(state, ctx, framework, status);
                 }
                 Judgement::Old(sequence) => forget = sequence,
-                Judgement::Stray => turn.owe(Effect::DiscardTask {
+                Judgement::Stray => ctx.owe(Effect::DiscardTask {
                     agent,
                     framework,
                     run: status.run.clone(),
                 }),
             }
-            turn.forget(agent, framework, &status.run, forget);
+            ctx.forget(agent, framework, &status.run, forget);
         }
         Verdict::Done
     }
 }
 
-impl Turn {
+impl ApplyContext {
     /// The agent may forget statuses up to here; later ones of the same run replace earlier.
     fn forget(
         &mut self,

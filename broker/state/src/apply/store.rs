@@ -1,4 +1,4 @@
-//! The frameworks' own records: atomic writes with expected revisions, bounded in every direction.
+//! The per-framework key-value store: atomic compare-and-swap writes with size limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_model::FrameworkId;
 
 use super::validate::Faults;
-use super::{Plan, Turn, calls, preview_of};
+use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{StoreDelete, StorePut};
 use crate::effect::{Change, StoreVerdict, Verdict};
 use crate::limits::{
@@ -16,7 +16,6 @@ use crate::record::StoreRecord;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State, Store};
 
-/// A write and what becomes of it.
 #[derive(Debug)]
 pub(crate) struct Write<'a> {
     framework: FrameworkId,
@@ -163,7 +162,7 @@ impl Plan for Write<'_> {
         preview_of(self.changes, &Verdict::StoreWritten(self.verdict.clone()))
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let verdict = Verdict::StoreWritten(self.verdict);
         if !self.changes {
             return verdict;
@@ -176,14 +175,14 @@ impl Plan for Write<'_> {
             let value = Arc::from(put.value.as_slice());
             if let Some(record) = store.records.get_mut(&put.key) {
                 record.value = value;
-                record.revision = turn.revision;
+                record.revision = ctx.revision;
                 continue;
             }
             let record = StoreRecord {
                 framework: self.framework,
                 key: put.key.clone(),
                 value,
-                revision: turn.revision,
+                revision: ctx.revision,
             };
             store.records.insert(put.key.clone(), record);
         }
@@ -195,7 +194,7 @@ impl Plan for Write<'_> {
             .store_bytes
             .saturating_sub(before)
             .saturating_add(self.bytes);
-        turn.changed(Change::Framework(self.framework));
+        ctx.changed(Change::Framework(self.framework));
         verdict
     }
 }

@@ -1,20 +1,19 @@
-//! The end of a framework: its runs are killed, everything else of it is taken away at once.
+//! Tears down a framework: kills its runs and immediately removes its claims and store.
 //!
-//! What its runs hold stays charged until their agents confirm. The id is never used again; the
-//! name may be, at once, for a new framework.
+//! The runs stay charged until their agents confirm the kills. The id is never reused, but the name
+//! is available at once.
 
 use mete_model::{Code, FrameworkId, RunId, Timestamp};
 
 use super::validate::Faults;
-use super::{Plan, Turn, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::Caller;
-use crate::due::{FAILOVER_TIMEOUT, Lapse};
+use crate::due::{FAILOVER_TIMEOUT, Timer};
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Tombstone};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// A framework that ends, or has.
 #[derive(Debug)]
 pub(crate) struct Teardown<'a> {
     framework: FrameworkId,
@@ -54,8 +53,8 @@ pub(crate) fn by_operator<'a>(
     })
 }
 
-/// The failover timeout is over by this record. A framework that is back, has another timeout by
-/// now or is no more is passed: the leader that asked may not have known.
+/// Tears down a framework whose failover timeout has expired. Does nothing if it has since
+/// reconnected, changed its timeout or been removed.
 pub(crate) fn by_time(
     state: &State,
     at: Timestamp,
@@ -77,7 +76,7 @@ pub(crate) fn by_time(
     }
 }
 
-/// A framework whose time without a stream may be over.
+/// A teardown that applies only if the failover timeout has expired.
 #[derive(Debug)]
 pub(crate) struct Expiry {
     teardown: Option<Teardown<'static>>,
@@ -88,9 +87,9 @@ impl Plan for Expiry {
         preview_of(self.teardown.is_some(), &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let teardown = self.teardown;
-        teardown.map_or(Verdict::Done, |teardown| teardown.write(state, turn))
+        teardown.map_or(Verdict::Done, |teardown| teardown.write(state, ctx))
     }
 }
 
@@ -111,7 +110,7 @@ impl Plan for Teardown<'_> {
         }
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if let Some(verdict) = self.before {
             return verdict;
         }
@@ -130,35 +129,35 @@ impl Plan for Teardown<'_> {
                 incarnation: framework.incarnation,
                 call: self.call,
                 actor: self.actor.to_owned(),
-                torn_down: turn.at,
+                torn_down: ctx.at,
                 settled: None,
-                revision: turn.revision,
+                revision: ctx.revision,
             },
         );
-        turn.changed(Change::Framework(id));
+        ctx.changed(Change::Framework(id));
         for role in framework.settings.roles {
-            turn.changed(Change::Role(role));
+            ctx.changed(Change::Role(role));
         }
         for (claim, _) in state.claims.remove(&id).unwrap_or_default() {
-            turn.changed(Change::Claim(id, claim));
+            ctx.changed(Change::Claim(id, claim));
         }
         if let Some(store) = state.stores.remove(&id) {
             state.store_bytes = state.store_bytes.saturating_sub(store.bytes);
         }
         state.calls.remove(&id);
-        let left = end_runs(state, turn, id);
-        state.refresh_lapse(Lapse::Framework(id));
-        state.refresh_lapse(Lapse::Tombstone(id));
-        state.drop_surplus_tombstones(turn);
-        turn.owe(Effect::EndStreams { framework: id });
+        let left = end_runs(state, ctx, id);
+        state.refresh_timer(Timer::Framework(id));
+        state.refresh_timer(Timer::Tombstone(id));
+        state.drop_surplus_tombstones(ctx);
+        ctx.owe(Effect::EndStreams { framework: id });
         Verdict::TornDown(left)
     }
 }
 
 /// Kills what lives; what is over needs no acknowledgement any more.
-fn end_runs(state: &mut State, turn: &mut Turn, framework: FrameworkId) -> Vec<RunId> {
-    let wish = Kill {
-        since: turn.at,
+fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId) -> Vec<RunId> {
+    let request = Kill {
+        since: ctx.at,
         grace: None,
         by: Code::KilledByTeardown,
         actor: String::new(),
@@ -167,8 +166,8 @@ fn end_runs(state: &mut State, turn: &mut Turn, framework: FrameworkId) -> Vec<R
     };
     let all: Vec<RunId> = state.runs(framework).map(|run| run.id.clone()).collect();
     for run in &all {
-        runs::acknowledge(state, turn, framework, run, u64::MAX);
-        runs::kill(state, turn, framework, run, &wish);
+        runs::acknowledge(state, ctx, framework, run, u64::MAX);
+        runs::kill(state, ctx, framework, run, &request);
     }
     still_ending(state, framework)
 }

@@ -1,12 +1,12 @@
-//! Records that running tasks have another time limit. Backfill and preemption would otherwise wait
-//! for an end that does not come. The framework tells the agents itself.
+//! Records a changed time limit of running tasks, so that backfill and preemption expect the right
+//! end. The framework informs the agents itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{FrameworkId, RunId, Span, TaskPhase, TaskSpec};
 
-use super::{Plan, Turn, masters};
+use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;
 use crate::effect::{Change, Verdict};
 use crate::rejection::Rejection;
@@ -15,7 +15,6 @@ use crate::state::{Preview, State};
 /// From this level on every master knows changed time limits.
 const LEVEL: u32 = 2;
 
-/// A checked command.
 #[derive(Debug)]
 pub(crate) struct RecordTimeLimit<'a> {
     framework: FrameworkId,
@@ -45,7 +44,7 @@ impl Plan for RecordTimeLimit<'_> {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, turn: &mut Turn) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The elements of an array share one spec, and go on sharing one.
         let mut previous: Option<(Arc<TaskSpec>, Arc<TaskSpec>)> = None;
         for id in self.runs {
@@ -71,9 +70,9 @@ impl Plan for RecordTimeLimit<'_> {
                 }
             }
             run.labels = (&labels).into();
-            run.revision = turn.revision;
-            turn.changed(Change::Run(self.framework, run.id.clone()));
-            turn.holdings_changed(run);
+            run.revision = ctx.revision;
+            ctx.changed(Change::Run(self.framework, run.id.clone()));
+            ctx.holdings_changed(run);
         }
         Verdict::Done
     }

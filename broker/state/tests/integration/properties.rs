@@ -1,7 +1,8 @@
-//! Random sequences of commands, odd ones among them: after each the invariants hold, `check` has
-//! told what `apply` does, a refusal has changed nothing, two replicas are equal, and a snapshot
-//! gives the same state again (`crate::support::Cluster::step` checks all of it). What is owed leads to
-//! an end: when everything owed is carried out, nothing is owed any more.
+//! Property tests on random command sequences, including invalid commands.
+//!
+//! After each command, `crate::support::Cluster::step` checks that the invariants hold, `check`
+//! predicted `apply`, a rejection changed nothing, two replicas agree and a snapshot round-trips.
+//! The tests also check convergence: carrying out everything that is owed leaves nothing owed.
 
 #![expect(
     clippy::arithmetic_side_effects,
@@ -465,7 +466,7 @@ proptest! {
 
 /// Something that is said of a framework's roles: as bits, of `ROLES`.
 #[derive(Clone, Debug)]
-enum Said {
+enum SuppressionStep {
     Subscribe(u8, u8),
     Settings(u8, u8),
     Suppress(u8, bool),
@@ -474,17 +475,17 @@ enum Said {
 
 const ROLES: [&str; 4] = ["a", "b", "c", "d"];
 
-fn said() -> impl Strategy<Value = Said> {
+fn said() -> impl Strategy<Value = SuppressionStep> {
     let set = || 0..16_u8;
     prop_oneof![
-        1 => (1..16_u8, set()).prop_map(|(roles, suppressed)| Said::Subscribe(roles, suppressed)),
-        3 => (1..16_u8, set()).prop_map(|(roles, suppressed)| Said::Settings(roles, suppressed)),
-        3 => (set(), any::<bool>()).prop_map(|(roles, suppress)| Said::Suppress(roles, suppress)),
-        2 => (set(), set()).prop_map(|(suppress, revive)| Said::ByOperator(suppress, revive)),
+        1 => (1..16_u8, set()).prop_map(|(roles, suppressed)| SuppressionStep::Subscribe(roles, suppressed)),
+        3 => (1..16_u8, set()).prop_map(|(roles, suppressed)| SuppressionStep::Settings(roles, suppressed)),
+        3 => (set(), any::<bool>()).prop_map(|(roles, suppress)| SuppressionStep::Suppress(roles, suppress)),
+        2 => (set(), set()).prop_map(|(suppress, revive)| SuppressionStep::ByOperator(suppress, revive)),
     ]
 }
 
-impl Said {
+impl SuppressionStep {
     /// The roles and those suppressed after this, or nothing when it has to be refused.
     fn after(&self, (roles, suppressed): (u8, u8)) -> Option<(u8, u8)> {
         let (next, lawful) = match *self {
@@ -568,7 +569,7 @@ proptest! {
             };
             cluster.step(set).expect("a new role");
         }
-        cluster.step(Said::Subscribe(1, 0).command(0)).expect("a new framework");
+        cluster.step(SuppressionStep::Subscribe(1, 0).command(0)).expect("a new framework");
         let (mut model, mut incarnation) = ((1, 0), 1);
         for said in all {
             let result = cluster.step(said.command(incarnation));

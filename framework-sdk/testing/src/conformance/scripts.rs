@@ -140,7 +140,6 @@ scripts! {
 }
 
 impl Script {
-    /// Handlers that fail in this script.
     pub(super) fn failures(self) -> Failures {
         let mut failures = Failures::default();
         if self == Self::UpdateFails {
@@ -354,9 +353,9 @@ impl Script {
                 let all = usize::try_from(NODES * CPUS).unwrap_or(usize::MAX);
                 let session = owner.session.clone();
                 let has_all = || session.live_tasks() == all && session.wanted() == 0;
-                trial.until("the owner to have everything", has_all).await?;
+                trial.until("the owner to get all CPUs", has_all).await?;
                 let torn_down = session.teardown().await;
-                torn_down.map_err(|error| format!("the owner does not leave: {error}"))?;
+                torn_down.map_err(|error| format!("could not tear down the owner: {error}"))?;
                 owner.ended(Duration::from_secs(60)).await.ok();
             }
             Self::TeardownReplyLost => faults.lose_replies(Method::Teardown, 2),
@@ -365,7 +364,6 @@ impl Script {
     }
 }
 
-/// Waits until a task runs.
 async fn running(trial: &Trial<'_>) -> Result<(), String> {
     let faults = trial.broker.faults().clone();
     trial

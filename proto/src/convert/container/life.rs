@@ -1,4 +1,4 @@
-//! Rights, probes and hooks of a container.
+//! Converts the security settings, probes and hooks of a container.
 
 use mete_model::Span;
 use mete_model::container::{Action, Hooks, HttpGet, LastWord, Probe, Probes, Security};
@@ -8,7 +8,7 @@ use crate::convert::quantity::read_amount;
 use crate::types::v1 as wire;
 use crate::types::v1::container_action::What;
 
-/// Nothing for what says nothing: its bytes are those of earlier releases.
+/// Omits a default value, so that the encoding matches that of older releases.
 fn set<T: Default + PartialEq, W>(value: &T, write: impl FnOnce(&T) -> W) -> Option<W> {
     (*value != T::default()).then(|| write(value))
 }
@@ -48,7 +48,7 @@ pub(super) fn write_security(security: &Security) -> Option<wire::Security> {
 fn read_port(port: u32, at: At<'_>, faults: &mut Faults) -> Option<u16> {
     let read = u16::try_from(port).ok().filter(|port| *port != 0);
     if read.is_none() {
-        faults.add(at.field("port"), "is no port: 1 to 65535");
+        faults.add(at.field("port"), "must be a port from 1 to 65535");
     }
     read
 }
@@ -59,7 +59,7 @@ fn read_action(
     faults: &mut Faults,
 ) -> Option<Action> {
     let Some(what) = action.and_then(|action| action.what) else {
-        faults.add(at, "must say what is to be done");
+        faults.add(at, "must specify an action");
         return None;
     };
     Some(match what {
@@ -152,7 +152,7 @@ fn write_probe(probe: &Probe) -> wire::Probe {
     }
 }
 
-/// What is absent stays so; a fault is the end of the whole.
+/// Reads an optional message. The outer `None` means that it is invalid.
 fn optional<W, T>(wire: Option<W>, read: impl FnOnce(W) -> Option<T>) -> Option<Option<T>> {
     match wire {
         Some(wire) => read(wire).map(Some),

@@ -1,8 +1,8 @@
-//! The promises of the crate's documentation, P1 to P9, on clusters made up by proptest.
+//! Property tests of promises P1 to P9 in the crate documentation.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod made_up;
+mod generate;
 mod oracle;
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use mete_model::quota::{Charge, Kind};
 use mete_model::{Bytes, ClaimId, Code, FrameworkId, MilliCpu, Resources, Shape};
 use proptest::prelude::*;
 
-use crate::properties::made_up::{
+use crate::properties::generate::{
     GIB, Model, change, changes, claim_id, everything, framework, licences, role, view_of,
     whole_round,
 };
@@ -67,7 +67,7 @@ fn dirtied(change: &Change) -> Dirty {
         | Change::Members(..)
         | Change::Clock(_)
         | Change::Promised(_)
-        | Change::Shadow(..) => dirty.all = true,
+        | Change::Reservation(..) => dirty.all = true,
     }
     dirty
 }

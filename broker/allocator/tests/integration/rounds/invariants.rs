@@ -1,7 +1,6 @@
-//! What holds at every moment of any history of small clusters; the names carry the numbers of the
-//! quota design.
+//! Property tests of the numbered quota invariants over random histories of small clusters.
 //!
-//! Each is tried twice: as it is, and with a fault that it must notice.
+//! Each also runs with an injected fault that it must detect.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +98,7 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
             let used = world.used(role);
             prop_assert!(used <= limit, "I2: {role} has {used} of {limit}");
         }
-        if world.view.shadows().count() > 0 {
+        if world.view.reservations().count() > 0 {
             continue;
         }
         for (_, id, claim) in world.view.claims().filter(|(_, _, it)| it.remaining > 0) {

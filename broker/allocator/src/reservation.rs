@@ -1,13 +1,12 @@
-//! Room for large claims that smaller ones would starve.
+//! Computes backfill reservations, which keep small tasks from starving large claims (EASY
+//! backfill, generalized by a role's `reserve_depth`).
 //!
-//! What becomes free is taken by small tasks before it is enough for a large one. So the first
-//! claims of a role cast a shadow on agents once they have waited for as long as they bear with:
-//! where they will start, and when, by what those who run there have declared. Until then a round
-//! lets only those in who are not in the way (see [`Shadow`]'s fields, and "Backfill" in
-//! `docs/internals/allocation.md`).
+//! Once a role's first claims have waited long enough, each reserves agents and a start time,
+//! computed from the declared run times of the running tasks. Until then, rounds admit only tasks
+//! that do not delay it. See [`Reservation`], and "Backfill" in `docs/internals/allocation.md`.
 //!
-//! A claim that could not start anyway casts none: one that fits nowhere, or whose role has its
-//! part of the cluster, or has reached a limit, with tasks that do not end soon.
+//! A claim that could not start anyway gets no reservation: it fits nowhere, or its role is at its
+//! target or limit with tasks that do not end soon.
 
 mod sets;
 
@@ -17,25 +16,27 @@ use mete_model::fit::carve_on;
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 
-use crate::place::{self, Asked};
+use crate::place::{self, PlacementRequest};
 use crate::quota::Targets;
-use crate::scratch::{Hidden, Scratch, ShapeState};
+use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
-use crate::view::{Change, ClaimView, InRole, RoleEntry, Shade, Shadow, View, place_in_role};
+use crate::view::{
+    Change, ClaimView, QuotaReservation, Reservation, ReservedSlots, RoleEntry, View, place_in_role,
+};
 
 /// Claims of one queue and shape that are looked at, beyond those that may have room kept.
-const OF_A_QUEUE: usize = 3;
+const EXTRA_CLAIMS_PER_QUEUE: usize = 3;
 /// Agents that are looked at roughly for one claim, and closely.
-const ROUGHLY: usize = 4096;
-const CLOSELY: usize = 64;
+const MAX_SCANNED_AGENTS: usize = 4096;
+const CANDIDATE_AGENTS: usize = 64;
 /// Claims for which places are looked for in one call; the others keep those that they have, and
 /// come next time.
-const SEARCHES: usize = 64;
-/// When that ends which does not say.
+const MAX_SEARCHES: usize = 64;
+/// The end time of a run that declares none.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// Something that runs on an agent.
+/// A run on an agent, with its expected end.
 #[derive(Clone, Copy, Debug)]
 pub struct End<'a> {
     /// When it will have ended; [`NEVER`] if that is unknown.
@@ -46,9 +47,9 @@ pub struct End<'a> {
     pub resources: &'a Resources,
 }
 
-/// What is looked at beside the view.
+/// The inputs besides the view.
 #[derive(Clone, Copy)]
-pub struct Facts<'a> {
+pub struct ReservationInput<'a> {
     /// What each role is due.
     pub targets: &'a Targets,
     /// All that runs on an agent.
@@ -57,17 +58,17 @@ pub struct Facts<'a> {
     pub of_role: &'a dyn Fn(&RolePath) -> Option<Vec<End<'a>>>,
 }
 
-impl std::fmt::Debug for Facts<'_> {
+impl std::fmt::Debug for ReservationInput<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Facts")
+        f.write_str("ReservationInput")
     }
 }
 
 type Key = (FrameworkId, ClaimId);
 
-/// Brings the shadows of a view up to date: of all roles, or of those alone of which something has
-/// changed since the last call. Gives the agents of which less is kept than before.
-pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
+/// Updates the view's reservations, for all roles or only those that changed since the last call.
+/// Returns the agents on which a reservation was released.
+pub fn compute(view: &mut View, all: bool, facts: ReservationInput<'_>) -> Vec<AgentId> {
     let unsettled = view.take_unsettled();
     if !all && unsettled.is_empty() {
         return Vec::new();
@@ -76,17 +77,17 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
     let mut over: BTreeSet<Key> = BTreeSet::new();
     if all {
         over.extend(
-            view.shadows()
+            view.reservations()
                 .map(|(framework, id, _)| (framework, id.clone())),
         );
     } else {
         for role in &unsettled {
-            over.extend(view.shadows_of(role).cloned());
+            over.extend(view.reservations_of(role).cloned());
         }
     }
-    let mut brighter = Vec::new();
+    let mut released = Vec::new();
     if !heads.is_empty() {
-        let mut caster = Caster::new(view, facts, all);
+        let mut reserver = Reserver::new(view, facts, all);
         for (role, claims) in heads {
             let quota = view.roles.get(&role).map(|role| role.quota.clone());
             let quota = quota.unwrap_or_default();
@@ -96,7 +97,7 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
                 if left == 0 {
                     break;
                 }
-                let kept = caster.keep(view, (key, &quota), &mut seen, &mut brighter);
+                let kept = reserver.keep(view, (key, &quota), &mut seen, &mut released);
                 left = left.saturating_sub(u32::from(!kept.is_empty()));
                 for key in &kept {
                     over.remove(key);
@@ -105,13 +106,13 @@ pub fn cast(view: &mut View, all: bool, facts: Facts<'_>) -> Vec<AgentId> {
         }
     }
     for key in over {
-        put(view, key, None, &mut brighter);
+        put(view, key, None, &mut released);
     }
-    brighter
+    released
 }
 
-/// Says whether a claim could have room kept at once, and asks for more than its role waited
-/// for when these targets were worked out. By them it would get none, and others would pass it.
+/// Whether a claim is due for a reservation but is missing from the demand behind `targets`. With
+/// these stale targets it would get none and be overtaken.
 #[must_use]
 pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> bool {
     let claim = view.claim(*framework, id).filter(|it| view.is_due(it));
@@ -125,15 +126,15 @@ pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> boo
     })
 }
 
-fn put(view: &mut View, key: Key, shadow: Option<Shadow>, brighter: &mut Vec<AgentId>) {
-    let before = view.shadow(key.0, &key.1);
+fn put(view: &mut View, key: Key, reservation: Option<Reservation>, released: &mut Vec<AgentId>) {
+    let before = view.reservation(key.0, &key.1);
     let left = before.into_iter().flat_map(|before| before.places.keys());
     let stays = |agent: &AgentId| {
-        let now = shadow.as_ref();
+        let now = reservation.as_ref();
         now.is_some_and(|now| now.places.contains_key(agent))
     };
-    brighter.extend(left.filter(|agent| !stays(agent)));
-    view.patch(Change::Shadow(key.0, key.1, shadow));
+    released.extend(left.filter(|agent| !stays(agent)));
+    view.patch(Change::Reservation(key.0, key.1, reservation));
 }
 
 /// By role, the claims that have waited long enough, in its order; the role whose first has waited
@@ -152,7 +153,7 @@ fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<
                 .roles
                 .get(&queue.path)
                 .map_or(1, |role| role.quota.reserve_depth);
-            let most = OF_A_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
+            let most = EXTRA_CLAIMS_PER_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
             let firsts = queue.sources.iter();
             let firsts = firsts.flat_map(|source| source.places.iter().take(most));
             let due = firsts.filter_map(|place| {
@@ -204,23 +205,23 @@ struct Found {
 /// An agent, the tasks it has room for now, and at a later moment.
 type Room = (AgentId, u32, u32);
 
-struct Caster<'a> {
-    facts: Facts<'a>,
+struct Reserver<'a> {
+    facts: ReservationInput<'a>,
     /// By agent, the first end first.
     ends: BTreeMap<AgentId, Vec<End<'a>>>,
     /// The same by role, where it was looked at and is not too much.
     of_roles: BTreeMap<RolePath, Option<Vec<End<'a>>>>,
     /// By the view's number of a role: what it holds, roles below included.
     held: Vec<Amounts>,
-    /// By number: kinds that are guaranteed or limited somewhere. All have a say if none is.
+    /// By kind: whether some role has a guarantee or limit for it. If none has, all kinds count.
     managed: Vec<bool>,
     searches: usize,
     /// Nothing that was found earlier counts.
     anew: bool,
 }
 
-impl<'a> Caster<'a> {
-    fn new(view: &View, facts: Facts<'a>, anew: bool) -> Self {
+impl<'a> Reserver<'a> {
+    fn new(view: &View, facts: ReservationInput<'a>, anew: bool) -> Self {
         let mut held: Vec<Amounts> = vec![Amounts::new(); view.role_entries.end()];
         let mut managed = vec![false; view.kind_count()];
         // Those below come after those above them.
@@ -256,7 +257,7 @@ impl<'a> Caster<'a> {
         }
     }
 
-    fn cast(&mut self, view: &View, key: &Key, quota: &RoleQuota) -> Option<Shadow> {
+    fn compute(&mut self, view: &View, key: &Key, quota: &RoleQuota) -> Option<Reservation> {
         let claim = view.claim(key.0, &key.1)?;
         let (want, entry) = view.want(claim)?;
         let scratch = Scratch::new(view);
@@ -268,18 +269,18 @@ impl<'a> Caster<'a> {
             least: place::least(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
         };
-        // Nobody knows when pieces come free that no agent has: room for it would lie idle.
+        // Nobody knows when counted resources become free, so the reserved agents would idle.
         if view.tasks_with_pieces(entry, &scratch.taken) < head.least {
             return None;
         }
-        let before = view.shadow(key.0, &key.1);
+        let before = view.reservation(key.0, &key.1);
         let known = before.map(|it| it.due).filter(|due| *due > view.now);
         let before = before.map(|it| it.places.keys().copied().collect());
         let before: Vec<AgentId> = before.unwrap_or_default();
         let soon = view.now.after(quota.grace);
         let mut found = self.search(view, &head, &before);
         let is_soon = found.as_ref().is_some_and(|found| found.at <= soon);
-        if !is_soon && self.searches < SEARCHES {
+        if !is_soon && self.searches < MAX_SEARCHES {
             self.searches = self.searches.saturating_add(1);
             let closest = closest(view, &head, (&scratch, &before));
             let other = self.search(view, &head, &closest);
@@ -297,21 +298,21 @@ impl<'a> Caster<'a> {
         if !self.is_permitted(view, &head, (&places, at)) {
             return None;
         }
-        // What ends early brings it nearer: who passes must not go by the time of before.
+        // An early end moves the start forward, so backfilled tasks must not rely on the old time.
         let due = known.filter(|_| !self.anew && claim.terms.reserve_after.is_none());
         let due = due.unwrap_or_else(|| self.due_at(view, &head));
         let in_role = self.in_role(view, &head, (&places, at.max(due)), soon);
         let start = Some(at.max(due)).filter(|start| *start < NEVER);
-        // Where nobody says when he ends, only those may stay who are gone in the grace.
+        // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
-        let shade = |(agent, tasks): (AgentId, u32)| {
+        let reserved = |(agent, tasks): (AgentId, u32)| {
             let freed = self.freed_by(agent, until);
-            (agent, Shade { tasks, freed })
+            (agent, ReservedSlots { tasks, freed })
         };
-        Some(Shadow {
+        Some(Reservation {
             role: claim.role.clone(),
-            places: places.into_iter().map(shade).collect(),
+            places: places.into_iter().map(reserved).collect(),
             until,
             start,
             due,
@@ -391,7 +392,7 @@ impl<'a> Caster<'a> {
             });
             times.extend(ends.iter().map(|end| end.at.max(view.now)));
             let before = view
-                .shadows_on(*agent)
+                .reservations_on(*agent)
                 .filter(|it| view.goes_before(it, head.key));
             times.extend(before.filter_map(|it| view.planned_end(it, &head.claim.role)));
         }
@@ -431,7 +432,7 @@ impl<'a> Caster<'a> {
         // A few agents that are free altogether are touched rather than many.
         rooms.sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), *agent));
         let mut best = places;
-        // Where nobody says when he ends, room gathers where least is missing.
+        // Without declared ends, capacity accumulates where least is missing.
         let steps = if at < NEVER { rooms.len() } else { 0 };
         let (mut low, mut high) = (0, steps);
         while low < high {
@@ -472,7 +473,6 @@ impl<'a> Caster<'a> {
         ends.take_while(move |end| end.at <= at)
     }
 
-    /// Where the tasks could start at a moment.
     fn places_at(
         &self,
         view: &View,
@@ -498,7 +498,7 @@ impl<'a> Caster<'a> {
         for end in self.ends_by(agent, at) {
             free.add(end.resources);
         }
-        let before = view.shadows_on(agent);
+        let before = view.reservations_on(agent);
         for other in before.filter(|other| view.goes_before(other, head.key)) {
             let end = view.planned_end(other, &head.claim.role);
             if end.is_none_or(|end| at < end) {
@@ -511,7 +511,7 @@ impl<'a> Caster<'a> {
         (tasks > 0).then_some(tasks)
     }
 
-    /// Says whether the quota lets the tasks start: no limit is passed, and no role on the path has
+    /// Whether the quota lets the tasks start: no limit is passed, and no role on the path has
     /// more than its part already, or is asked for more than that at once. What ends in the grace,
     /// or before there is room, does not count any more.
     ///
@@ -526,7 +526,7 @@ impl<'a> Caster<'a> {
         let soon = view.now.after(head.quota.grace);
         let then = if at < NEVER { at.max(soon) } else { soon };
         let all_count = !self.managed.contains(&true);
-        let is_promised = view.shadow(head.key.0, &head.key.1).is_some();
+        let is_promised = view.reservation(head.key.0, &head.key.1).is_some();
         above(view, &head.claim.role).all(|(path, number, entry)| {
             let target = self.facts.targets.roles.get(path).map(|role| &role.target);
             let mut ended: Option<Charge> = None;
@@ -550,22 +550,22 @@ impl<'a> Caster<'a> {
         })
     }
 
-    /// What a claim keeps of its role's due until then. Nobody else of the role is held up for long
-    /// because of it unless it asked for that, or for no one knows how long.
+    /// The role quota that a claim reserves. This holds up the role's other claims, so it needs a
+    /// known start, within the grace unless the claim asked for the reservation.
     fn in_role(
         &mut self,
         view: &View,
         head: &Head<'_>,
         (places, until): (&BTreeMap<AgentId, u32>, Timestamp),
         soon: Timestamp,
-    ) -> Vec<InRole> {
+    ) -> Vec<QuotaReservation> {
         let is_wished = head.claim.terms.reserve_after.is_some();
         if until == NEVER || !is_wished && until > soon {
             return Vec::new();
         }
         let ended = self.ended_by((&head.claim.role, places), until);
         let charge = head.shape.entry.charge.iter();
-        let kept = charge.map(|(kind, task)| InRole {
+        let kept = charge.map(|(kind, task)| QuotaReservation {
             kind: *kind,
             wanted: task.saturating_mul(u64::from(head.least)),
             ended: view.kind_name(*kind).map_or(0, |name| ended.get(name)),
@@ -606,9 +606,9 @@ fn places_in(
             .first()
             .map(|(agent, _)| BTreeMap::from([(*agent, 1)]));
     }
-    let asked = Asked {
+    let asked = PlacementRequest {
         shape: head.shape,
-        hidden: Hidden::NOTHING,
+        hidden: Exclusions::NOTHING,
         members: view.members(head.key.0, &head.key.1),
         least: head.least,
         most: head.least,
@@ -639,7 +639,7 @@ fn times(charge: &Charge, tasks: u32) -> Charge {
     all.collect()
 }
 
-/// The agents where least is missing, those that have the shadow now first among equals.
+/// The agents where least is missing, those that have the reservation now first among equals.
 fn closest(
     view: &View,
     head: &Head<'_>,
@@ -654,7 +654,7 @@ fn closest(
         group.total.scan(need, |entry| {
             agents.push(entry.agent);
             looked = looked.saturating_add(1);
-            if looked < ROUGHLY {
+            if looked < MAX_SCANNED_AGENTS {
                 std::ops::ControlFlow::Continue(())
             } else {
                 std::ops::ControlFlow::Break(())
@@ -664,9 +664,9 @@ fn closest(
     let role = &head.claim.role;
     let rank = |agent: AgentId| {
         let known = view.agent(agent)?;
-        let asker = (head.key.0, role);
+        let requester = (head.key.0, role);
         let is_open = view.admits(&head.claim.terms, agent)
-            && !view.is_refused(asker, agent, Some(&head.claim.shape), &known.free);
+            && !view.is_refused(requester, agent, Some(&head.claim.shape), &known.free);
         let missing = std::cmp::Reverse(Free::of(&known.free).progress(need));
         is_open.then(|| (missing, !before.contains(&agent), agent))
     };
@@ -674,7 +674,7 @@ fn closest(
     ranks.sort_unstable();
     ranks.dedup();
     let least = usize::try_from(head.least).unwrap_or(usize::MAX);
-    let closely = CLOSELY.max(least.saturating_mul(2));
+    let closely = CANDIDATE_AGENTS.max(least.saturating_mul(2));
     let closest = ranks.into_iter().take(closely);
     closest.map(|(_, _, agent)| agent).collect()
 }

@@ -1,7 +1,5 @@
-//! What is kept free for claims that have waited long enough: their shadows, which lie on agents.
-//!
-//! [`crate::shadow`] casts them; a round only sees to it that nobody stands in the way who would
-//! still be there when the claim could start.
+//! Stores backfill reservations, and checks whether a placement would delay one.
+//! [`crate::reservation`] computes them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,30 +14,29 @@ use super::kinds::{Amounts, add, amount, set};
 use super::{ClaimView, View, urgency};
 use crate::round::Pass;
 
-/// What is kept for one claim until its next tasks start.
+/// A claim's backfill reservation: the agents and time at which its next tasks will start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shadow {
+pub struct Reservation {
     /// Who is charged.
     pub role: RolePath,
     /// Where they will start.
-    pub places: BTreeMap<AgentId, Shade>,
-    /// When there is room for all of them, there and in what the role is due, by what those who run
-    /// have declared.
+    pub places: BTreeMap<AgentId, ReservedSlots>,
+    /// When the agents and the role's quota have room for all tasks, by declared run times.
     pub until: Timestamp,
-    /// The same, unless that waits for somebody who has declared nothing.
+    /// Like `until`, or `None` if that depends on a run without a declared end.
     pub start: Option<Timestamp>,
-    /// When there is room for them in what the role is due.
+    /// When the role's quota has room for the tasks.
     pub(crate) due: Timestamp,
-    /// What is kept of what the role is due, beside the place on the agents.
-    pub(crate) in_role: Vec<InRole>,
-    /// The role owns what is asked for, and gets it back within so long: who is not due what he
-    /// takes and can stop within that time may use it meanwhile.
+    /// The role quota that is reserved in addition to the agents.
+    pub(crate) in_role: Vec<QuotaReservation>,
+    /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
+    /// backfill.
     pub back_within: Option<Span>,
 }
 
-/// What a claim keeps of what its role is due, of one kind.
+/// The role quota of one kind that a reservation holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InRole {
+pub(crate) struct QuotaReservation {
     /// The view's number of the kind.
     pub(crate) kind: usize,
     /// What the claim's tasks take.
@@ -48,15 +45,15 @@ pub(crate) struct InRole {
     pub(crate) ended: u64,
 }
 
-/// What is kept in a role for claims that go first.
+/// The quota that reservations hold in a role.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct ReservedQuota {
     wanted: Amounts,
     /// What the role holds now and will have ended when the first of them starts.
     ended: Amounts,
 }
 
-impl Kept {
+impl ReservedQuota {
     /// What is left of `most` for tasks that are still there when those claims start.
     pub(crate) fn left(&self, kind: usize, most: u64, held: u64) -> u64 {
         let then = held.saturating_sub(amount(&self.ended, kind));
@@ -64,7 +61,6 @@ impl Kept {
         most.saturating_sub(taken)
     }
 
-    /// Says whether anything of a kind is kept.
     pub(crate) fn has(&self, kind: usize) -> bool {
         amount(&self.wanted, kind) > 0
     }
@@ -74,8 +70,8 @@ impl Kept {
         amount(&self.wanted, kind).saturating_sub(amount(&self.ended, kind))
     }
 
-    fn count(&mut self, shadow: &Shadow) {
-        for part in &shadow.in_role {
+    fn count(&mut self, reservation: &Reservation) {
+        for part in &reservation.in_role {
             let before = amount(&self.ended, part.kind);
             let is_first = !self.has(part.kind);
             let ended = if is_first {
@@ -89,34 +85,32 @@ impl Kept {
     }
 }
 
-/// A shadow on one agent.
+/// A reservation's part on one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shade {
+pub struct ReservedSlots {
     /// Tasks that will start there.
     pub tasks: u32,
     /// What is in use there now and will be free by then.
     pub freed: Resources,
 }
 
-/// A claim and its framework.
 type Key = (FrameworkId, ClaimId);
 
-/// All shadows.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shadows {
-    by_claim: BTreeMap<Key, Shadow>,
+pub(crate) struct Reservations {
+    by_claim: BTreeMap<Key, Reservation>,
     /// The same by agent, those that end first in front.
     by_agent: BTreeMap<AgentId, BTreeSet<(Timestamp, Key)>>,
     by_role: BTreeMap<RolePath, BTreeSet<Key>>,
     /// By role: what it and those below it keep in all. Roles that keep nothing are not listed.
     in_roles: BTreeMap<RolePath, Amounts>,
-    /// Roles of which something has changed that their shadows depend on.
+    /// Roles of which something has changed that their reservations depend on.
     unsettled: BTreeSet<RolePath>,
 }
 
-/// Who asks for room on an agent, and in which pass.
+/// The framework, claim and pass on whose behalf a placement is checked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct Requester<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) role: &'a RolePath,
     /// `None` for plain offers.
@@ -124,8 +118,8 @@ pub(crate) struct Asker<'a> {
     pub(crate) pass: Pass,
 }
 
-impl Asker<'_> {
-    /// The same as one who is not due what he takes; `None` if he is not.
+impl Requester<'_> {
+    /// The same requester in the spill pass; `None` if it already is.
     pub(crate) fn undue(self) -> Option<Self> {
         (self.pass != Pass::Spill).then_some(Self {
             pass: Pass::Spill,
@@ -144,42 +138,40 @@ pub(crate) fn place_in_role<'a>(
 }
 
 impl View {
-    /// What is kept, and for whom.
-    pub fn shadows(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &Shadow)> {
-        let shadows = self.shadows.by_claim.iter();
-        shadows.map(|((framework, claim), shadow)| (*framework, claim, shadow))
+    /// All reservations, with their claims.
+    pub fn reservations(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &Reservation)> {
+        let reservations = self.reservations.by_claim.iter();
+        reservations.map(|((framework, claim), reservation)| (*framework, claim, reservation))
     }
 
-    /// What is kept for one claim.
+    /// One claim's reservation.
     #[must_use]
-    pub fn shadow(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Shadow> {
-        if !self.has_shadows() {
+    pub fn reservation(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Reservation> {
+        if !self.has_reservations() {
             return None;
         }
-        self.shadows.by_claim.get(&(framework, claim.clone()))
+        self.reservations.by_claim.get(&(framework, claim.clone()))
     }
 
-    pub(crate) fn has_shadows(&self) -> bool {
-        !self.shadows.by_claim.is_empty()
+    pub(crate) fn has_reservations(&self) -> bool {
+        !self.reservations.by_claim.is_empty()
     }
 
-    /// Says whether anything is kept on an agent.
-    pub(crate) fn is_shaded(&self, agent: AgentId) -> bool {
-        self.has_shadows() && self.shadows.by_agent.contains_key(&agent)
+    pub(crate) fn has_reservation_on(&self, agent: AgentId) -> bool {
+        self.has_reservations() && self.reservations.by_agent.contains_key(&agent)
     }
 
-    /// Claims with a shadow on an agent.
-    pub(crate) fn shadows_on(&self, agent: AgentId) -> impl Iterator<Item = &Key> {
-        let all = self.shadows.by_agent.get(&agent).into_iter().flatten();
+    pub(crate) fn reservations_on(&self, agent: AgentId) -> impl Iterator<Item = &Key> {
+        let all = self.reservations.by_agent.get(&agent).into_iter().flatten();
         all.map(|(_, key)| key)
     }
 
-    /// Claims of a role that have a shadow.
-    pub(crate) fn shadows_of(&self, role: &RolePath) -> impl Iterator<Item = &Key> {
-        self.shadows.by_role.get(role).into_iter().flatten()
+    /// Claims of a role that have a reservation.
+    pub(crate) fn reservations_of(&self, role: &RolePath) -> impl Iterator<Item = &Key> {
+        self.reservations.by_role.get(role).into_iter().flatten()
     }
 
-    /// Says whether a claim has waited for as long as it bears with.
+    /// Whether a claim has waited long enough for a reservation.
     pub(crate) fn is_due(&self, claim: &ClaimView) -> bool {
         if claim.remaining == 0 || self.now == Timestamp::default() {
             return false;
@@ -187,7 +179,7 @@ impl View {
         self.due_since(claim) <= self.now
     }
 
-    /// When a claim has waited for as long as it bears with.
+    /// When a claim becomes due for a reservation.
     fn due_since(&self, claim: &ClaimView) -> Timestamp {
         let bears = claim
             .terms
@@ -210,8 +202,7 @@ impl View {
         role.map_or_else(default_patience, |role| role.quota.starve_after)
     }
 
-    /// A claim's place among all for which room is kept: who waits longest beyond what it bears
-    /// with starts first, and the others beside it.
+    /// A claim's sort key among reservations: by band, then most overdue first.
     pub(crate) fn place_in_line<'a>(
         &self,
         (framework, id): &'a Key,
@@ -221,7 +212,7 @@ impl View {
         Some((Reverse(claim.terms.band), since, *framework, id))
     }
 
-    /// Says whether one claim is planned before another: in a role by that role's order.
+    /// Whether one claim is planned before another: in a role by that role's order.
     pub(crate) fn goes_before(&self, one: &Key, other: &Key) -> bool {
         match (self.claim(one.0, &one.1), self.claim(other.0, &other.1)) {
             (Some(first), Some(second)) if first.role == second.role => {
@@ -234,8 +225,8 @@ impl View {
     /// When the tasks will be over for which room is kept, if they are of this role: its later
     /// claims are planned behind them.
     pub(crate) fn planned_end(&self, key: &Key, role: &RolePath) -> Option<Timestamp> {
-        let shadow = self
-            .shadows
+        let reservation = self
+            .reservations
             .by_claim
             .get(key)
             .filter(|it| it.role == *role)?;
@@ -244,14 +235,14 @@ impl View {
             .claim(key.0, &key.1)
             .filter(|it| it.terms.sets.is_none());
         let lasts = claim?.lasts?;
-        Some(shadow.start?.after(lasts.max(Span(1))))
+        Some(reservation.start?.after(lasts.max(Span(1))))
     }
 
     /// A claim's place among those that wait in its role, from 1, and how many they are.
     #[must_use]
     pub fn position(&self, framework: FrameworkId, id: &ClaimId) -> Option<(usize, usize)> {
         let claim = self.claim(framework, id).filter(|it| it.remaining > 0)?;
-        let own = super::Place::of(id, claim);
+        let own = super::QueueKey::of(id, claim);
         let queues = self
             .queues
             .keys()
@@ -261,9 +252,9 @@ impl View {
         Some((upto.sum(), sources.map(|it| it.places.len()).sum()))
     }
 
-    /// Takes the roles whose shadows may have to change.
+    /// Takes the roles whose reservations may have to change.
     pub(crate) fn take_unsettled(&mut self) -> BTreeSet<RolePath> {
-        std::mem::take(&mut self.shadows.unsettled)
+        std::mem::take(&mut self.reservations.unsettled)
     }
 
     /// Notes that a claim has changed.
@@ -273,48 +264,50 @@ impl View {
         id: &ClaimId,
         claim: &ClaimView,
     ) {
-        if self.shadow(framework, id).is_some() || self.is_due(claim) {
-            self.shadows.unsettled.insert(claim.role.clone());
+        if self.reservation(framework, id).is_some() || self.is_due(claim) {
+            self.reservations.unsettled.insert(claim.role.clone());
         }
     }
 
     /// Notes that an agent has changed.
     pub(super) fn unsettle_agent(&mut self, agent: AgentId) {
-        if !self.is_shaded(agent) {
+        if !self.has_reservation_on(agent) {
             return;
         }
-        let shadows = self.shadows_on(agent);
-        let shadows = shadows.filter_map(|key| self.shadows.by_claim.get(key));
-        let roles = shadows.map(|shadow| shadow.role.clone());
+        let reservations = self.reservations_on(agent);
+        let reservations = reservations.filter_map(|key| self.reservations.by_claim.get(key));
+        let roles = reservations.map(|reservation| reservation.role.clone());
         let roles: Vec<RolePath> = roles.collect();
-        self.shadows.unsettled.extend(roles);
+        self.reservations.unsettled.extend(roles);
     }
 
     /// Notes that a role holds more or less than before.
     pub(super) fn unsettle_role(&mut self, role: &RolePath) {
-        if self.shadows.by_role.is_empty() {
+        if self.reservations.by_role.is_empty() {
             return;
         }
         let above = role.with_ancestors();
         for path in above.filter_map(|path| RolePath::new(path).ok()) {
-            let Some(keys) = self.shadows.by_role.get(&path) else {
+            let Some(keys) = self.reservations.by_role.get(&path) else {
                 continue;
             };
-            let mut shadows = keys.iter().filter_map(|key| self.shadows.by_claim.get(key));
-            if shadows.any(|shadow| !shadow.in_role.is_empty()) {
-                self.shadows.unsettled.insert(path);
+            let mut reservations = keys
+                .iter()
+                .filter_map(|key| self.reservations.by_claim.get(key));
+            if reservations.any(|reservation| !reservation.in_role.is_empty()) {
+                self.reservations.unsettled.insert(path);
             }
         }
     }
 
-    pub(super) fn patch_shadow(&mut self, key: Key, shadow: Option<Shadow>) {
-        let Shadows {
+    pub(super) fn patch_reservation(&mut self, key: Key, reservation: Option<Reservation>) {
+        let Reservations {
             by_claim,
             by_agent,
             by_role,
             in_roles,
             ..
-        } = &mut self.shadows;
+        } = &mut self.reservations;
         if let Some(old) = by_claim.remove(&key) {
             for agent in old.places.keys() {
                 take_out(by_agent, agent, &(old.until, key.clone()));
@@ -322,135 +315,137 @@ impl View {
             take_out(by_role, &old.role, &key);
             count_in(in_roles, &old, false);
         }
-        if let Some(shadow) = shadow {
-            for agent in shadow.places.keys() {
-                let shadows = by_agent.entry(*agent).or_default();
-                shadows.insert((shadow.until, key.clone()));
+        if let Some(reservation) = reservation {
+            for agent in reservation.places.keys() {
+                let reservations = by_agent.entry(*agent).or_default();
+                reservations.insert((reservation.until, key.clone()));
             }
-            let of_role = by_role.entry(shadow.role.clone()).or_default();
+            let of_role = by_role.entry(reservation.role.clone()).or_default();
             of_role.insert(key.clone());
-            count_in(in_roles, &shadow, true);
-            by_claim.insert(key, shadow);
+            count_in(in_roles, &reservation, true);
+            by_claim.insert(key, reservation);
         }
     }
 
-    /// The part of [`View::audit`] that is about shadows; time matters to nothing else.
-    pub(super) fn audit_of_shadows(&self) -> String {
-        if !self.has_shadows() {
+    /// The part of [`View::audit`] that is about reservations; time matters to nothing else.
+    pub(super) fn audit_of_reservations(&self) -> String {
+        if !self.has_reservations() {
             return String::new();
         }
-        let (shadows, now) = (&self.shadows.by_claim, self.now);
-        format!("shadows {shadows:?} at {now:?}\n")
+        let (reservations, now) = (&self.reservations.by_claim, self.now);
+        format!("reservations {reservations:?} at {now:?}\n")
     }
 
-    /// The claim that needs an agent on which only `left` would stay free.
+    /// The claim whose reservation would be delayed if only `left` stayed free on an agent.
     pub(crate) fn in_the_way_of(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         agent: AgentId,
         left: &Resources,
     ) -> Option<&(FrameworkId, ClaimId)> {
-        let shadows = self.shadows.by_agent.get(&agent)?;
+        let reservations = self.reservations.by_agent.get(&agent)?;
         let mut so_far: usize = 0;
-        for (_, key) in shadows {
+        for (_, key) in reservations {
             so_far = so_far.saturating_add(1);
-            let Some(shadow) = self.shadows.by_claim.get(key) else {
+            let Some(reservation) = self.reservations.by_claim.get(key) else {
                 continue;
             };
-            if self.may_stand_in(asker, key, shadow) {
+            if self.may_stand_in(requester, key, reservation) {
                 continue;
             }
             let mut rest = left.clone();
-            if let Some(shade) = shadow.places.get(&agent) {
-                rest.add(&shade.freed);
+            if let Some(reserved) = reservation.places.get(&agent) {
+                rest.add(&reserved.freed);
             }
             // All that are to start there by then, this one last.
-            let others = shadows.iter().map(|(_, key)| key).take(so_far);
+            let others = reservations.iter().map(|(_, key)| key).take(so_far);
             let is_over = |other| {
-                self.planned_end(other, &shadow.role)
-                    .is_some_and(|end| end <= shadow.until)
+                self.planned_end(other, &reservation.role)
+                    .is_some_and(|end| end <= reservation.until)
             };
-            let mut others = others.filter(|other| !asker.is(other) && !is_over(*other));
-            if others.any(|other| !self.leaves_its_part(asker, other, (agent, &mut rest))) {
+            let mut others = others.filter(|other| !requester.is(other) && !is_over(*other));
+            if others.any(|other| !self.leaves_its_part(requester, other, (agent, &mut rest))) {
                 return Some(key);
             }
         }
         None
     }
 
-    /// Says whether somebody who asks would still be in the way of a claim when it could start.
-    fn is_in_the_way(&self, asker: &Asker<'_>, key: &Key) -> bool {
-        let shadow = self.shadows.by_claim.get(key);
-        shadow.is_some_and(|shadow| !self.may_stand_in(asker, key, shadow))
+    /// Whether a requester would delay a claim's reservation.
+    fn is_in_the_way(&self, requester: &Requester<'_>, key: &Key) -> bool {
+        let reservation = self.reservations.by_claim.get(key);
+        reservation.is_some_and(|reservation| !self.may_stand_in(requester, key, reservation))
     }
 
-    /// Says whether any role keeps something of its due.
+    /// Whether any role keeps something of its due.
     pub(crate) fn keeps_in_roles(&self) -> bool {
-        !self.shadows.in_roles.is_empty()
+        !self.reservations.in_roles.is_empty()
     }
 
     /// What a role and those below it keep in all, whatever ends until then.
-    pub(crate) fn all_kept_in(&self, role: &RolePath) -> Kept {
-        let wanted = self.shadows.in_roles.get(role);
-        Kept {
+    pub(crate) fn all_kept_in(&self, role: &RolePath) -> ReservedQuota {
+        let wanted = self.reservations.in_roles.get(role);
+        ReservedQuota {
             wanted: wanted.cloned().unwrap_or_default(),
             ended: Amounts::new(),
         }
     }
 
-    /// What a role and those below it keep for claims that go before somebody who asks, those in
-    /// `served` left out.
+    /// The quota reserved in a role's subtree for claims that go before the requester, except those
+    /// in `served`.
     pub(crate) fn kept_in(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         role: &RolePath,
         served: &[(FrameworkId, &ClaimId)],
-    ) -> Kept {
-        let mut kept = Kept::default();
-        if !self.shadows.in_roles.contains_key(role) {
+    ) -> ReservedQuota {
+        let mut kept = ReservedQuota::default();
+        if !self.reservations.in_roles.contains_key(role) {
             return kept;
         }
         // Those below come right after it, or others that begin with the same letters.
-        let from = self.shadows.by_role.range(role.clone()..);
+        let from = self.reservations.by_role.range(role.clone()..);
         let roles = from.take_while(|(path, _)| path.as_str().starts_with(role.as_str()));
         let keys = roles.filter(|(path, _)| path.is_within(role));
         for key in keys.flat_map(|(_, keys)| keys) {
-            let shadow = self.shadows.by_claim.get(key);
+            let reservation = self.reservations.by_claim.get(key);
             let is_served = served.contains(&(key.0, &key.1));
-            let shadow = shadow.filter(|it| !it.in_role.is_empty() && !is_served);
-            if let Some(shadow) = shadow.filter(|shadow| !self.may_stand_in(asker, key, shadow)) {
-                kept.count(shadow);
+            let reservation = reservation.filter(|it| !it.in_role.is_empty() && !is_served);
+            if let Some(reservation) =
+                reservation.filter(|reservation| !self.may_stand_in(requester, key, reservation))
+            {
+                kept.count(reservation);
             }
         }
         kept
     }
 
-    /// The same for a claim, by name.
+    /// The quota that reservations ahead of a claim hold in its role.
     #[must_use]
     pub fn kept_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
         let claim = self.claim(framework, id);
         let kept = claim.map(|claim| {
-            let asker = Asker {
+            let requester = Requester {
                 framework,
                 role: &claim.role,
                 claim: Some((id, claim)),
                 pass: Pass::Spill,
             };
-            self.kept_in(&asker, &claim.role, &[])
+            self.kept_in(&requester, &claim.role, &[])
         });
         let kept = kept.unwrap_or_default();
         self.charge_of(|kind| kept.beyond_ends(kind))
     }
 
-    /// How long somebody may stay on an agent on which only `left` stays free, if that is less than
-    /// he asks for: until the first claim starts that needs the place, or his role's due.
+    /// The requester's backfill window on an agent where only `left` stays free, if that is shorter
+    /// than its runtime: the time until a reservation needs the agent or the role's quota.
     pub(crate) fn hole(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         (agent, left): (AgentId, &Resources),
-        lacks_quota: impl FnOnce(&Asker<'_>) -> bool,
+        lacks_quota: impl FnOnce(&Requester<'_>) -> bool,
     ) -> Option<Span> {
-        let (id, claim) = asker.claim?;
+        let (id, claim) = requester.claim?;
         let shortest = claim.terms.shortest?;
         let terms = ClaimTerms {
             shortest: None,
@@ -460,40 +455,45 @@ impl View {
             terms: terms.into(),
             ..claim.clone()
         };
-        let asker = Asker {
+        let requester = Requester {
             claim: Some((id, &whole)),
-            ..*asker
+            ..*requester
         };
-        let shadow = |key| self.shadows.by_claim.get(key);
-        let all = lacks_quota(&asker)
-            .then_some(&self.shadows.by_claim)
+        let reservation = |key| self.reservations.by_claim.get(key);
+        let all = lacks_quota(&requester)
+            .then_some(&self.reservations.by_claim)
             .into_iter()
             .flatten();
         let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
         let in_role = all.filter(|(key, it)| {
             !it.in_role.is_empty()
-                && top(&it.role) == top(asker.role)
-                && !self.may_stand_in(&asker, key, it)
+                && top(&it.role) == top(requester.role)
+                && !self.may_stand_in(&requester, key, it)
         });
-        let in_role = in_role.map(|(_, shadow)| shadow);
-        let here = self.in_the_way_of(&asker, agent, left).and_then(shadow);
+        let in_role = in_role.map(|(_, reservation)| reservation);
+        let here = self
+            .in_the_way_of(&requester, agent, left)
+            .and_then(reservation);
         let holes = in_role.chain(here).map(|it| it.until.since(self.now));
         holes.filter(|hole| *hole >= shortest).min()
     }
 
-    /// Some claim that needs room for which somebody asks; one of his role, if there is one.
-    pub(crate) fn any_in_the_way_of(&self, asker: &Asker<'_>) -> Option<&(FrameworkId, ClaimId)> {
-        let is_in_the_way = |key: &&Key| self.is_in_the_way(asker, key);
-        let mut of_role = self.shadows_of(asker.role);
+    /// Some claim whose reservation the requester would delay, preferably in its own role.
+    pub(crate) fn any_in_the_way_of(
+        &self,
+        requester: &Requester<'_>,
+    ) -> Option<&(FrameworkId, ClaimId)> {
+        let is_in_the_way = |key: &&Key| self.is_in_the_way(requester, key);
+        let mut of_role = self.reservations_of(requester.role);
         let first = of_role.find(is_in_the_way);
-        first.or_else(|| self.shadows.by_claim.keys().find(is_in_the_way))
+        first.or_else(|| self.reservations.by_claim.keys().find(is_in_the_way))
     }
 
     /// Like [`Self::takes_its_part`], but the asker is not blamed for kinds that it does not use.
     /// Those can be missing because nobody knows when their holders end.
     fn leaves_its_part(
         &self,
-        asker: &Asker<'_>,
+        requester: &Requester<'_>,
         key: &Key,
         (agent, rest): (AgentId, &mut Resources),
     ) -> bool {
@@ -501,14 +501,14 @@ impl View {
         if self.takes_its_part(key, agent, rest) {
             return true;
         }
-        let shadow = self.shadows.by_claim.get(key);
-        let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
-        let (Some(shade), Some(claim), Some((_, own))) =
-            (shade, self.claim(key.0, &key.1), asker.claim)
+        let reservation = self.reservations.by_claim.get(key);
+        let reserved = reservation.and_then(|reservation| reservation.places.get(&agent));
+        let (Some(reserved), Some(claim), Some((_, own))) =
+            (reserved, self.claim(key.0, &key.1), requester.claim)
         else {
             return false;
         };
-        let tasks = u64::from(shade.tasks.min(claim.remaining));
+        let tasks = u64::from(reserved.tasks.min(claim.remaining));
         let (need, have) = (Charge::of_shape(&claim.shape), Charge::of(&before));
         let need = |kind: &Kind| need.get(kind).saturating_mul(tasks);
         let less = |have: u64, kind| have.saturating_sub(need(&kind));
@@ -532,12 +532,12 @@ impl View {
         agent: AgentId,
         rest: &mut Resources,
     ) -> bool {
-        let shadow = self.shadows.by_claim.get(key);
-        let shade = shadow.and_then(|shadow| shadow.places.get(&agent));
-        let Some((shade, claim)) = shade.zip(self.claim(key.0, &key.1)) else {
+        let reservation = self.reservations.by_claim.get(key);
+        let reserved = reservation.and_then(|reservation| reservation.places.get(&agent));
+        let Some((reserved, claim)) = reserved.zip(self.claim(key.0, &key.1)) else {
             return true;
         };
-        let wanted = shade.tasks.min(claim.remaining);
+        let wanted = reserved.tasks.min(claim.remaining);
         let free = std::borrow::Cow::Borrowed(&*rest);
         let suitable = self.suitable(&claim.terms, agent, free);
         let (part, tasks) = carve_on(&claim.shape, &suitable, self.topology(agent), wanted);
@@ -545,39 +545,44 @@ impl View {
         tasks == wanted
     }
 
-    /// Says whether a shadow does not concern somebody: he goes first anyway, or will be gone.
-    fn may_stand_in(&self, asker: &Asker<'_>, key: &Key, shadow: &Shadow) -> bool {
+    /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
+    fn may_stand_in(
+        &self,
+        requester: &Requester<'_>,
+        key: &Key,
+        reservation: &Reservation,
+    ) -> bool {
         let waits = |head: &&ClaimView| head.remaining > 0;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };
         if head.terms.reserve_in_role
-            && *asker.role != head.role
+            && *requester.role != head.role
             && self.now < self.binds_others_since(head)
         {
             return true;
         }
-        let Some((id, claim)) = asker.claim else {
+        let Some((id, claim)) = requester.claim else {
             return false;
         };
         let is_gone = claim.stays().map(|lasts| self.now.after(lasts));
-        if asker.is(key) || is_gone.is_some_and(|end| end <= shadow.until) {
+        if requester.is(key) || is_gone.is_some_and(|end| end <= reservation.until) {
             return true;
         }
-        if *asker.role == head.role {
-            let own = place_in_role(asker.framework, id, claim);
+        if *requester.role == head.role {
+            let own = place_in_role(requester.framework, id, claim);
             return own < place_in_role(key.0, &key.1, head);
         }
         let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
-        let stops = stops.zip(shadow.back_within);
-        asker.pass != Pass::Spill
+        let stops = stops.zip(reservation.back_within);
+        requester.pass != Pass::Spill
             || claim.terms.band > head.terms.band
             || stops.is_some_and(|(stop, within)| stop <= within)
     }
 }
 
-impl Asker<'_> {
-    /// The claim is his own, or a set of his super-gang.
+impl Requester<'_> {
+    /// Whether this is the requester's own claim or a set of its super-gang.
     fn is(&self, (framework, claim): &Key) -> bool {
         let is_own = self.claim.is_some_and(|(id, own)| {
             id == claim
@@ -591,15 +596,15 @@ impl Asker<'_> {
     }
 }
 
-/// Counts what a shadow keeps of its role's due in or out, there and in all roles above.
-fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, shadow: &Shadow, comes: bool) {
-    if shadow.in_role.is_empty() {
+/// Counts what a reservation keeps of its role's due in or out, there and in all roles above.
+fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, reservation: &Reservation, comes: bool) {
+    if reservation.in_role.is_empty() {
         return;
     }
-    let above = shadow.role.with_ancestors();
+    let above = reservation.role.with_ancestors();
     for path in above.filter_map(|path| RolePath::new(path).ok()) {
         let sums = in_roles.entry(path.clone()).or_default();
-        for part in &shadow.in_role {
+        for part in &reservation.in_role {
             if comes {
                 add(sums, part.kind, part.wanted);
             } else if let Some(sum) = sums.get_mut(part.kind) {

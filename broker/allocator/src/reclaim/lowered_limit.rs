@@ -1,4 +1,4 @@
-//! What leaves without a claim, for a lowered limit.
+//! Chooses the victims that bring a role back under a lowered limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,17 +6,17 @@ use mete_model::quota::{Amounts, Charge, Kind};
 
 use super::problem::Cluster;
 
-/// Places of the units that a role, or one below it, must give up to be within its limit again.
+/// Indexes of the units that a role, or one below it, must give up to be within its limit again.
 ///
-/// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what the framework prefers to give up, then the
-/// youngest. A gang that would fall below its minimum goes whole; what is then not needed any more
-/// stays.
+/// What roles below it borrow goes first. Then the lowest band; in it what ends no gang, then what
+/// the framework prefers to give up, then the youngest. A gang that would fall below its minimum
+/// goes whole; what is then not needed any more stays.
 #[must_use]
 pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
     let Some(limited) = cluster.roles.get(role) else {
         return Vec::new();
     };
-    let mut cut = Cut {
+    let mut cut = LimitCut {
         cluster,
         limit: &limited.limit,
         used: limited.used.clone(),
@@ -28,9 +28,9 @@ pub fn over_limit(cluster: &Cluster<'_>, role: usize) -> Vec<usize> {
     cut.keep_what_is_not_needed(picks)
 }
 
-/// A role on its way back below its limit.
+/// The state of the search for one role's victims.
 #[derive(Debug)]
-struct Cut<'a> {
+struct LimitCut<'a> {
     cluster: &'a Cluster<'a>,
     limit: &'a Amounts,
     used: Charge,
@@ -38,7 +38,7 @@ struct Cut<'a> {
     gangs: BTreeMap<usize, Vec<usize>>,
 }
 
-impl Cut<'_> {
+impl LimitCut<'_> {
     /// Units at and below the role, in the order in which they go.
     fn units_that_stay(&mut self, role: usize) -> Vec<usize> {
         let cluster = self.cluster;
@@ -75,8 +75,8 @@ impl Cut<'_> {
         stay
     }
 
-    /// Moves the units to the front that can go, in this order, while each role below `top` keeps its
-    /// guarantee in the kinds that are above the limit.
+    /// Moves the units to the front that can go, in this order, while each role below `top` keeps
+    /// its guarantee in the kinds that are above the limit.
     fn borrowed_first(&self, top: usize, stay: Vec<usize>) -> Vec<usize> {
         let (roles, units) = (&self.cluster.roles, &self.cluster.units);
         let over = self
@@ -177,13 +177,12 @@ fn is_within(used: &Charge, limit: &Amounts) -> bool {
     limit.iter().all(|(kind, most)| used.get(kind) <= *most)
 }
 
-/// Says whether so many units are no more than a gang needs.
+/// Whether so many units are no more than a gang needs.
 fn is_least(cluster: &Cluster<'_>, gang: Option<usize>, units: usize) -> bool {
     let min = gang.and_then(|gang| cluster.gangs.get(gang));
     min.is_some_and(|min| u32::try_from(units).is_ok_and(|units| units <= *min))
 }
 
-/// Says whether `role` is `top` or below it.
 fn is_below(cluster: &Cluster<'_>, role: usize, top: usize) -> bool {
     let mut next = Some(role);
     while let Some(role) = next.filter(|role| *role >= top) {

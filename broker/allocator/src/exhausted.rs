@@ -1,7 +1,8 @@
-//! Agents that a round has filled up, and which agent comes closest to what fits nowhere.
+//! Keeps exhausted agents out of a round's search trees, and finds the agent that comes closest to
+//! fitting a shape.
 //!
-//! Where nothing that waits has room any more an agent does not go back into the trees: every
-//! search would have to pass it. A reason may name it still, so those that come closest are kept.
+//! An agent on which no waiting shape fits would only slow every search. A waiting reason may still
+//! name it, so those with the most left are remembered.
 
 use std::borrow::Cow;
 
@@ -9,28 +10,27 @@ use mete_model::{Resources, Shape};
 
 use crate::scratch::{Scratch, ShapeState};
 use crate::view::View;
+use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
-use crate::view::tree::{Entry, Tree};
 
 /// Agents that are kept of those that are spent. More stay in the trees.
-const KEPT: usize = 64;
+const MAX_REMEMBERED: usize = 64;
 
 /// Agents that are looked at for the one with the most huge pages.
-const MOST_LOOKED_AT: usize = 4096;
+const MAX_SCANNED_AGENTS: usize = 4096;
 
-/// What a round remembers of agents that it has filled up.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Spent {
+pub(crate) struct Exhausted {
     /// The least of each number that anything needs; `None`: all agents stay in the trees.
     least: Option<Free>,
     /// With their groups: of each group those that no other has at least as much as, of everything.
     closest: Vec<(usize, Entry)>,
 }
 
-impl Spent {
+impl Exhausted {
     /// For a round over everything; a smaller one would not get back what this costs.
     pub(crate) fn of(view: &View) -> Self {
-        // Whoever takes whatever is left is served last, and changes what came closest.
+        // Plain offers take the leftovers last, which changes which agent comes closest.
         if !view.takers.is_empty() {
             return Self::default();
         }
@@ -45,7 +45,7 @@ impl Spent {
         }
     }
 
-    /// Says whether nothing can fit on an agent any more, and takes note of it then.
+    /// Whether nothing can fit on an agent any more, and takes note of it then.
     pub(crate) fn takes(&mut self, group: usize, agent: &Entry) -> bool {
         if self.least.is_none_or(|least| agent.free.covers(&least)) {
             return false;
@@ -54,7 +54,7 @@ impl Spent {
         if closest.any(|(of, known)| *of == group && known.free.covers(&agent.free)) {
             return true;
         }
-        if self.closest.len() >= KEPT {
+        if self.closest.len() >= MAX_REMEMBERED {
             return false;
         }
         self.closest
@@ -67,13 +67,13 @@ impl Spent {
 impl Scratch<'_> {
     /// The agent that now comes closest to fitting the shape.
     pub(crate) fn nearest(&self, shape: &ShapeState<'_>) -> Option<Entry> {
-        let spent = self.spent.closest.iter().map(|(group, entry)| {
+        let exhausted = self.exhausted.closest.iter().map(|(group, entry)| {
             let no_devices = has_no_devices(shape, *group);
             let progress = entry.free.progress_without(&shape.entry.need, no_devices);
             (progress, *entry)
         });
         let trees = || self.groups.iter().map(|(_, tree)| tree.as_ref());
-        let first = first_of_most(in_trees(trees(), shape).chain(spent))?;
+        let first = first_of_most(in_trees(trees(), shape).chain(exhausted))?;
         let has = |entry: &Entry| self.resources(entry);
         Some(with_most_pages(shape, trees(), first, has))
     }
@@ -100,7 +100,7 @@ fn in_trees<'a>(
     })
 }
 
-/// Says whether a group has no devices for a shape that wants some.
+/// Whether a group has no devices for a shape that wants some.
 fn has_no_devices(shape: &ShapeState<'_>, group: usize) -> bool {
     !shape.shape.devices.is_empty() && !shape.groups.contains(&group)
 }
@@ -127,7 +127,7 @@ fn with_most_pages<'a, 'r>(
         tree.iter()
             .filter(move |entry| entry.free.progress_without(need, no_devices) == Free::ALL)
     });
-    let pages = alike.take(MOST_LOOKED_AT).filter_map(|entry| {
+    let pages = alike.take(MAX_SCANNED_AGENTS).filter_map(|entry| {
         let has = has(entry)?;
         Some((progress_of_pages(shape.shape, &has), *entry))
     });

@@ -1,4 +1,5 @@
-//! Clusters made up from bytes: whatever may happen to a view, and the same kept the plain way.
+//! Generates clusters from random bytes, applying each change to a view and to a simple model of
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -185,7 +186,7 @@ pub(crate) fn change(bytes: &[u8; 8]) -> Change {
             let free = if bytes[7].is_multiple_of(2) {
                 resources.clone()
             } else {
-                crate::properties::made_up::resources([bytes[4], bytes[5], bytes[6], bytes[3]])
+                crate::properties::generate::resources([bytes[4], bytes[5], bytes[6], bytes[3]])
             };
             let refusal = (!removes).then_some(RefusalView {
                 resources,
@@ -265,7 +266,7 @@ impl Model {
             | Change::Members(..)
             | Change::Clock(_)
             | Change::Promised(_)
-            | Change::Shadow(..) => {}
+            | Change::Reservation(..) => {}
         }
     }
 

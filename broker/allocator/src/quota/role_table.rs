@@ -1,8 +1,8 @@
-//! The role tree in numbers: what each role holds, wants and is promised, and what follows.
+//! The role tree as a table of usage, demand, guarantees and targets.
 //!
-//! Roles stand in the order of their paths, so that those above come before those below. Amounts
-//! are rows of a table, one for each role, with a column for each kind. Work that is charged to a
-//! role with children has a place of its own: a child without guarantee or limit.
+//! Each role has a row (its *place*) and each resource kind a column. Rows are in path order, so
+//! parents precede their children. Work charged directly to a role with children gets its own row,
+//! as a child without guarantee or limit.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,6 @@ use crate::view::{RoleEntry, View};
 
 /// What a framework that takes plain offers wants at the least, in milli-CPU.
 const PLAIN_CPU: u64 = 1000;
-/// The same in bytes.
 const PLAIN_MEMORY: u64 = 1 << 30;
 
 /// Amounts by role and kind.
@@ -36,7 +35,6 @@ impl Rows {
         }
     }
 
-    /// As many, all of one amount.
     fn filled(&self, amount: u64) -> Self {
         Self {
             kinds: self.kinds,
@@ -96,9 +94,9 @@ struct Node {
 /// A role's number, what one task takes by kind, and how many tasks come later.
 type Waits = (usize, Vec<(usize, u64)>, u32);
 
-/// The tree at one moment.
+/// The role tree's figures at one moment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct RoleTable {
     nodes: Vec<Node>,
     /// By the view's number of a role: the place that its work is charged to.
     places: Vec<Option<usize>>,
@@ -137,20 +135,19 @@ pub(crate) struct Standing {
     pub(super) graces: Vec<Option<Span>>,
 }
 
-impl Standing {
-    /// Works out everything.
+impl RoleTable {
     pub(crate) fn of(view: &View) -> Self {
-        let mut standing = Self::tree(view);
-        standing.promise(view);
-        standing.demand(view);
-        standing.sum_up();
-        standing.hand_down(view);
+        let mut role_table = Self::tree(view);
+        role_table.promise(view);
+        role_table.demand(view);
+        role_table.sum_up();
+        role_table.hand_down(view);
         if view.promises > 0 {
-            standing.note_lenders(view);
-            standing.reserves = Reserves::of(&standing, view);
-            standing.lower_limits(view);
+            role_table.note_lenders(view);
+            role_table.reserves = Reserves::of(&role_table, view);
+            role_table.lower_limits(view);
         }
-        standing
+        role_table
     }
 
     fn tree(view: &View) -> Self {
@@ -189,7 +186,7 @@ impl Standing {
             active.saturating_sub(amount(&untolerated, kind))
         };
         let rows = Rows::new(nodes.len(), kinds);
-        let mut standing = Self {
+        let mut role_table = Self {
             places,
             kinds,
             held: rows.clone(),
@@ -216,23 +213,23 @@ impl Standing {
             first: None,
         };
         // From the last to the first, so that each list is in the order of paths.
-        for place in standing.places().rev() {
-            let above = standing.above(place);
-            let first = above.and_then(|above| standing.nodes.get(above)?.first_below);
+        for place in role_table.places().rev() {
+            let above = role_table.above(place);
+            let first = above.and_then(|above| role_table.nodes.get(above)?.first_below);
             let next = if above.is_some() {
                 first
             } else {
-                standing.first
+                role_table.first
             };
-            if let Some(node) = standing.nodes.get_mut(place) {
+            if let Some(node) = role_table.nodes.get_mut(place) {
                 node.next = next;
             }
-            match above.and_then(|above| standing.nodes.get_mut(above)) {
+            match above.and_then(|above| role_table.nodes.get_mut(above)) {
                 Some(above) => above.first_below = Some(place),
-                None => standing.first = Some(place),
+                None => role_table.first = Some(place),
             }
         }
-        standing
+        role_table
     }
 
     /// All places, those above before those below.
@@ -280,7 +277,6 @@ impl Standing {
         std::iter::successors(Some(place), |place| self.above(*place))
     }
 
-    /// Says whether there is no role below.
     pub(crate) fn is_leaf(&self, place: usize) -> bool {
         let node = self.nodes.get(place);
         node.is_some_and(|node| node.first_below.is_none())
@@ -295,12 +291,12 @@ impl Standing {
         std::iter::successors(first, |place| self.nodes.get(*place)?.next)
     }
 
-    /// Says whether some role is guaranteed something of a kind.
+    /// Whether some role is guaranteed something of a kind.
     pub(crate) fn is_guaranteed(&self, kind: usize) -> bool {
         self.guaranteed.get(kind).copied().unwrap_or(false)
     }
 
-    /// Says whether some role is guaranteed something of a kind, or limited in it.
+    /// Whether some role is guaranteed something of a kind, or limited in it.
     pub(crate) fn is_managed(&self, kind: usize) -> bool {
         self.managed.get(kind).copied().unwrap_or(false)
     }
@@ -405,7 +401,7 @@ impl Standing {
         }
     }
 
-    /// Says whether what starts together is alone more than a role on the path may ever hold.
+    /// Whether what starts together is alone more than a role on the path may ever hold.
     fn is_above_limits(&self, place: usize, (task, least): (&[(usize, u64)], u32)) -> bool {
         let least = u64::from(least);
         self.path(place).any(|place| {
@@ -544,9 +540,8 @@ fn runnable(view: &View) -> Vec<bool> {
     (0..view.shapes.end()).map(is_runnable).collect()
 }
 
-/// Tasks that count of those that wait for a framework of which so many things are doubted. What
-/// starts together always does: who has a single large task could never take anything again, and so
-/// never be believed.
+/// The waiting tasks that count as demand, halved once per penalty. One task or gang always counts,
+/// or a framework with a single large task could never recover.
 fn believed(waiting: u64, least: u64, doubts: u32) -> u64 {
     let rest = waiting.checked_shr(doubts).unwrap_or(0);
     rest.max(least.max(1)).min(waiting)

@@ -1,9 +1,8 @@
-//! Agents in the order of their free resources, in leaves that are shared until they are changed.
+//! A copy-on-write B-tree of agents sorted by free resources, for best-fit search.
 //!
-//! A round works on a copy. The tree has three levels: blocks, their leaves, the agents of a leaf.
-//! Copying it costs one reference per block; what a round books on copies one block and one leaf.
-//! Blocks and leaves know the most of each number in them, so that a search steps over those in
-//! which nothing can fit.
+//! It has three levels: blocks, leaves and agents. A round clones it at the cost of one reference
+//! per block, and a booking copies one block and one leaf. Each block and leaf stores the maximum
+//! of every resource, so a search skips those in which nothing fits.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -45,17 +44,15 @@ impl Key {
     }
 }
 
-/// One agent in the order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) agent: AgentId,
-    /// The agent's number in the view; it has no say in the order.
+    /// The agent's index in the view. It does not affect the order.
     pub(crate) slot: usize,
     pub(crate) free: Free,
 }
 
 impl Entry {
-    /// Its place in the order.
     pub(crate) fn key(&self) -> Key {
         Key::of(self.agent, &self.free)
     }
@@ -113,7 +110,6 @@ impl Leaf {
         }
     }
 
-    /// Counts an entry in.
     fn count(&mut self, free: &Free) {
         let before = self.most.numbers();
         self.most.raise(free);
@@ -294,14 +290,12 @@ pub(crate) struct Walk {
     entry: usize,
 }
 
-/// The ordered set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     blocks: Vec<Block>,
 }
 
 impl Tree {
-    /// Says whether nothing is in it.
     pub(crate) fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
@@ -419,7 +413,6 @@ impl Tree {
         best
     }
 
-    /// All agents in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Entry> {
         self.blocks
             .iter()
@@ -454,7 +447,7 @@ mod tests {
         }
     }
 
-    /// Says whether what blocks and leaves say of themselves is so.
+    /// Whether what blocks and leaves say of themselves is so.
     fn check(tree: &Tree) {
         for block in &tree.blocks {
             assert!(!block.leaves.is_empty() && block.leaves.len() <= WIDTH);

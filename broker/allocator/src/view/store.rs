@@ -1,4 +1,4 @@
-//! The view itself: what it holds, and the questions a round asks it.
+//! The [`View`] type: its records, derived indexes and read accessors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,21 +6,21 @@ use mete_model::device::WHOLE;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClassPath, FrameworkId, Resources, RolePath, Shape, Timestamp};
 
+use super::agent_tree::Tree;
 use super::counted::CountedView;
 use super::free::Free;
 use super::kinds::{Amounts, Kinds, Sums, amount};
 use super::numbered::Numbered;
 use super::queues::{Queue, ShapeEntry};
+use super::reservations::Reservations;
 use super::roles::RoleEntry;
-use super::shadows::Shadows;
 use super::site::{Site, Want};
 use super::taints::Taints;
-use super::tree::Tree;
 use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
 use crate::round::Short;
 
 /// Weight of a role that was never put, in thousandths.
-const WEIGHT: u32 = 1000;
+const DEFAULT_WEIGHT_MILLI: u32 = 1000;
 
 /// What the allocator looks at. Made empty, then patched; see [`View::patch`].
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ pub struct View {
     pub(super) refusals: BTreeMap<(FrameworkId, RolePath), BTreeMap<AgentId, RefusalView>>,
     pub(super) sites: BTreeMap<AgentId, Site>,
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
-    pub(super) shadows: Shadows,
+    pub(super) reservations: Reservations,
     pub(super) counted: CountedView,
     pub(crate) promised: super::Promised,
     /// As it was told last.
@@ -187,7 +187,7 @@ impl View {
     pub fn weight_milli(&self, role: &RolePath) -> u32 {
         self.roles
             .get(role)
-            .map_or(WEIGHT, |role| role.quota.weight_milli)
+            .map_or(DEFAULT_WEIGHT_MILLI, |role| role.quota.weight_milli)
     }
 
     /// What all agents have, schedulable or not. Shares are shares of this.
@@ -210,14 +210,14 @@ impl View {
             .map_or_else(Charge::default, |entry| self.charge(entry.sums()))
     }
 
-    /// Says whether offers may go to this framework in this role: connected, not suppressed.
+    /// Whether offers may go to this framework in this role: connected, not suppressed.
     #[must_use]
     pub fn is_served(&self, framework: FrameworkId, role: &RolePath) -> bool {
         self.framework(framework)
             .is_some_and(|view| view.connected && view.roles.get(role) == Some(&false))
     }
 
-    /// Says whether the agent, with so much free, is hidden from a claim of this shape (`None`:
+    /// Whether the agent, with so much free, is hidden from a claim of this shape (`None`:
     /// from plain offers) by what the framework refused there.
     #[must_use]
     pub fn is_refused(
@@ -307,7 +307,7 @@ impl View {
             self.takers,
         );
         let _ = writeln!(text, "promised {:?}", self.promised);
-        text += &(self.audit_of_places() + &self.audit_of_shadows());
+        text += &(self.audit_of_places() + &self.audit_of_reservations());
         for (id, entry) in &self.frameworks {
             let _ = writeln!(text, "framework {id} {:?}", entry.view);
         }
@@ -373,7 +373,7 @@ impl View {
         Some((want, self.shapes.at(number)?))
     }
 
-    /// Where the tasks of a claim are whose tasks mind one another's places.
+    /// A claim's tasks per agent, if it has gang, affinity or spread terms.
     #[must_use]
     pub fn members(
         &self,
@@ -386,7 +386,6 @@ impl View {
         self.members.get(&(framework, claim.clone()))
     }
 
-    /// Amounts by number as a charge.
     pub(crate) fn charge_of_amounts(&self, amounts: &[u64]) -> Charge {
         self.charge_of(|number| amount(amounts, number))
     }
@@ -417,7 +416,6 @@ impl View {
         pairs
     }
 
-    /// The kind with a number.
     pub(crate) fn kind_name(&self, number: usize) -> Option<&Kind> {
         self.kinds.name(number)
     }

@@ -1,29 +1,29 @@
-//! What a role may still get in each pass of a round, and where it stands in the order of the pass.
+//! Bounds how many tasks a role may get in each pass of a round, and orders the roles within a
+//! pass.
 
 use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
 use super::companions::{brings, is_in_proportion};
 use super::reserves::Reserves;
-use super::standing::Standing;
+use super::role_table::RoleTable;
 use crate::round::{Bound, Pass};
 use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
-use crate::view::{Asker, Kept, View};
+use crate::view::{Requester, ReservedQuota, View};
 
 /// One turn gives a role so small a part of what is due to it, if a task is not more.
-const PARTS: u64 = 8;
+const TURNS_PER_PASS: u64 = 8;
 
-/// A bound that one more task of a claim would pass.
+/// The bound that one more task of a claim would exceed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tight {
+pub(crate) struct TightestBound {
     place: usize,
     kind: usize,
     want: u64,
     most: u64,
 }
 
-impl Tight {
-    /// The same for so many tasks together.
+impl TightestBound {
     pub(crate) fn times(self, tasks: u32) -> Self {
         Self {
             want: self.want.saturating_mul(u64::from(tasks)),
@@ -34,27 +34,27 @@ impl Tight {
 
 /// Tasks that a role may still get, and where that is tightest.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct Allowance {
     pub(crate) tasks: u32,
-    pub(crate) tight: Option<Tight>,
+    pub(crate) tight: Option<TightestBound>,
 }
 
-impl Room {
+impl Allowance {
     pub(crate) const WIDE: Self = Self {
         tasks: u32::MAX,
         tight: None,
     };
 }
 
-/// A role's place in the order of a pass; the smallest goes first. Who comes last by principle, the
-/// share, and the age of the claim.
-pub(crate) type Turn = (bool, Share, u64);
+/// A role's sort key in a pass, smallest first: whether it must go last, its share, and the claim's
+/// age.
+pub(crate) type PassKey = (bool, Share, u64);
 
 /// The view's number of a role, and what one task takes by kind.
 pub(crate) type Ask<'a> = (usize, &'a [(usize, u64)]);
 
-impl Standing {
-    /// Says whether a kind has a say in a pass.
+impl RoleTable {
+    /// Whether a pass bounds this kind.
     pub(crate) fn counts(&self, kind: usize, pass: Pass) -> bool {
         match pass {
             Pass::Owned => self.is_guaranteed(kind),
@@ -72,12 +72,11 @@ impl Standing {
         }
     }
 
-    /// Tasks that a role may still get in a pass: within every limit on its path, and within what
-    /// is due there of the kinds that have a say.
-    pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Room {
+    /// Tasks that a role may still get in a pass, within its limits and the pass's bounds.
+    pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Allowance {
         let has_say = |(kind, _): &(usize, u64)| self.counts(*kind, pass);
         if pass != Pass::Spill && !task.iter().any(has_say) {
-            return Room {
+            return Allowance {
                 tasks: 0,
                 tight: None,
             };
@@ -95,7 +94,7 @@ impl Standing {
                 let left = most.saturating_sub(self.held.get(place, kind));
                 let tasks = left.checked_div(want).unwrap_or(u64::MAX);
                 if most < u64::MAX && tasks < least.0 {
-                    let tight = Tight {
+                    let tight = TightestBound {
                         place,
                         kind,
                         want,
@@ -105,14 +104,14 @@ impl Standing {
                 }
             }
         }
-        Room {
+        Allowance {
             tasks: u32::try_from(least.0).unwrap_or(u32::MAX),
             tight: least.1,
         }
     }
 
     /// Tasks that a place owns, itself or through an ancestor, and the tightest kind.
-    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<Tight>) {
+    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<TightestBound>) {
         let tasks = |(kind, want): (usize, u64)| {
             let left = |place, most: u64| most.saturating_sub(self.held.get(place, kind));
             let levels = self.path(place);
@@ -130,7 +129,7 @@ impl Standing {
             let tasks = leads.map(tasks).fold(tasks((kind, want)), u64::max);
             if tasks < least.0 {
                 let most = self.inherited.get(place, kind);
-                let tight = Tight {
+                let tight = TightestBound {
                     place,
                     kind,
                     want,
@@ -150,25 +149,25 @@ impl Standing {
         brings(rank(lead), rank(other)) && is_in_proportion(part(lead), part(other))
     }
 
-    /// Tasks that somebody who asks may still get beside what is kept in the role, and under the
-    /// limits on its path, for claims that go before him; those in `served` left out.
-    pub(crate) fn beside_first(
+    /// How many tasks a requester may get within its role's target and limits, after the
+    /// reservations that go before it. Those in `served` are ignored.
+    pub(crate) fn after_reservations(
         &self,
         view: &View,
-        (asker, served): (&Asker<'_>, &[(FrameworkId, &ClaimId)]),
+        (requester, served): (&Requester<'_>, &[(FrameworkId, &ClaimId)]),
         (role, task): (usize, &[(usize, u64)]),
     ) -> u32 {
         if !view.keeps_in_roles() {
             return u32::MAX;
         }
-        let kept = |path: &RolePath| view.kept_in(asker, path, served);
-        let beside = self.beside(role, task, &kept(asker.role));
+        let kept = |path: &RolePath| view.kept_in(requester, path, served);
+        let beside = self.beside(role, task, &kept(requester.role));
         let all = |path: &RolePath| view.all_kept_in(path);
         beside.min(self.under_limits(view, (role, task), (all, kept)))
     }
 
     /// Tasks that a role may still get of what it is due, beside `kept` for claims that go first.
-    fn beside(&self, role: usize, task: &[(usize, u64)], kept: &Kept) -> u32 {
+    fn beside(&self, role: usize, task: &[(usize, u64)], kept: &ReservedQuota) -> u32 {
         let Some(place) = self.place(role) else {
             return u32::MAX;
         };
@@ -189,14 +188,17 @@ impl Standing {
         &self,
         view: &View,
         (role, task): (usize, &[(usize, u64)]),
-        (all, kept): (impl Fn(&RolePath) -> Kept, impl Fn(&RolePath) -> Kept),
+        (all, kept): (
+            impl Fn(&RolePath) -> ReservedQuota,
+            impl Fn(&RolePath) -> ReservedQuota,
+        ),
     ) -> u32 {
         let mut least = u64::MAX;
         let places = self.place(role).into_iter();
         for place in places.flat_map(|place| self.path(place)) {
             let path = self.number(place).and_then(|it| view.role_entries.key(it));
             let Some(path) = path else { continue };
-            let tasks = |beside: &Kept| {
+            let tasks = |beside: &ReservedQuota| {
                 let kinds = task.iter().map(|(kind, want)| {
                     let (limit, held) = (self.limit(place, *kind), self.held.get(place, *kind));
                     let left = beside.left(*kind, limit, held);
@@ -245,10 +247,10 @@ impl Standing {
     }
 
     /// The bound of a role that is guaranteed nothing of what it asks for.
-    pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<Tight> {
+    pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<TightestBound> {
         let (kind, want) = *task.iter().find(|(kind, _)| self.is_managed(*kind))?;
         let place = self.place(role)?;
-        Some(Tight {
+        Some(TightestBound {
             place,
             kind,
             want,
@@ -256,8 +258,8 @@ impl Standing {
         })
     }
 
-    /// Says whether others have a part of what a role asks for. If not, its target is all that
-    /// there is, and the cluster is too small for it.
+    /// Whether other roles have a share of what this one asks for. If not, the cluster is simply
+    /// too small.
     pub(crate) fn is_shared(&self, role: usize, task: &[(usize, u64)]) -> bool {
         self.place(role).is_some_and(|place| {
             let mut kinds = task.iter().map(|(kind, _)| *kind);
@@ -268,7 +270,7 @@ impl Standing {
     }
 
     /// A bound with its names, and with what is held by now.
-    pub(crate) fn bound(&self, view: &View, tight: Tight) -> Option<Bound> {
+    pub(crate) fn bound(&self, view: &View, tight: TightestBound) -> Option<Bound> {
         Some(Bound {
             role: view.role_entries.key(self.number(tight.place)?)?.clone(),
             kind: view.kinds_where(|number| number == tight.kind).pop()?,
@@ -340,8 +342,8 @@ impl Standing {
         }
     }
 
-    /// Notes tasks that will come to a role later in place of now; they count as held until
-    /// [`Self::keep_all`], so that nothing is kept twice.
+    /// Withholds tasks that a role will get later. They count as held until [`Self::keep_all`], so
+    /// nothing is withheld twice.
     pub(crate) fn keep(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
         if times > 0 {
             self.hold(role, task, times);
@@ -377,7 +379,7 @@ impl Standing {
         role: usize,
         task: &[(usize, u64)],
         (pass, submitted): (Pass, u64),
-    ) -> Option<Turn> {
+    ) -> Option<PassKey> {
         let place = self.place(role)?;
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
         let held = |kind| self.held.get(place, kind);
@@ -415,7 +417,7 @@ impl Standing {
         };
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
         let tasks = kinds.map(|(kind, want)| {
-            let part = self.due(place, *kind, pass).checked_div(PARTS);
+            let part = self.due(place, *kind, pass).checked_div(TURNS_PER_PASS);
             part.and_then(|part| part.checked_div(*want)).unwrap_or(1)
         });
         u32::try_from(tasks.min().unwrap_or(1))
