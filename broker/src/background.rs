@@ -1,21 +1,21 @@
-//! Threads for what can wait: lists, snapshots, looks through the state. They give way to the loop
-//! and to whoever carries offers and answers.
+//! Low-priority threads for lists, snapshots and state checks, so that these do not delay the event
+//! loop or the gRPC threads.
 
 use std::io;
 use std::time::{Duration, Instant};
 
-/// How far they give way: a tenth of what others get where both want a core. Less would starve them
-/// on a machine that is busy all the time, and whoever waits for something that they hold.
+/// About a tenth of a normal thread's CPU share. A lower share would starve these threads on a busy
+/// machine, along with anything that waits for them.
 const NICE: i32 = 10;
 
 /// How long a reader works without a pause.
 const AT_A_STRETCH: Duration = Duration::from_micros(400);
 
-/// Any pause has whoever waits for the core get it.
+/// Any sleep lets a waiting thread take the core.
 const PAUSE: Duration = Duration::from_micros(1);
 
-/// The pauses of a long read. A scheduler may see only at its next tick, milliseconds later, that
-/// the loop waits for whoever makes a list; one that yields is often taken again at once.
+/// Yield points for a long read. The kernel may preempt the reader only at its next tick,
+/// milliseconds later, and often reschedules a thread that merely yields, so this sleeps.
 #[derive(Debug)]
 pub(crate) struct Pauses(Instant);
 
@@ -26,8 +26,7 @@ impl Default for Pauses {
 }
 
 impl Pauses {
-    /// Lets others have this thread, and now and then this core. To be called every hundred
-    /// microseconds or so.
+    /// Yields to other tasks, and periodically to other threads. Call it about every 100 µs.
     pub(crate) async fn give_way(&mut self) {
         if self.0.elapsed() >= AT_A_STRETCH {
             std::thread::sleep(PAUSE);
@@ -37,25 +36,23 @@ impl Pauses {
     }
 }
 
-/// From now on the calling thread gives way to others. Without the right to do so it goes on as it
-/// is.
+/// Lowers the calling thread's priority, if permitted.
 pub(crate) fn give_way() {
-    // On Linux of the calling thread alone.
+    // On Linux this affects only the calling thread.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         tracing::debug!(%error, "a thread in the background cannot give way");
     }
 }
 
-/// Begins a thread that gives way and does `work`.
+/// Runs `work` on a detached low-priority thread.
 ///
 /// # Errors
-/// There can be no more threads; `work` is dropped.
+/// The thread cannot be started; `work` is dropped.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = std::thread::Builder::new().name(name.to_owned());
     let begun = thread.spawn(|| {
         give_way();
         work();
     });
-    // It ends by itself.
     begun.map(drop)
 }

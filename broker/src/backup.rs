@@ -1,16 +1,15 @@
-//! Backups: the replicated state as a file for another day.
+//! Backup files: a header followed by a snapshot of the replicated state.
 //!
 //! ```text
 //! head       magic "metebkup", version, length, BackupHead, CRC32C
 //! snapshot   as the store keeps it: header, pieces, footer, every byte under a checksum
 //! ```
 //!
-//! [`write()`] makes one from the copy that a snapshot is made from too; [`read`] checks everything
-//! and gives the state; [`restore`] begins a new cluster with it. What the new cluster has in
-//! common with the old one, and what not, stands in `mete_state::refound`.
+//! [`write()`] encodes a copy of the state, [`read`] verifies and decodes a file, and [`restore`]
+//! bootstraps a new cluster from it. `mete_state::refound` defines what the new cluster inherits.
 //!
-//! What it deliberately does not do: it never writes into a directory that holds something, and it
-//! does not look whether the old cluster is still there.
+//! A restore never writes into a non-empty directory. The caller must check that the old cluster is
+//! stopped.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
@@ -36,16 +35,15 @@ use crate::store::{Applied, ClusterId, Framed, Settings, SledStore, SnapshotRead
 const MAGIC: &[u8; 8] = b"metebkup";
 const VERSION: u8 = 1;
 
-/// What this binary says of itself.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Bounds what a damaged head can make a reader allocate.
 const HEAD_LIMIT: u32 = 64 << 10;
 
-/// How far terms jump, so that offers of the old cluster are no offers of the new one.
+/// How far a restore advances the term, so that offer ids of the old cluster stay invalid.
 const RESTORE_TERMS: u64 = 1_000_000;
 
-/// What a backup says of itself.
+/// The header of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The cluster it is from.
@@ -54,7 +52,7 @@ pub struct Head {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The level of the commands before it.
+    /// The cluster's level at that index.
     pub level: u32,
     /// Release of the master that made it.
     pub release: String,
@@ -62,7 +60,7 @@ pub struct Head {
     pub taken: Timestamp,
     /// That master's node id.
     pub node: u64,
-    /// It led when it made it.
+    /// Whether that master was the leader.
     pub led: bool,
 }
 
@@ -96,10 +94,10 @@ impl Head {
     }
 }
 
-/// Why a file is no backup that this release can use.
+/// Why a backup cannot be read.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The file system said no.
+    /// An I/O error.
     #[error("{action} {path}", path = path.display())]
     Io {
         /// What was tried.
@@ -110,15 +108,15 @@ pub enum BackupError {
         #[source]
         source: io::Error,
     },
-    /// It was whole once: cut, or changed since.
+    /// The file is truncated or corrupt.
     #[error("{path} is a damaged backup: {what}", path = path.display())]
     Damaged {
         /// Which file.
         path: PathBuf,
-        /// What does not hold.
+        /// The check that failed.
         what: String,
     },
-    /// It is something else, or of a release that knows more than this one.
+    /// The file is not a backup, or a newer release wrote it.
     #[error("{path} cannot be read as a backup: {what}", path = path.display())]
     Foreign {
         /// Which file.
@@ -164,21 +162,21 @@ impl From<BackupError> for RunError {
     }
 }
 
-/// The copy of one moment, to be written out while the master goes on.
+/// A point-in-time copy of the state, written out while the master keeps running.
 #[derive(Debug)]
 pub struct Taken {
-    /// What the backup will say of itself.
+    /// The backup's header.
     pub head: Head,
     /// Entries that this master knows to be committed and has not applied.
     pub behind: u64,
-    /// How many milliseconds ago it heard a leader; `None` = it knows none, or leads itself.
+    /// Milliseconds since it heard from the leader; `None` if it knows none or is the leader.
     pub leader_heard: Option<u64>,
     image: StateImage,
     at: Applied,
 }
 
 impl Taken {
-    /// Takes it; cheap, on the loop's thread.
+    /// Takes the copy. Cheap enough for the event loop.
     #[must_use]
     pub fn of(master: &Master) -> Self {
         let replica = master.replica();
@@ -204,7 +202,7 @@ impl Taken {
         }
     }
 
-    /// Of a master that joins and has received nothing yet: not even the cluster's first state.
+    /// True on a joining master that has not received any state yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.at.index == 0
@@ -250,7 +248,7 @@ fn write_head(head: &Head, out: &mut impl Write) -> io::Result<()> {
 /// A backup that was read whole, with every checksum and the digest checked.
 #[derive(Debug)]
 pub struct Backup {
-    /// What it says of itself.
+    /// The backup's header.
     pub head: Head,
     /// The membership at its index, as a replica stores it.
     membership: Vec<u8>,
@@ -296,7 +294,7 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         format::digest(state.to_parts()),
     );
     if !format::knows_form(written) {
-        // As with a snapshot of a later release: the checksums hold, what is not known was refused.
+        // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
             "the digest of the backup has a form that is not known here"
@@ -308,7 +306,7 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         if head.release == RELEASE {
             return Err(damaged(what));
         }
-        // Every checksum holds, so nothing is damaged: it says something that is not known here.
+        // The checksums passed, so the file is intact but holds fields that this release ignores.
         return Err(BackupError::Foreign {
             path: path.to_owned(),
             what: format!(
@@ -452,7 +450,7 @@ fn read_state(source: impl Read, path: &Path) -> Result<State, BackupError> {
     }
 }
 
-/// A cluster that begins with a backup.
+/// The identity of a restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Founded {
     /// The id of the new cluster.
@@ -463,7 +461,7 @@ pub struct Founded {
     pub index: u64,
 }
 
-/// Founds a cluster of one master in an empty directory, with what `backup` holds.
+/// Bootstraps a single-master cluster from `backup` in an empty directory.
 ///
 /// # Errors
 /// [`RunError`]: `STATE_DIRECTORY` when something is there already. After any other error the
@@ -497,7 +495,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     let machine = StateMachine::of(state);
     refound(&mut store, &machine, founded.node, (founded.index, term))?;
     drop((store, machine));
-    // As a start does it: reads everything back, compares the digest, and leads.
+    // Verify the result with a normal startup, which reads everything and checks the digest.
     let mut config = Config::single(Storage::Directory {
         path: directory.to_owned(),
         found: false,

@@ -1,13 +1,11 @@
-//! The state looked through while the master goes on: whether its invariants hold, and its digest
-//! at places in the log that all masters share.
+//! Background checks of the replicated state: its invariants, and a digest to compare with peers.
 //!
-//! Replicas are equal at equal places only, and each is somewhere else at any moment. The clock in
-//! the state is the same on all of them: it moves with the commands. So the command that takes it
-//! past a full minute is where every master copies it, which takes a moment, and a thread works out
-//! the digest and checks the copy. The masters tell each other what came out.
+//! Digests are comparable only at the same log index. The state's clock advances identically on all
+//! replicas, so each master copies the state at the command that takes the clock past a full
+//! minute. A background thread checks and digests the copy, and the masters exchange the results.
 //!
-//! A look may take a hundredth of the time: after a long one the next comes in 2, 4, 8 … minutes,
-//! still at moments that others share. Nothing is looked at while the last look goes on.
+//! Checks use at most 1% of the time: after a slow one the interval grows to 2, 4, 8 … minutes,
+//! which are still check points of the other masters. Only one check runs at a time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,43 +19,42 @@ use crate::format;
 use crate::guard::run_guarded_here;
 use crate::replica::Encoding;
 
-/// Between two looks by the state's clock, in milliseconds.
+/// The base interval, in milliseconds of the state's clock.
 const EVERY: u64 = 60_000;
 
-/// One look may take this part of the time until the next.
+/// The interval is at least this many times the duration of the last check.
 const PART: u32 = 100;
 
-/// The most minutes between two looks.
 const SELDOM: u64 = 64;
 
-/// Looks that are remembered.
+/// Number of recent digests kept.
 const KEPT: usize = 8;
 
-/// Violations that are told.
+/// Maximum number of violations reported.
 const TOLD: usize = 3;
 
-/// The state as it was at one place in the log.
+/// The digest of the state at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// The place.
+    /// The log index.
     pub index: u64,
     /// The digest there.
     pub digest: u64,
 }
 
-/// What the looks of one master have found. Clones are the same.
+/// The results of this master's state checks. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Checks(Arc<Mutex<Inside>>);
 
 #[derive(Debug, Default)]
 struct Inside {
-    /// Nobody is there to be told before the master is open.
+    /// False during startup replay.
     began: bool,
     looking: bool,
-    /// Minutes between two looks: 1, 2, 4 …
+    /// The current interval: 1, 2, 4 … minutes.
     minutes: u64,
     done: VecDeque<Checked>,
-    /// What the last look found wrong.
+    /// The violations that the last check found.
     wrong: Option<String>,
 }
 
@@ -66,18 +63,18 @@ impl Checks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on the state is looked through.
+    /// Enables the checks.
     pub fn begin(&self) {
         self.lock().began = true;
     }
 
-    /// The newest look.
+    /// The result of the last check.
     #[must_use]
     pub fn newest(&self) -> Option<Checked> {
         self.lock().done.back().copied()
     }
 
-    /// The digest at a place in the log, if it was a place to look and not long ago.
+    /// The digest at `index`, if a recent check ran there.
     #[must_use]
     pub fn digest_at(&self, index: u64) -> Option<u64> {
         let inside = self.lock();
@@ -86,13 +83,13 @@ impl Checks {
         found.map(|checked| checked.digest)
     }
 
-    /// What the last look found wrong.
+    /// The violations that the last check found.
     #[must_use]
     pub fn wrong(&self) -> Option<String> {
         self.lock().wrong.clone()
     }
 
-    /// Whether the state is to be looked through now that its clock has moved.
+    /// Whether a check is due after the state's clock moved from `before` to `after`.
     pub(crate) fn is_due(&self, before: Timestamp, after: Timestamp) -> bool {
         if before.0 / EVERY == after.0 / EVERY {
             return false;
@@ -102,14 +99,14 @@ impl Checks {
         inside.began && !inside.looking && before.0 / every != after.0 / every
     }
 
-    /// Looks through a copy of the state as it was at `index`.
+    /// Checks a copy of the state at `index`.
     pub(crate) fn look(&self, index: u64, state: State, encoding: Encoding) {
         self.lock().looking = true;
         let looking = Looking(self.clone());
         let work = move || {
-            // Where everything must repeat, time is not looked at.
+            // Inline mode must be deterministic, so it does not read the clock.
             let began = (encoding == Encoding::Thread).then(Instant::now);
-            // A defect of the look itself is no reason to end a master.
+            // A bug in the check must not stop the master.
             let looked = run_guarded_here(|| look_through(&state));
             let took = began.map_or(Duration::ZERO, |began| began.elapsed());
             looking.0.note(index, looked, took);
@@ -149,7 +146,7 @@ impl Checks {
     }
 }
 
-/// Ends a look, however it ends.
+/// Marks the check as finished when dropped.
 struct Looking(Checks);
 
 impl Drop for Looking {

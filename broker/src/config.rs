@@ -1,4 +1,4 @@
-//! The settings of one master process, checked once.
+//! The settings of a master process and their validation.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::leader::presence;
 use crate::replica;
 use crate::request::Refusal;
 
-/// What each time and number may be: [`Config::check`] goes by it, and what people are shown.
+/// The valid range of each setting, used by [`Config::check`] and by the help texts.
 pub mod permitted {
     use std::ops::RangeInclusive;
 
@@ -18,9 +18,9 @@ pub mod permitted {
 
     /// [`super::Timing::offer_lifetime`].
     pub const OFFER_LIFETIME: RangeInclusive<Span> = Span::seconds(1)..=Span::seconds(30);
-    /// [`super::Timing::heartbeat`]: after 10 s without one a framework gives its stream up.
+    /// [`super::Timing::heartbeat`]. A framework closes its stream after 10 s without one.
     pub const HEARTBEAT: RangeInclusive<Span> = Span(100)..=Span::seconds(9);
-    /// [`super::Timing::beacon`]: after 10 s without one an agent gives its stream up.
+    /// [`super::Timing::beacon`]. An agent closes its stream after 10 s without one.
     pub const BEACON: RangeInclusive<Span> = Span(100)..=Span::seconds(9);
     /// [`super::Timing::silence`].
     pub const SILENCE: RangeInclusive<Span> = Span(500)..=Span::minutes(60);
@@ -46,17 +46,17 @@ pub mod permitted {
     pub const CHANGES: RangeInclusive<usize> = 10_000..=10_000_000;
 }
 
-/// Everything that a master is told at its start.
+/// The settings of a master.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Where its log and snapshots live.
     pub storage: Storage,
     /// This master's number among the founders; 1 for a single master.
     pub node: u64,
-    /// All founders of the cluster, this one included. Used only when the store is new; empty for
-    /// one that was founded before, or joins.
+    /// The initial members of the cluster, including this one. Used only to bootstrap a new store;
+    /// empty otherwise.
     pub founders: Vec<u64>,
-    /// Where each founder is dialled; empty for a cluster of one, which says so itself.
+    /// Each founder's address; empty for a single master, which records its own.
     pub masters: BTreeMap<u64, String>,
     /// The highest level of commands that this master may agree to.
     pub level: u32,
@@ -68,18 +68,18 @@ pub struct Config {
     pub timing: Timing,
     /// Events that may wait for the loop; beyond it calls are refused with `BUSY`.
     pub queue: usize,
-    /// What is kept for those who watch.
+    /// Retention of the change feed.
     pub changes: Changes,
     /// Settings of the replica.
     pub replica: replica::Config,
 }
 
-/// How much of what changed and happened is kept for those who watch, or come back.
+/// Retention of the change feed behind watches and events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changes {
-    /// For how long.
+    /// Maximum age of an entry.
     pub held: Span,
-    /// How many at the most.
+    /// Maximum number of entries.
     pub most: usize,
 }
 
@@ -92,14 +92,14 @@ impl Default for Changes {
     }
 }
 
-/// Where a master keeps what must survive.
+/// Where a master stores its log and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Storage {
     /// In this directory, which is made when it is missing and `found` is set.
     Directory {
         /// The path.
         path: PathBuf,
-        /// Found a new cluster when the directory holds none.
+        /// Bootstrap a new cluster if the directory holds none.
         found: bool,
     },
     /// In memory: gone with the process. For tests and benches.
@@ -109,26 +109,26 @@ pub enum Storage {
 /// Times and rates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How long an offer stands: 1 to 30 s.
+    /// Lifetime of an offer: 1 to 30 s.
     pub offer_lifetime: Span,
     /// Between two heartbeats of a framework's stream.
     pub heartbeat: Span,
-    /// Between two beacons, in both directions of an agent's stream.
+    /// Heartbeat interval of an agent's stream, in both directions.
     pub beacon: Span,
-    /// Without a beacon for so long an agent is unreachable; also how long agents and frameworks
-    /// have to come back to a new leader.
+    /// Heartbeat timeout, after which an agent is unreachable. Also the time that agents and
+    /// frameworks have to reconnect to a new leader.
     pub silence: Span,
     /// Streams of agents admitted per second.
     pub admissions_per_second: u64,
-    /// When an agent is lost so often that it gets no new work for a while.
+    /// When a flapping agent is temporarily deactivated.
     pub flaps: Flaps,
     /// How long a call or a stream is held while there is no leader.
     pub hold: Span,
     /// Between two full rounds of the allocator while something waits.
     pub full_round: Span,
-    /// Between two looks at what time makes necessary.
+    /// Interval of the scan for expired deadlines.
     pub due_turn: Span,
-    /// Between two looks at who is missing.
+    /// Interval of the scan for missing agents and frameworks.
     pub slow_turn: Span,
     /// One tick of the replica.
     pub tick: Span,
@@ -153,7 +153,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// The part that presence goes by.
+    /// The settings for tracking agent presence.
     #[must_use]
     pub fn presence(&self) -> presence::Timing {
         presence::Timing {
@@ -188,7 +188,7 @@ impl Config {
         self.ticks(self.replica.timers.heartbeat_ticks)
     }
 
-    /// How long votes are held back for a leader that is not heard.
+    /// The Raft election timeout.
     #[must_use]
     pub fn peer_election(&self) -> Span {
         self.ticks(self.replica.timers.election_ticks)
@@ -251,7 +251,7 @@ impl Config {
         if let Err((name, fault)) = self.replica.timers.check() {
             return Err(Refusal::field(name, fault));
         }
-        // None at all: the store says who this is.
+        // Without founders, the node id comes from the store.
         if !self.founders.is_empty() && (self.node == 0 || !self.founders.contains(&self.node)) {
             let fault = format!(
                 "{} is not among the founders {:?}",

@@ -1,8 +1,8 @@
-//! Copies of the state that readers share: who makes a list holds nothing that the loop waits for.
+//! Caches one copy-on-write copy of the state for long reads, so that they hold no lock that the
+//! event loop needs.
 //!
-//! The loop copies the state between two turns, which takes a moment; the changes after that copy
-//! what they touch and the copy still shares. So there is one copy for all who read at a time, the
-//! next one comes after a pause, and none stays when nobody reads.
+//! Copying is cheap, but while a copy lives, every change duplicates the parts that it touches. All
+//! readers therefore share one copy, new copies are rate-limited, and an old one is dropped.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,17 +12,17 @@ use tokio::time::Instant;
 
 use crate::request::Refusal;
 
-/// Between two copies, at least.
+/// Minimum time between two copies.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a copy is there for the next reader, and for the next page of one.
+/// How long a copy stays cached for further readers and pages.
 const KEPT: Duration = Duration::from_secs(1);
 
 /// The copy that readers share.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     newest: Arc<Newest>,
-    /// Held by the one reader who has the next copy made; when the last one was asked for.
+    /// When the last copy was requested. Locked by the reader that requests the next one.
     making: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -42,7 +42,7 @@ impl Copies {
         (state.revision() >= revision).then(|| Arc::clone(state))
     }
 
-    /// A copy that has `revision`; by `make` if there is none.
+    /// A copy at `revision` or later, from the cache or else from `make`.
     ///
     /// # Errors
     /// What `make` says.
@@ -62,7 +62,7 @@ impl Copies {
         if let Some(last) = *last {
             tokio::time::sleep_until(last + PAUSE).await;
         }
-        // Before it is made: whoever goes away meanwhile has had the loop make it all the same.
+        // Set first: the loop pays for the copy even if this reader is cancelled.
         *last = Some(Instant::now());
         let copy = Arc::new(make().await?);
         self.keep(&copy);

@@ -1,32 +1,32 @@
-//! Whose state is right, as far as the looks through it tell.
+//! Detects replica divergence by comparing state digests at the same log index.
 //!
-//! Pure. Every master looks through its own state after the same commands and tells the others
-//! what came out ([`crate::checks`]). Here stands what a leader makes of it: whether it goes on to
-//! offer, and whom it would rather see lead.
+//! Pure. Every master checks its own state and reports the result to its peers ([`crate::checks`]).
+//! From these reports the leader decides whether to stop offers and which master should lead
+//! instead.
 
 use std::collections::BTreeMap;
 
-/// The last place in the log that this master and another one have both looked at.
+/// The last log index that both this master and a peer have checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compared {
-    /// The place.
+    /// The log index.
     pub index: u64,
-    /// What the other one has there.
+    /// The peer's digest at that index.
     pub digest: u64,
-    /// Both had the same state there.
+    /// Whether it equals this master's digest.
     pub same: bool,
 }
 
-/// What one master knows of all states.
+/// The state check results of all masters, as one of them knows them.
 #[derive(Clone, Copy, Debug)]
 pub struct Looks<'a> {
-    /// Who votes, this master included.
+    /// The voters, including this master.
     pub voters: &'a [u64],
-    /// The state here breaks its rules.
+    /// This master's state violates an invariant.
     pub broken: bool,
-    /// Other masters that answer and say that theirs does, each with the place of its last look.
+    /// The responding peers that report a violation, each with the index of its last check.
     pub others_broken: &'a BTreeMap<u64, u64>,
-    /// What came out beside each of the others.
+    /// The digest comparison with each peer.
     pub compared: &'a BTreeMap<u64, Compared>,
 }
 
@@ -36,7 +36,7 @@ impl Looks<'_> {
         voters.filter_map(|node| self.compared.get(node))
     }
 
-    /// What a majority of the voters has where this master has something else: it is wrong then.
+    /// The digest that a majority of voters agrees on, if it differs from this master's.
     #[must_use]
     pub fn outvoted(&self) -> Option<Compared> {
         let apart: Vec<Compared> = self.of_voters().filter(|one| !one.same).copied().collect();
@@ -45,8 +45,8 @@ impl Looks<'_> {
         right.copied()
     }
 
-    /// Whether the state of another master is worse than this one's; where a majority has another
-    /// one than this, whether it is not that one.
+    /// Whether a peer's state is suspect: it alone reports a violation, or its digest differs from
+    /// this master's (from the majority's, if this master is outvoted).
     #[must_use]
     pub fn is_doubtful(&self, node: u64) -> bool {
         let broken = self.others_broken.contains_key(&node) && !self.broken;
@@ -58,8 +58,8 @@ impl Looks<'_> {
         broken || apart
     }
 
-    /// Whether another master has looked where this one's last look, at `last`, found a broken
-    /// rule, and has found none: what is wrong is here, not in what all have.
+    /// Whether a peer found no violation at index `last`, where this master found one. The fault is
+    /// then local to this master.
     #[must_use]
     pub fn is_sounder(&self, node: u64, last: u64) -> bool {
         let theirs = self.compared.get(&node);
@@ -67,18 +67,17 @@ impl Looks<'_> {
         self.broken && has_looked && !self.others_broken.contains_key(&node)
     }
 
-    /// Whether masters hold different states and no majority has this one's.
+    /// Whether the digests differ and this master's lacks a majority.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         let apart = self.of_voters().any(|one| !one.same);
-        // Itself and so many others are a majority.
+        // This master's own digest completes the majority.
         let agreeing = self.of_voters().filter(|one| one.same).count();
         apart && agreeing < self.voters.len() / 2
     }
 
-    /// Whether a rule is broken in what all have, as far as can be told: here, or on a voter at a
-    /// place that this master has not looked at yet. Where it has, and found nothing, the fault is
-    /// that voter's own.
+    /// Whether the shared state may violate an invariant: this master found a violation, or a voter
+    /// found one at an index that this master has not checked.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         let mut others = self.others_broken.iter();

@@ -1,4 +1,4 @@
-//! Why a master did not start or did not go on: a code, the facts, what to do next.
+//! The error with which a master fails to start or stops: a code, the facts and a next step.
 
 use mete_model::Code;
 use thiserror::Error;
@@ -35,7 +35,7 @@ impl RunError {
 }
 
 impl RunError {
-    /// Takes the sentence of `error` over; `error` itself stays only if there is a cause below it.
+    /// Takes the message from `error`, and keeps `error` as the source only if it has a cause.
     fn with_cause_below(code: Code, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         let (detail, next) = split(&error.to_string());
         let has_cause = error.source().is_some();
@@ -55,7 +55,7 @@ impl From<Refusal> for RunError {
     }
 }
 
-/// The sentences of the store hold facts and advice, parted by a semicolon.
+/// Splits a store error at the first semicolon into the facts and the advice.
 fn split(sentence: &str) -> (String, String) {
     match sentence.split_once("; ") {
         Some((facts, advice)) => (facts.to_owned(), advice.to_owned()),

@@ -1,7 +1,7 @@
-//! Everything that may enter the loop.
+//! The inputs of the master's event loop.
 //!
-//! Time is part of the input: a [`Turn`] says what both clocks show, so that a thread with real
-//! clocks, a task on virtual time and a simulator drive the same loop.
+//! Time is an input too: each [`Turn`] carries both clocks, so the same loop runs on real time, on
+//! tokio's virtual time and in the simulator.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use crate::request::{Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
 
-/// One stream of an agent, for as long as it is open.
+/// Identifies one stream of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// One stream of a framework, for as long as it is open.
+/// Identifies one stream of a framework.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// Milliseconds of a clock that never jumps, from an arbitrary start.
+/// Milliseconds on a monotonic clock with an arbitrary origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Monotonic(pub u64);
 
@@ -43,12 +43,12 @@ impl Monotonic {
     }
 }
 
-/// What enters one turn of the loop.
+/// The input of one loop iteration.
 #[derive(Debug, Default)]
 pub struct Turn {
     /// The wall clock.
     pub now: Timestamp,
-    /// The clock that never jumps.
+    /// The monotonic clock.
     pub monotonic: Monotonic,
     /// A tick of the replica is due.
     pub tick: bool,
@@ -62,7 +62,7 @@ pub type ReplyTo = oneshot::Sender<Result<Reply, Refusal>>;
 /// Where the answer to a subscription goes: the stream may begin, or why not.
 pub type SubscribeTo = oneshot::Sender<Result<FrameworkId, Refusal>>;
 
-/// One thing that happened outside.
+/// An input from outside the event loop.
 pub enum Event {
     /// A call.
     Call {
@@ -87,7 +87,7 @@ pub enum Event {
         /// In order per run.
         statuses: Vec<(FrameworkId, Status)>,
     },
-    /// The agent's work loop is alive.
+    /// An agent's heartbeat.
     AgentBeacon {
         /// The stream.
         link: LinkId,
@@ -101,7 +101,7 @@ pub enum Event {
         /// What it has now.
         inventory: Box<Inventory>,
     },
-    /// The agent's outbox was full and is empty again: what is owed may be sent.
+    /// The agent's outbox overflowed and has drained, so dropped messages can be sent again.
     AgentDrained {
         /// The stream.
         link: LinkId,
@@ -122,7 +122,7 @@ pub enum Event {
         /// Where the answer goes.
         reply: SubscribeTo,
     },
-    /// The framework's outbox was full and is empty again: what is owed may be sent.
+    /// The framework's outbox overflowed and has drained, so dropped events can be sent again.
     StreamDrained {
         /// The stream.
         stream: StreamId,
@@ -132,38 +132,38 @@ pub enum Event {
         /// The stream.
         stream: StreamId,
     },
-    /// Something of another master.
+    /// An event from the peer transport.
     Peer(PeerEvent),
-    /// A look at the loop between two turns.
+    /// A read-only query of the master.
     Look(Look),
-    /// The process is about to end: flush, say goodbye, take no new calls.
+    /// Graceful shutdown: flush, close the streams and refuse new calls.
     Stop,
 }
 
-/// What happened between this master and another one.
+/// An event on the connections to another master.
 pub enum PeerEvent {
-    /// Another master has connected here and said who it is.
+    /// A peer connected and identified itself.
     Hello(PeerFacts),
-    /// Frames of another master, in order; their length is checked.
+    /// Raft messages from a peer, in order, with their length checked.
     Frames {
         /// Who sent them.
         from: u64,
         /// Each for the replica.
         frames: Vec<Vec<u8>>,
     },
-    /// What another master says of how it is has changed.
+    /// A peer reported a change in its health.
     Health {
         /// Its node id.
         from: u64,
         /// How it is now.
         health: PeerHealth,
     },
-    /// Nothing reaches that master at the moment.
+    /// The connection to a peer failed.
     Unreachable {
         /// Its node id.
         node: u64,
     },
-    /// Nobody listens at that master's address: its process has ended.
+    /// A peer refused the connection, so its process has ended.
     Gone {
         /// Its node id.
         node: u64,
@@ -174,24 +174,24 @@ pub enum PeerEvent {
         to: u64,
         /// The snapshot's index.
         index: u64,
-        /// It has it whole.
+        /// The peer received all of it.
         finished: bool,
     },
     /// A snapshot has arrived whole from the leader.
     SnapshotReceived {
         /// The file and its announcement.
         received: Box<Received>,
-        /// Told after the turn that took it in.
+        /// Signalled after the loop iteration that handled the snapshot.
         taken: oneshot::Sender<()>,
     },
-    /// A member says that this master was taken out of the cluster.
+    /// A peer reports that this master was removed from the cluster.
     Removed {
-        /// Who says so.
+        /// That peer.
         by: u64,
     },
 }
 
-/// What a master says of itself to another one.
+/// The identity that a master sends in its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFacts {
     /// Its node id.
@@ -202,31 +202,31 @@ pub struct PeerFacts {
     pub version: String,
     /// The highest level its release knows.
     pub level: u32,
-    /// Of its store; 0 = unknown.
+    /// The random id of its store; 0 if unknown.
     pub birth: u64,
 }
 
-/// How a master is at the moment, as the others need to know.
+/// The health that a master reports to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerHealth {
     /// Its disk is nearly full: it must not lead if another one can.
     pub space_low: bool,
-    /// So full that it takes no entries of the log until there is room.
+    /// Its disk is full, and it accepts no log entries.
     pub takes_no_entries: bool,
-    /// A snapshot, or other upkeep, has failed there and is tried again.
+    /// A snapshot or a log compaction failed and will be retried.
     pub upkeep_fails: bool,
     /// Its disk has been slow for a while.
     pub disk_slow: bool,
-    /// Half of its recent flushes took at least so many microseconds; 0 = not known.
+    /// The median of its recent flush times in microseconds; 0 if unknown.
     pub flush_us: u32,
-    /// The last look through its state has found a broken invariant.
+    /// Its last state check found a violated invariant.
     pub state_broken: bool,
-    /// The last look itself, to be compared at the same place in the log.
+    /// The result of that check, for comparison at the same log index.
     pub checked: Option<Checked>,
 }
 
 impl PeerHealth {
-    /// Without the figures, which change all the time.
+    /// Only the flags, without the measurements that change constantly.
     #[must_use]
     pub fn facts(self) -> Self {
         Self {
@@ -243,10 +243,10 @@ impl PeerHealth {
     }
 }
 
-/// A look at the loop; runs on the loop's thread, so it must be short.
+/// A read-only query. It runs on the event loop's thread, so it must be short.
 pub struct Look(pub Box<dyn FnOnce(&Master) + Send>);
 
-/// Who subscribes, with what.
+/// A framework's request to subscribe.
 #[derive(Clone, Debug)]
 pub struct SubscribeRequest {
     /// As authenticated.

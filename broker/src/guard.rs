@@ -1,8 +1,7 @@
-//! The guard: a panic inside it is an answer, not the end of the process.
+//! A panic guard: turns a panic into an error instead of a process abort.
 //!
-//! A panic anywhere else ends the process. The program's panic hook asks [`thread_is_guarded`]
-//! before it aborts. Guarded is what only reads, or works on a copy: the opening of a store, the
-//! dry run of a command, the looks through the state.
+//! The panic hook aborts the process unless [`thread_is_guarded`]. Only code that reads or works on
+//! a copy is guarded: opening a store, dry runs and state checks.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,8 +19,7 @@ pub fn thread_is_guarded() -> bool {
 
 /// Runs `work` on a thread of its own and turns a panic into its message.
 ///
-/// A thread of its own, because a panicked engine may have left thread-local state behind that
-/// nobody should meet again.
+/// It gets its own thread because a panic in sled may leave broken thread-local state.
 ///
 /// # Errors
 /// The panic's message, or that no thread could be started.

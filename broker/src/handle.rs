@@ -1,9 +1,8 @@
-//! The door to the loop: cheap to clone, all that services hold.
+//! The handle through which the gRPC services reach the master's event loop.
 //!
-//! A call goes through one bounded queue and comes back through a channel of its own. One object is
-//! read from the shared state directly: the loop is its only writer, and a reader holds it for a
-//! moment only. Lists are read from a copy ([`Handle::copy`]). A full queue is waited for briefly
-//! and then answered with `BUSY`; it never blocks the thread that asks.
+//! A call goes through a bounded queue and is answered on a oneshot channel. If the queue stays
+//! full, the call fails with `BUSY`; it never blocks the calling thread. Short reads lock the
+//! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -24,7 +23,7 @@ use crate::session::outbox::Listener;
 /// How long a full queue is waited for.
 const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
-/// When to come again after `BUSY`.
+/// The retry delay suggested with `BUSY`.
 const BUSY_AGAIN: Span = Span(500);
 
 /// The state, shared between the loop and readers.
@@ -33,21 +32,20 @@ pub type SharedState = Arc<RwLock<State>>;
 /// Kibibytes of events that may wait for the loop.
 const QUEUE_KIBIBYTES: u32 = 256 << 10;
 
-/// Streams of agents that one turn takes in. Thousands come at once after a change of leader, and
-/// each costs some ten microseconds: nobody else, and no heartbeat, may wait for all of them.
+/// Agent registrations per loop iteration. Thousands arrive at once after a failover, each costs
+/// some ten microseconds, and heartbeats must not wait for all of them.
 pub(crate) const ARRIVALS_OF_A_TURN: usize = 256;
 
-/// How long an agent's stream waits for an election, and for room behind others that came back.
+/// How long a registering agent waits for an election, and then for space in the queue.
 const ARRIVAL_WAIT: Duration = Duration::from_secs(5);
 
-/// Hellos of agents that are read at once. The others wait where they cost nothing: whoever else
-/// calls is not behind all of them.
+/// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
 const READ_AT_ONCE: usize = 256;
 
-/// Who leads, as the loop last said.
+/// The current leader, as the event loop last published it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Leads {
-    /// Nobody, as far as is known here.
+    /// No leader is known.
     #[default]
     Nobody,
     /// This master.
@@ -56,10 +54,10 @@ pub enum Leads {
     There(Leader),
 }
 
-/// An event in the queue, with what it takes of the room in there.
+/// A queued event with its share of the queue's byte budget.
 type Queued = (Event, OwnedSemaphorePermit);
 
-/// The door to the loop.
+/// A cheaply cloned handle to the event loop.
 #[derive(Clone, Debug)]
 pub struct Handle {
     inside: Arc<Inside>,
@@ -68,29 +66,29 @@ pub struct Handle {
 #[derive(Debug)]
 struct Inside {
     events: mpsc::Sender<Queued>,
-    /// What other masters say: before all others.
+    /// Events from other masters: the highest priority.
     peers: mpsc::Sender<Queued>,
-    /// Hellos of agents: a queue of their own, behind all others.
+    /// Agent hellos: the lowest priority.
     arrivals: mpsc::Sender<Queued>,
     /// Kibibytes that may wait in the queue.
     room: Arc<Semaphore>,
     most_kibibytes: u32,
-    /// Ends and drains of streams: noted by readers that must not wait, at most two for each
-    /// stream, and taken by the loop at every turn. They wake nobody: a turn comes with every tick.
+    /// Close and drain notices of streams, at most two per stream. Their senders cannot wait. They
+    /// do not wake the loop, which collects them at the latest on its next tick.
     notes: Mutex<Vec<Event>>,
     state: SharedState,
     copies: Copies,
-    /// Readers of long lists that may be at work at once.
+    /// Limits concurrent long reads.
     readers: Semaphore,
     last_stream: AtomicU64,
     stopped: AtomicBool,
     advertised: Mutex<String>,
     leads: watch::Sender<Leads>,
-    /// For hellos of agents.
+    /// Limits the agent hellos that are read concurrently.
     arriving: Semaphore,
 }
 
-/// The loop's end of the door.
+/// The event loop's end of a [`Handle`].
 #[derive(Debug)]
 pub struct Inlet {
     events: mpsc::Receiver<Queued>,
@@ -100,13 +98,13 @@ pub struct Inlet {
     handle: Handle,
 }
 
-/// Long reads at a time: half of the cores make lists.
+/// Long reads may use half of the cores.
 pub(crate) fn readers_at_once() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).max(1)
 }
 
-/// Makes a door whose queue holds `size` events.
+/// Creates a handle whose queue holds `size` events, and its receiving end.
 #[must_use]
 pub fn door(size: usize, state: SharedState) -> (Handle, Inlet) {
     door_for(size, QUEUE_KIBIBYTES, state)
@@ -148,9 +146,9 @@ impl Handle {
     /// Asks the loop and waits for its answer.
     ///
     /// # Errors
-    /// The [`Refusal`]: nothing was done, except for `UNKNOWN`, which says that nobody can tell.
+    /// A [`Refusal`] means that nothing was done, except `UNKNOWN`, where the outcome is unknown.
     pub async fn call(&self, request: Request) -> Result<Reply, Refusal> {
-        // Acknowledgements are never told to come again: they are what makes room.
+        // Acknowledgements are never refused with `BUSY`, because they free resources.
         let patient = matches!(
             request,
             Request::Framework {
@@ -168,7 +166,7 @@ impl Handle {
         answer.await.unwrap_or_else(|_| Err(Refusal::unknown()))
     }
 
-    /// Looks at the loop between two turns; keep it short, everything waits meanwhile.
+    /// Runs a query on the event loop. Keep it short: it blocks the loop.
     ///
     /// # Errors
     /// `BUSY`, or `UNKNOWN` when the loop ended.
@@ -185,8 +183,7 @@ impl Handle {
         answer.await.map_err(|_| Refusal::unknown())
     }
 
-    /// The applied state. Hold it for a moment only: the loop waits for it. Who reads much reads a
-    /// copy ([`Handle::copy`]).
+    /// Locks the applied state, which blocks the event loop. Use [`Handle::copy`] for long reads.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
         self.inside
             .state
@@ -194,8 +191,7 @@ impl Handle {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A copy of the state that has `revision`, for who reads much: whoever holds it holds up
-    /// nobody. Shared with other readers; with 0, up to a second old.
+    /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
     ///
     /// # Errors
     /// `BUSY` when the loop does not get to it.
@@ -209,25 +205,24 @@ impl Handle {
     /// # Errors
     /// `BUSY` when the loop does not get to it.
     pub async fn present_copy(&self) -> Result<Arc<State>, Refusal> {
-        // By the loop: whoever gives way is not to hold the lock for a moment either.
+        // Ask the loop: a low-priority thread must not hold the lock even briefly.
         let present = self.read(|master| master.read_state(State::revision));
         self.copy(present.await?).await
     }
 
-    /// Waits for a turn to read much: as many make lists at once as half of the cores, however many
-    /// ask. Give it back before anything is sent.
+    /// Waits for a permit for a long read. Release it before sending the response.
     pub async fn turn_to_read(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.readers.acquire().await.ok()
     }
 
-    /// The state itself, for rooms that keep it.
+    /// The shared state, for callers that keep a reference.
     #[must_use]
     pub fn shared_state(&self) -> SharedState {
         Arc::clone(&self.inside.state)
     }
 
-    /// That master was taken out of the cluster, as far as is known here.
+    /// Whether that master was removed from the cluster.
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
         self.state().has_left(master)
@@ -246,7 +241,7 @@ impl Handle {
         address.clone_into(&mut advertised.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// A number for a new stream of an agent, and who is told of its end.
+    /// Allocates an id for an agent's stream, and the listener for its outbox.
     #[must_use]
     pub fn new_link(&self) -> (LinkId, Arc<dyn Listener>) {
         let link = LinkId(self.next_stream());
@@ -258,7 +253,7 @@ impl Handle {
         (link, Arc::new(listener))
     }
 
-    /// A number for a new stream of a framework, and who is told of its end.
+    /// Allocates an id for a framework's stream, and the listener for its outbox.
     #[must_use]
     pub fn new_stream(&self) -> (StreamId, Arc<dyn Listener>) {
         let stream = StreamId(self.next_stream());
@@ -291,13 +286,13 @@ impl Handle {
         answer.await.unwrap_or_else(|_| Err(Refusal::unknown()))
     }
 
-    /// Says who leads; by the loop.
+    /// Publishes the current leader. Called by the event loop.
     pub fn tell_leader(&self, leads: Leads) {
         self.inside.leads.send_replace(leads);
     }
 
-    /// Waits until this master leads. After a change of leader thousands of agents ask at once, and
-    /// to send them on, or to let them wait, must cost the loop nothing.
+    /// Waits until a leader is known, and succeeds if it is this master. It bypasses the event
+    /// loop, because thousands of agents call it at once after a failover.
     ///
     /// # Errors
     /// `NOT_LEADER` with who leads, `NO_LEADER` when nobody does for long.
@@ -324,13 +319,13 @@ impl Handle {
         }
     }
 
-    /// Waits for a turn to read an agent's hello; to be kept until it is attached.
+    /// Waits for a permit to read an agent's hello. Hold it until the agent is attached.
     pub async fn turn_to_arrive(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.arriving.acquire().await.ok()
     }
 
-    /// Attaches an agent's stream; how it goes on stands in the outbox.
+    /// Attaches an agent's stream. The answer arrives through the outbox.
     ///
     /// # Errors
     /// `BUSY`, or `NO_LEADER` when the loop ended.
@@ -345,7 +340,7 @@ impl Handle {
             hello: Box::new(hello),
             outbox,
         };
-        // Whoever is sent away comes again, which costs more than to wait.
+        // A refused agent would retry, which costs more than waiting.
         let sent = tokio::time::timeout(ARRIVAL_WAIT, self.send_patiently(event)).await;
         sent.unwrap_or_else(|_| {
             let detail = "more agents come back at once than this master takes in; come again";
@@ -353,8 +348,8 @@ impl Handle {
         })
     }
 
-    /// Hands over what came on a stream. Waits for room: the stream's own flow control then holds
-    /// its sender back.
+    /// Queues an event and waits for space without a timeout, which applies backpressure to the
+    /// stream.
     ///
     /// # Errors
     /// `NO_LEADER` when the loop ended.
@@ -414,8 +409,8 @@ impl Handle {
         })
     }
 
-    /// What an event takes of the room in the queue: no more than there is, and nothing if it is
-    /// small, so that what masters say to each other waits for no call. Small ones are counted.
+    /// An event's share of the byte budget, capped at the whole budget. Events under 1 KiB count as
+    /// zero, so peer messages never wait for large calls; the queue's length bounds them.
     fn kibibytes(&self, event: &Event) -> u32 {
         let most = self.inside.most_kibibytes;
         let whole = event.bytes() / 1024;
@@ -472,20 +467,19 @@ impl Inlet {
         self.take_arrivals(into);
     }
 
-    /// Ends and drains of streams since the last call. To be taken after the events, so that what
-    /// a stream brought before its end comes before it in the same turn.
+    /// Takes the close and drain notices of streams. Call it after taking the events, so that a
+    /// stream's events precede its close.
     ///
-    /// With more waiting than a turn takes, an end may still overtake what its stream brought.
-    /// That loses nothing: a beginning looks whether its outbox is closed, when it enters and when
-    /// it has applied; statuses and inventories of a stream that is over are passed over, and the
-    /// agent, which keeps them until they are confirmed, brings them again on its next stream. A
-    /// drain only makes the loop look at what is owed, so it may come at any time, and twice.
+    /// If more events wait than one iteration takes, a close can still overtake them. That is safe:
+    /// a new stream checks whether its outbox is closed, both on entry and after its command
+    /// applies, and an agent resends unconfirmed statuses and inventories on its next stream. A
+    /// drain notice only triggers a resend, so it may come at any time or twice.
     pub fn take_notes(&mut self, into: &mut Vec<Event>) {
         let notes = self.handle.inside.notes.lock();
         into.append(&mut notes.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The door.
+    /// The sending end.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle

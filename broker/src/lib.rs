@@ -1,17 +1,19 @@
-//! One master process: the replicated core, the offers and the services around it.
+//! The mete master: a Raft-replicated state machine, the offer logic and the gRPC services.
 //!
-//! The story of one command. A call arrives in [`rpc`], is decoded, and goes through the
-//! [`handle`] into a bounded queue. [`master`] takes everything that waits in one turn: the present
-//! [`leader`] term judges each call against the state (`preflight`), mints ids, stamps time, and
-//! gives commands; the [`replica`] logs them all with one flush of the [`store`] and applies what a
-//! majority has; the term answers whoever waits, puts what is owed into the outboxes of
-//! [`session`], patches the allocator's view and offers what has become free. Nothing is answered
-//! as done before it is on disk and applied.
+//! A command takes this path:
+//! 1. [`rpc`] decodes the call and queues it through the [`handle`].
+//! 2. [`master`], the event loop, takes all waiting events in one iteration (a *turn*).
+//! 3. The [`leader`] checks each call against the state, assigns ids and a timestamp, and proposes
+//!    a command.
+//! 4. The [`replica`] logs the proposals with one flush of the [`store`] and applies what a
+//!    majority has committed.
+//! 5. The leader answers the callers, fills the outboxes of [`session`], updates the allocator's
+//!    view and offers the freed resources.
 //!
-//! Who starts a master: `mete master`, `mete dev` and tests call [`run`], or [`server::open`] and
-//! [`server::spawn_task`] to drive the same loop on virtual time.
+//! No call is answered as done before it is durable and applied.
 //!
-//! What it deliberately does not do: run tasks, know frameworks' words, keep offers beyond a term.
+//! `mete master`, `mete dev` and tests call [`run`]. [`server::open`] and [`server::spawn_task`]
+//! run the same loop on virtual time.
 
 pub mod admin;
 mod background;

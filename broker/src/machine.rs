@@ -1,9 +1,8 @@
-//! The state machine as the replica drives it: bytes in, outcomes out.
+//! Adapts the replicated [`State`] to the replica's [`Machine`] trait.
 //!
-//! The only writer of the shared state. Readers hold it for an object or two, so a command waits
-//! for microseconds at the most. An entry that cannot be decoded ends the process: a replica that
-//! skips a committed command is no replica any more. A level of commands that this release does not
-//! know is an error, with nothing applied.
+//! This is the only writer of the shared state. An entry that cannot be decoded ends the process,
+//! because a replica that skipped a committed command would diverge. A command that raises the
+//! level beyond this release is an error and is not applied.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -18,16 +17,16 @@ use crate::handle::SharedState;
 use crate::replica::{Encoding, Image, Machine, RestoreError};
 use crate::store::TooNew;
 
-/// One applied command and what came of it.
+/// An applied command and its outcome.
 #[derive(Clone, Debug)]
 pub struct Done {
-    /// Its place in the log.
+    /// Its log index.
     pub revision: u64,
-    /// When it counts as done.
+    /// The state's clock after it.
     pub at: Timestamp,
-    /// What it was.
+    /// The command.
     pub command: Command,
-    /// What came of it.
+    /// Its outcome, or the rejection.
     pub result: Result<Outcome, Rejection>,
 }
 
@@ -38,7 +37,7 @@ pub struct StateMachine {
     /// The highest level of commands that it applies.
     knows: u32,
     checks: Checks,
-    /// Where the state is looked through.
+    /// Whether state checks run on a thread or inline.
     encoding: Encoding,
 }
 
@@ -49,8 +48,8 @@ impl StateMachine {
         Self::of(State::new())
     }
 
-    /// The machine of a new cluster whose founders are known by address: the same on all of them.
-    /// On a store that is not new it is replaced by what is there.
+    /// The initial machine of a new cluster, identical on all founders. An existing store replaces
+    /// it.
     #[must_use]
     pub fn founding(founders: &BTreeMap<u64, String>) -> Self {
         Self::of(State::founded(founders))
@@ -67,13 +66,13 @@ impl StateMachine {
         }
     }
 
-    /// The same that looks through its state where snapshots are encoded.
+    /// Sets whether state checks run on a thread or inline.
     #[must_use]
     pub fn encoding(self, encoding: Encoding) -> Self {
         Self { encoding, ..self }
     }
 
-    /// The same for a release that knows commands up to `level`.
+    /// Sets the highest level that the machine applies.
     #[must_use]
     pub fn knowing(self, level: u32) -> Self {
         Self {
@@ -82,7 +81,7 @@ impl StateMachine {
         }
     }
 
-    /// What looks through the state have found.
+    /// The results of the state checks.
     #[must_use]
     pub fn checks(&self) -> Checks {
         self.checks.clone()
@@ -102,7 +101,7 @@ impl Default for StateMachine {
 }
 
 impl Machine for StateMachine {
-    /// Passed from hand to hand, and large.
+    /// Boxed, because it is large and moved often.
     type Outcome = Box<Done>;
     type Image = StateImage;
 
@@ -178,7 +177,7 @@ fn restore(source: &mut dyn Read, knows: u32) -> Result<State, RestoreError> {
     let mut failed: Option<RestoreError> = None;
     let parts = format::PartsReader::new(source).map_while(|part| {
         let read = part.map_err(|error| RestoreError::Content(error.to_string()));
-        // The first of all: nothing that a later release wrote is judged by this one's rules.
+        // The meta record comes first, so the level is checked before any newer record is read.
         let judged = read.and_then(|part| {
             if let Part::Meta(meta) = &part {
                 known(meta.level, knows)?;

@@ -1,9 +1,9 @@
-//! Where new ids come from: the only randomness of a leader.
+//! Generates agent and framework ids, the leader's only source of randomness.
 
 use mete_model::{AgentId, FrameworkId};
 use uuid::Uuid;
 
-/// Makes ids. Random in the product, counted in a simulator.
+/// A source of ids: random in production, seeded in the simulator.
 pub trait Mint: Send + Sync + std::fmt::Debug {
     /// An id that was never used.
     fn uuid(&mut self) -> Uuid;
@@ -36,7 +36,7 @@ impl Mint for Random {
     }
 }
 
-/// Ids that a seed decides: for simulators and tests, where everything must repeat.
+/// Deterministic ids for the simulator and tests.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted {
     seed: u64,

@@ -1,7 +1,6 @@
-//! Everything that leaves the loop, beside what went into the outboxes of streams.
+//! The outputs of the event loop, other than the messages that it puts into stream outboxes.
 //!
-//! Outputs are carried out by the loop's driver after the turn, so that no answer is given before
-//! the disk has it.
+//! The loop's driver delivers them. An answer is produced only after its command is durable.
 
 use mete_model::FrameworkId;
 use tokio::sync::oneshot;
@@ -14,26 +13,26 @@ use crate::request::{Refusal, Reply};
 pub enum Output {
     /// The answer to a call.
     Reply {
-        /// Who waits for it.
+        /// The waiting caller.
         to: ReplyTo,
         /// The answer.
         answer: Result<Reply, Refusal>,
     },
     /// The answer to a subscription.
     Subscribed {
-        /// Who waits for it.
+        /// The waiting caller.
         to: SubscribeTo,
         /// The framework's id, or why not.
         answer: Result<FrameworkId, Refusal>,
     },
     /// A received snapshot was taken in, or found out of date.
     SnapshotTaken {
-        /// Who waits for it.
+        /// The waiting caller.
         to: oneshot::Sender<()>,
     },
     /// This master was taken out of its cluster: the process ends.
     Removed {
-        /// The member that says so; `None` = its own log does.
+        /// The peer that reported it; `None` if its own log did.
         by: Option<u64>,
     },
     /// The loop has flushed and ends.

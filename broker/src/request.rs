@@ -1,4 +1,4 @@
-//! What may be asked of the loop, and how it answers. Plain data in the model's words.
+//! The requests that the event loop accepts and its replies, as plain data in model types.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub enum Request {
         /// Check everything, change nothing.
         dry_run: bool,
     },
-    /// A point in the log from which a read on this leader sees every answer given before.
+    /// A read barrier: later reads on this leader see every earlier answer.
     ReadPoint,
 }
 
@@ -77,7 +77,7 @@ pub enum FrameworkAction {
         runs: Vec<RunId>,
         /// SIGTERM to SIGKILL; `None` = the spec's.
         grace: Option<Span>,
-        /// For people.
+        /// The reason to display.
         reason: String,
     },
     /// Another time limit for running tasks.
@@ -96,11 +96,11 @@ pub enum FrameworkAction {
         /// All of its size.
         size: Box<Size>,
     },
-    /// What is done about a ticket that wants runs to make room.
+    /// The framework's answer to a preemption ticket.
     AnswerReclaim {
         /// Which.
         ticket: TicketId,
-        /// What is said.
+        /// The answer.
         said: Said,
     },
     /// Statuses that have been handled.
@@ -117,8 +117,7 @@ pub enum FrameworkAction {
     },
     /// The end of the framework.
     Teardown,
-    /// A read of its own things: the fence is compared, then a [`Reply::ReadAt`] says from which
-    /// revision on the state may be read.
+    /// A read barrier: checks the caller's incarnation, then answers [`Reply::ReadAt`].
     Read,
 }
 
@@ -171,7 +170,7 @@ pub struct Grant {
     pub topology_epochs: BTreeMap<AgentId, u64>,
 }
 
-/// How long a refusal lasts.
+/// How long declined resources stay hidden from the framework.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refuse {
     /// Until the framework's demand in that role changes.
@@ -180,7 +179,7 @@ pub enum Refuse {
     For(Span),
 }
 
-/// A refusal that is longer reads as "until demand changes".
+/// A longer decline lasts until the demand changes.
 pub const LONGEST_REFUSAL: Span = Span::days(7);
 
 impl Refuse {
@@ -227,7 +226,7 @@ pub enum OperatorAction {
         runs: Vec<(FrameworkId, RunId)>,
         /// SIGTERM to SIGKILL; `None` = the spec's.
         grace: Option<Span>,
-        /// For people.
+        /// The reason to display.
         reason: String,
     },
     /// Roles of a framework suppressed or revived.
@@ -279,7 +278,7 @@ pub enum OperatorAction {
     CancelTicket {
         /// Which.
         ticket: TicketId,
-        /// For people.
+        /// The reason to display.
         reason: String,
     },
     /// Work moved away from a node until a deadline; `None` = not any more.
@@ -298,7 +297,7 @@ pub enum OperatorAction {
     DeactivateNode {
         /// Which.
         agent: AgentId,
-        /// For people.
+        /// The reason to display.
         reason: String,
     },
     /// A node that gets new work again.
@@ -345,14 +344,14 @@ pub struct Leader {
     pub term: u64,
 }
 
-/// A call of which nothing was done, or whose outcome is unknown.
+/// A refused call. Nothing was done, unless the code is `UNKNOWN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// Code, sentence, fields at fault.
     pub rejection: Rejection,
     /// For `NOT_LEADER`.
     pub leader: Option<Leader>,
-    /// When to come again, where it differs from the code's usual time.
+    /// The retry delay, if it differs from the code's default.
     pub retry_after: Option<Span>,
 }
 
@@ -369,7 +368,7 @@ impl Refusal {
         Self::from(Rejection::field(field, fault))
     }
 
-    /// `BUSY` with the time to come again.
+    /// `BUSY` with a retry delay.
     #[must_use]
     pub fn busy(detail: impl Into<String>, again_in: Span) -> Self {
         Self {

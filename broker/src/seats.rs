@@ -1,9 +1,9 @@
-//! The masters' seats: the next step from who sits where to who shall.
+//! Computes the next Raft membership change from the current and the desired configuration.
 //!
-//! Pure. The state's records say what each master's seat shall be; the log's own membership says
-//! what it is. The leader asks [`next_step`] at every look and does what it says, so a change that
-//! a leader began and did not live to finish goes on under the next one. One step at a time, a
-//! learner always first, and never one that would leave fewer answering voters than a majority.
+//! Pure. The replicated state holds each master's desired status, and the Raft log holds the actual
+//! membership. The leader calls [`next_step`] periodically, so a new leader finishes an interrupted
+//! change. Steps happen one at a time, a master always joins as a learner, and no step leaves fewer
+//! responding voters than a majority.
 
 use mete_state::command::SetMaster;
 use mete_state::{Command, Master, Seat};
@@ -11,10 +11,10 @@ use mete_state::{Command, Master, Seat};
 use crate::event::PeerHealth;
 use crate::replica::membership::{Change, Members};
 
-/// A disk is worth a change of the leader when its flushes take this part of the time.
+/// A peer's flushes must be this many times faster to justify a leadership transfer.
 const MUCH_FASTER: u32 = 4;
 
-/// What is known of another master at the moment, by the leader.
+/// What the leader knows about another master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Its node id.
@@ -25,26 +25,26 @@ pub struct Peer {
     pub caught_up: bool,
     /// Its log equals the leader's up to here.
     pub matched: u64,
-    /// How it is, as it says itself.
+    /// The health that it reports.
     pub health: PeerHealth,
-    /// Its state is wrong, as far as this master and a majority can tell.
+    /// Its state has diverged or violates an invariant.
     pub doubtful: bool,
-    /// It has found no broken rule where this master has found one.
+    /// It found no violation at the index where this master found one.
     pub sounder: bool,
 }
 
-/// Everything a step is decided from.
+/// The desired and the current membership, with the status of each peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// The leader itself: always answers, always has everything.
+    /// The leader's node id. The leader always counts as responding and caught up.
     pub own: u64,
-    /// What the seats shall be.
+    /// The desired membership.
     pub masters: &'a [Master],
-    /// What they are.
+    /// The current membership.
     pub members: &'a Members,
-    /// The others.
+    /// The other masters.
     pub peers: &'a [Peer],
-    /// The open change has been open for long: its leader is gone.
+    /// Joint consensus has lasted so long that the leader that began it must be gone.
     pub stuck: bool,
 }
 
@@ -55,7 +55,7 @@ pub enum Step {
     Change(Change),
     /// Give the leadership to this voter: the leader itself is to leave.
     TransferLeadership(u64),
-    /// The master is no member any more: its record goes.
+    /// Delete the record of a master that has left the membership.
     Forget(u64),
 }
 
@@ -81,7 +81,7 @@ impl Quorum {
         self.answering.saturating_sub(self.needed())
     }
 
-    /// Decisions can be made.
+    /// Whether a majority responds.
     #[must_use]
     pub fn holds(self) -> bool {
         self.answering >= self.needed()
@@ -113,7 +113,7 @@ impl Facts<'_> {
         quorum
     }
 
-    /// The quorum without `node`; whoever counts has acknowledged all up to `since`.
+    /// The quorum without `node`, counting only voters that have acknowledged index `since`.
     fn acknowledged(&self, node: u64, since: u64) -> Quorum {
         self.count(since, |voter| voter != node)
     }
@@ -163,8 +163,8 @@ impl Facts<'_> {
             .is_some_and(|peer| peer.answers && peer.caught_up)
     }
 
-    /// The voter that is to lead when this one must not: one that stays and has everything; a state
-    /// that nothing speaks against, room on its disk, and a fast one, if there is such a one.
+    /// The best voter to transfer leadership to. It must be staying and caught up; a sound state,
+    /// free disk space and a fast disk are preferred, in that order.
     #[must_use]
     pub fn transferee(&self) -> Option<u64> {
         self.transferees().min_by_key(|voter| {
@@ -174,14 +174,14 @@ impl Facts<'_> {
         })
     }
 
-    /// The same, and only one whose state nothing speaks against.
+    /// The best transferee, if its state is not suspect.
     #[must_use]
     pub fn sound_transferee(&self) -> Option<u64> {
         self.transferee()
             .filter(|transferee| !self.is_doubtful(*transferee))
     }
 
-    /// The same, and only one that has found no broken rule where this master has.
+    /// A transferee that found no violation where this master found one.
     #[must_use]
     pub fn sounder_transferee(&self) -> Option<u64> {
         let is_sounder = |transferee: &u64| self.peer(*transferee).is_some_and(|peer| peer.sounder);
@@ -193,15 +193,14 @@ impl Facts<'_> {
             .min_by_key(|transferee| self.health(*transferee).space_low)
     }
 
-    /// The same, and only one with room on its disk.
+    /// The best transferee, if its state is not suspect and it has disk space.
     #[must_use]
     pub fn roomy_transferee(&self) -> Option<u64> {
         let transferee = self.sound_transferee();
         transferee.filter(|transferee| !self.health(*transferee).space_low)
     }
 
-    /// The same, and only one whose disk is well and much faster than this one's, whose flushes
-    /// take `own` microseconds.
+    /// A healthy transferee whose flushes are much faster than `own` microseconds.
     #[must_use]
     pub fn quicker_transferee(&self, own: u32) -> Option<u64> {
         let is_quicker = |transferee: &u64| {
@@ -234,7 +233,7 @@ impl Facts<'_> {
         voters.filter(|voter| *voter != self.own && !self.leaves(*voter) && self.is_ready(*voter))
     }
 
-    /// It shall leave, or another one has its vote in its place.
+    /// Whether the master is marked as leaving, or its replacement is already a voter.
     fn leaves(&self, node: u64) -> bool {
         let mut masters = self.masters.iter();
         masters.any(|master| {
@@ -244,7 +243,7 @@ impl Facts<'_> {
     }
 }
 
-/// What to do next; nothing when every seat is as it shall be, or has to wait.
+/// The next step, or `None` if the membership is as desired or has to wait.
 #[must_use]
 pub fn next_step(facts: &Facts<'_>) -> Option<Step> {
     if facts.members.changing {
@@ -268,7 +267,7 @@ fn step_of(facts: &Facts<'_>, master: &Master) -> Option<Step> {
         return facts.transferee().map(Step::TransferLeadership);
     }
     if leaves {
-        // Whoever counts has acknowledged the very record that asks for this.
+        // Count only voters that have acknowledged the request to remove it.
         let safe = !votes || facts.acknowledged(node, master.revision).holds();
         return safe.then_some(Step::Change(Change::Remove(node)));
     }
@@ -291,7 +290,7 @@ fn step_of(facts: &Facts<'_>, master: &Master) -> Option<Step> {
     safe.then_some(Step::Change(Change::Promote(node)))
 }
 
-/// What a master says of itself.
+/// What a master reports about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Said<'a> {
     /// Its node id.
@@ -300,13 +299,13 @@ pub struct Said<'a> {
     pub address: &'a str,
     /// The highest level its release knows.
     pub level: u32,
-    /// Of its store; 0 = unknown.
+    /// The random id of its store; 0 if unknown.
     pub birth: u64,
 }
 
-/// Records that are not true any more: addresses, births of stores that hold something of the log,
-/// and a level that all members know. `level` is the one that the state has; `said` holds the
-/// leader's own word too.
+/// The commands that bring the state up to date with the masters' reports: addresses, store ids and
+/// the level that all members support. `level` is the state's level, and `said` includes the
+/// leader's own report.
 #[must_use]
 pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Command> {
     let record = |node: u64| facts.masters.iter().find(|master| master.node == node);
@@ -317,7 +316,7 @@ pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Comm
             None => (own, false),
             Some(record) => (false, record.address != said.address),
         };
-        // Nothing but the address: an operator's change of the seat may be on its way.
+        // Set only the address: an operator's change of the desired status may be in flight.
         (!said.address.is_empty() && (is_new || moved)).then(|| {
             Command::SetMaster(SetMaster {
                 node: said.node,
@@ -329,9 +328,9 @@ pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Comm
             })
         })
     };
-    // From its first vote on, nobody with another store may come under its number. One that joins
-    // and holds nothing yet may still begin again (`same_again`); one that is alone is asked by
-    // nobody.
+    // Recording the store id bars any other store from using this node id. A joining master that
+    // holds nothing may still start over (`same_again`), and a single master has no peer to check
+    // it.
     let born = |said: &Said<'_>| {
         let unknown = record(said.node).is_some_and(|record| record.birth == 0);
         let votes = facts.members.voters.contains(&said.node);
@@ -352,22 +351,23 @@ pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Comm
     commands.extend(said.iter().filter_map(born));
     let members = facts.members.voters.iter().chain(&facts.members.learners);
     let levels = members.map(|node| {
-        // One that has not said what it knows may be of the oldest release.
+        // A member that has not reported its level may run the oldest release.
         let said = said.iter().find(|said| said.node == *node);
         said.map_or(0, |said| said.level)
     });
     let known = levels.min().unwrap_or(0);
     if known > level {
-        // First: what somebody asks of a new cluster may need it.
+        // Raise the level first, because an early request to a new cluster may need it.
         commands.insert(0, Command::RaiseLevel { level: known });
     }
     commands
 }
 
-/// Says why a master may not be taken out now. Those already on their way out do not count.
+/// Checks that a majority remains if `node` is removed. Masters that are already leaving do not
+/// count.
 ///
 /// # Errors
-/// A sentence with the arithmetic.
+/// A message with the voter counts.
 pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
     if !facts.members.voters.contains(&node) {
         return Ok(());
@@ -405,11 +405,11 @@ pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
     ))
 }
 
-/// Whether a call that names a new master at a known address is the same call once more: the one
-/// that is known by it has never held anything of the log. Gives its node id.
+/// Detects a repeated join: returns the node id of the master at `address`, if it has never held
+/// any of the log.
 ///
 /// # Errors
-/// A sentence, where the known one may have voted or acknowledged: its place is not free.
+/// A message, if that master may have voted or acknowledged entries.
 pub fn same_again(facts: &Facts<'_>, address: &str, replaces: u64) -> Result<Option<u64>, String> {
     let mut masters = facts.masters.iter();
     let Some(known) = masters.find(|master| master.address == address) else {

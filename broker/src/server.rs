@@ -1,8 +1,8 @@
-//! From settings to a running master: the only file that starts threads and tasks.
+//! Starts a master: opens the store, spawns its threads and serves the listeners.
 //!
-//! One thread of its own drives the loop with real clocks ([`spawn_thread`]); tests drive the same
-//! loop as a task, where tokio's paused clock is the only one ([`run_loop`]). Services are given
-//! the [`Handle`] and nothing else.
+//! A dedicated thread drives the event loop on real clocks ([`spawn_thread`]). Tests run the same
+//! loop as a task on tokio's paused clock ([`run_loop`]). Services reach the loop only through a
+//! [`Handle`].
 
 use std::future::Future;
 use std::path::Path;
@@ -95,7 +95,7 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// The door to the loop; calls wait until it runs.
+    /// A handle to the event loop. Calls wait until the loop runs.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
@@ -107,7 +107,7 @@ impl Opened {
         self.master.replica()
     }
 
-    /// Ends again without having run: everything is flushed.
+    /// Flushes and closes a master that has not run.
     ///
     /// # Errors
     /// [`Fault`] when the disk refuses.
@@ -115,8 +115,7 @@ impl Opened {
         close(self.master)
     }
 
-    /// Opens ways to the other masters, whose messages are carried on `runtime`, and whose
-    /// snapshots on the present one.
+    /// Starts the peer transport. Messages use `runtime`, and snapshots the current runtime.
     ///
     /// # Panics
     /// Outside of a runtime.
@@ -186,8 +185,8 @@ pub fn open_on(
     })
 }
 
-/// Founds a cluster in the directory of `config`, or this founder's part of one that the others
-/// found with the same settings and the same `cluster`. Gives the cluster's id.
+/// Bootstraps this founder's store in the directory of `config` and returns the cluster id. All
+/// founders must use the same settings and the same `cluster`.
 ///
 /// # Errors
 /// [`RunError`]: `STATE_DIRECTORY` when something is there already.
@@ -196,7 +195,7 @@ pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     let cluster = cluster.unwrap_or_else(|| Random.uuid());
     if let Storage::Directory { path, .. } = &config.storage {
         let store = SledStore::found(Settings::new(path), cluster.into_bytes(), config.node)?;
-        // The first snapshot is part of the founding: from here on the store says who is in it.
+        // Opening writes the first snapshot, which records the membership.
         let opened = open_on(config, Box::new(store), Box::new(Random))?;
         opened.close()?;
         drop(SledStore::open(Settings::new(path))?);
@@ -290,7 +289,6 @@ async fn run_until(
             others,
             accepting,
         } = urgent.sort(listener)?;
-        // That it has ended says all there is to say.
         servers.spawn(async {
             let _ = accepting.await;
             Ok(())
@@ -323,7 +321,7 @@ async fn run_until(
 /// What a served listener gives when it ends.
 type Served = Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>;
 
-/// What the end of the loop (`None` = its thread failed) and of a listener mean together.
+/// Combines the results of the event loop (`None` if its thread failed) and of a listener.
 fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunError> {
     let internal = |detail: String| {
         let advice = "see the master's log";
@@ -372,16 +370,16 @@ fn check_listeners(
     Ok(addresses)
 }
 
-/// Threads beside those that serve everybody else.
+/// A dedicated tokio runtime.
 struct Threads(Option<Runtime>);
 
 impl Threads {
-    /// One for what masters say to each other, and for nothing else.
+    /// One thread reserved for peer traffic.
     fn for_peers() -> Result<Self, RunError> {
         Self::start("mete-peers", 1, || {})
     }
 
-    /// Those that make long lists.
+    /// Low-priority threads for long reads.
     fn for_readers() -> Result<Self, RunError> {
         Self::start("mete-readers", readers_at_once(), give_way)
     }
@@ -407,7 +405,7 @@ impl Threads {
         runtime.map_or_else(tokio::runtime::Handle::current, |it| it.handle().clone())
     }
 
-    /// Accepts connections there.
+    /// Accepts connections on this runtime and separates peers from clients.
     fn sort(&self, listener: TcpListener) -> Result<Sorted, RunError> {
         let handle = self.handle();
         let _here = handle.enter();
@@ -424,7 +422,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // It may be dropped where nobody may wait.
+        // A blocking shutdown would panic in an async context.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -457,8 +455,8 @@ where
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
         .max_concurrent_streams(4_096)
-        // Under load many a caller gives up before its call is looked at; that must not end the
-        // connection for all others on it. Bounded all the same: a flood of resets costs time.
+        // Under load, many callers cancel before their call is accepted, which must not close the
+        // shared connection. The bound limits the cost of a reset flood.
         .http2_max_pending_accept_reset_streams(Some(1_024))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, shutdown)
@@ -487,7 +485,7 @@ pub fn spawn_thread(
     let (ends, ended) = oneshot::channel();
     let body = move || {
         let _end_with_a_panic = AbortOnPanic;
-        // Dropped at the end, which is all that is told.
+        // Dropping the sender signals that the loop has ended.
         let _ends: oneshot::Sender<()> = ends;
         let Opened { master, inlet, .. } = opened;
         match runtime.block_on(run_loop(master, inlet, Clocks::Real)) {
@@ -517,7 +515,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
     ended
 }
 
-/// The loop itself: dropped, it ends as by a power cut, and nothing is flushed.
+/// Runs the event loop. Dropping the future flushes nothing, like a power cut.
 ///
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
@@ -605,14 +603,14 @@ fn close(master: Master) -> Result<(), Fault> {
     Ok(())
 }
 
-/// How a loop has ended; of two ends the later one in this order says more.
+/// How the event loop ended. If both apply, the greater value wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ended {
-    /// It was told to.
+    /// It was asked to stop.
     Stopped,
     /// This master was taken out of its cluster.
     Removed {
-        /// The member that says so; `None` = its own log does.
+        /// The peer that reported it; `None` if its own log did.
         by: Option<u64>,
     },
 }

@@ -1,6 +1,6 @@
-//! What waits is bounded by its bytes: how much that is, roughly, and who has taken how much.
+//! Byte budgets for queues, and size estimates for events and requests.
 //!
-//! A queue that is bounded by the number of what waits in it holds gigabytes of large calls.
+//! A queue bounded only by its length could hold gigabytes of large calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,17 +11,17 @@ use mete_state::Said;
 use crate::event::Event;
 use crate::request::{AcceptLaunch, FrameworkAction, OperatorAction, Request};
 
-/// Of anything, besides what it carries.
+/// The fixed overhead counted for each item.
 const LEAST: usize = 256;
 
-/// A number of bytes that may be taken, shared among all that take from it.
+/// A byte budget, shared by its clones.
 #[derive(Clone, Debug)]
 pub struct Budget {
     used: Arc<AtomicUsize>,
     most: usize,
 }
 
-/// Bytes that were taken; given back when this is dropped.
+/// Bytes reserved from a [`Budget`], released on drop.
 #[derive(Debug)]
 pub struct Room {
     used: Arc<AtomicUsize>,
@@ -29,7 +29,7 @@ pub struct Room {
 }
 
 impl Budget {
-    /// So many bytes.
+    /// A budget of `most` bytes.
     #[must_use]
     pub fn new(most: usize) -> Self {
         Self {
@@ -38,7 +38,7 @@ impl Budget {
         }
     }
 
-    /// Takes room, if there is as much. Anything passes while nothing is taken.
+    /// Reserves bytes if they fit. An unused budget admits any size.
     #[must_use]
     pub fn take(&self, bytes: usize) -> Option<Room> {
         let used = self.used.load(Ordering::Relaxed);
@@ -46,7 +46,7 @@ impl Budget {
         fits.then(|| self.take_anyway(bytes))
     }
 
-    /// Takes room for something that waited before.
+    /// Reserves bytes beyond the limit, for an item that was already queued.
     #[must_use]
     pub fn take_anyway(&self, bytes: usize) -> Room {
         self.used.fetch_add(bytes, Ordering::Relaxed);

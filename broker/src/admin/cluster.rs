@@ -1,4 +1,4 @@
-//! The cluster at a glance, and its masters.
+//! Builds the cluster summary (`mete status`) and the Raft status of the masters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,20 +18,20 @@ use crate::replica::{Role, Trouble};
 use crate::request::Refusal;
 use crate::seats::Quorum;
 
-/// Nodes named in warnings.
+/// Maximum number of nodes named in warnings.
 const NAMED: usize = 5;
 
-/// Nodes of which the loop is asked at once.
+/// Nodes per query to the event loop.
 const NODES_AT_ONCE: usize = 500;
 
-/// What the loop says of itself.
+/// The values that only the event loop knows.
 struct Loop {
     cluster: String,
     leader: u64,
     leads: bool,
     term: u64,
     quorum: Quorum,
-    /// Where the one that leads is dialled, as far as that is known.
+    /// Empty if no leader is known.
     leader_address: String,
     since: u64,
     offers: usize,
@@ -79,7 +79,7 @@ impl Loop {
     }
 }
 
-/// What is wrong with this master, and with the others as they say themselves.
+/// Warnings about this master and about the health that its peers report.
 pub(crate) fn troubles(master: &Master) -> Vec<String> {
     let (node, tick) = (master.replica().identity().node, master.timing().tick);
     let troubles = master.replica().troubles().into_iter();
@@ -122,7 +122,7 @@ fn slow_disk(master: &Master) -> Option<String> {
     })
 }
 
-/// The worst of what another master says of itself.
+/// The most serious problem that a peer reports.
 fn trouble_of(health: PeerHealth) -> Option<String> {
     let what = if health.takes_no_entries {
         "its disk is full: it takes nothing of the log until there is room; free space there"
@@ -141,7 +141,7 @@ fn trouble_of(health: PeerHealth) -> Option<String> {
     Some(what.to_owned())
 }
 
-/// Microseconds in whole milliseconds, for people.
+/// Microseconds in whole milliseconds.
 fn ms(microseconds: u32) -> u32 {
     microseconds.div_ceil(1_000)
 }
@@ -187,19 +187,19 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The nodes in sums.
+/// Totals over all nodes.
 #[derive(Default)]
 struct Nodes {
     by_state: BTreeMap<String, u32>,
     /// Of those that are ready.
     total: Charge,
     unreachable: Vec<String>,
-    /// The first few that were taken in under older rules, each as a warning.
+    /// Warnings for the first few nodes that registered under older validation rules.
     outdated: Vec<String>,
 }
 
 impl Nodes {
-    /// Walks over all agents, a page at a time: the loop is asked of each page.
+    /// Queries the event loop one page of agents at a time.
     async fn of(handle: &Handle, state: &State) -> Result<Self, Refusal> {
         let mut nodes = Self::default();
         let mut from = Bound::Unbounded;
@@ -243,7 +243,7 @@ impl Nodes {
     }
 }
 
-/// The cluster at a glance.
+/// Answers `GetStatus`.
 ///
 /// # Errors
 /// `NOT_LEADER` unless `local`; `BUSY` when the loop does not get to it.
@@ -332,7 +332,7 @@ fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) 
     list
 }
 
-/// The masters, as this one sees them.
+/// The Raft membership as this master sees it.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -410,7 +410,7 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
     }
 }
 
-/// Where a master is dialled; one that has just been taken in stands in the state only.
+/// A master that has just joined has its address only in the replicated state.
 fn address_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> String {
     let recorded = record.map(|record| record.address.as_str());
     let known = master.address_of(id).or(recorded);

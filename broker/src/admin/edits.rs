@@ -1,4 +1,4 @@
-//! Changes of the role tree as rows: those that were made, and those that are planned.
+//! Renders changes of the role tree, both past (the role history) and planned.
 
 use mete_model::RolePath;
 use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
@@ -9,14 +9,14 @@ use mete_state::{Edited, RoleEdit, State};
 use super::{Problem, views};
 use crate::handle::Handle;
 
-/// Changes that are given when nothing is said, and at the most.
+/// Default and maximum number of changes in one response.
 const USUAL: usize = 100;
 const MOST: usize = 1_000;
 
 /// Amounts named in one answer, so that it fits into a message.
 const KINDS: usize = 20_000;
 
-/// What the root is called.
+/// The path of the root role.
 pub(super) const ROOT: &str = "/";
 
 /// A role before and after.
@@ -68,7 +68,7 @@ fn row(edit: &RoleEdit) -> wire::RoleChanged {
     }
 }
 
-/// Says whether `path` is `top` or below it; nothing is above everything.
+/// Whether `path` is `top` or a descendant of it. An empty `top` matches every path.
 pub(super) fn is_at_or_below(path: &str, top: &str) -> bool {
     let rest = path.strip_prefix(top);
     top.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

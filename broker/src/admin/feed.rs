@@ -1,9 +1,9 @@
-//! What changed and what happened, newest last, bounded: the memory behind every watch.
+//! The change feed behind all watches: bounded ring buffers of changed object ids and of events.
 //!
-//! The loop tells it of every applied command ([`FeedFollower`]), right after the batch: the state
-//! may be ahead of the feed for a moment, never behind it. Objects are named, not copied. An entry
-//! is held as long and until as many newer ones have come as [`Changes`] says; the newest [`LEAST`]
-//! stay however old they are.
+//! The event loop appends each applied command through [`FeedFollower`] right after its batch, so
+//! the state may briefly be ahead of the feed but never behind it. Entries name objects and do not
+//! copy them. [`Changes`] bounds their age and number; the newest [`LEAST`] are kept regardless of
+//! age.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,10 +18,10 @@ use crate::master::Follower;
 
 use super::happened::{Happened, happened};
 
-/// Entries held at the least, whatever their age.
+/// Minimum number of entries kept, regardless of age.
 pub const LEAST: usize = 10_000;
 
-/// The changes of this process's lifetime, as far as they are held.
+/// The retained changes and events since this process started.
 #[derive(Debug)]
 pub struct Feed {
     inside: Mutex<Inside>,
@@ -33,23 +33,23 @@ pub struct Feed {
 struct Inside {
     changes: Ring<Change>,
     happened: Ring<Happened>,
-    /// The revision of the last change of everything but runs, which know theirs themselves.
+    /// The revision of each object's last change. Runs are left out: they store their own.
     last: BTreeMap<Change, u64>,
     /// Names of agents, for rows that are gone.
     names: HashMap<AgentId, Arc<str>>,
-    /// Agents that are gone, by when: their names are kept as long as anything older is held.
+    /// Removed agents by revision. Their names are kept while an older entry may refer to them.
     gone: VecDeque<(u64, AgentId)>,
     revision: u64,
     clock: Timestamp,
 }
 
-/// Entries in order of their revision; each has a place that never changes.
+/// Entries in revision order. An entry's position never changes.
 #[derive(Debug)]
 struct Ring<T> {
     entries: VecDeque<(u64, Timestamp, T)>,
     /// Entries that are no longer held.
     dropped: u64,
-    /// Everything after this revision is held.
+    /// The ring holds every entry after this revision.
     floor: u64,
 }
 
@@ -63,29 +63,29 @@ impl<T> Default for Ring<T> {
     }
 }
 
-/// Where a reader is in the feed.
+/// A reader's position in the feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place(u64);
 
-/// Entries from before this are no longer held; a read may begin after this revision.
+/// The requested entries were dropped. Holds the oldest revision that a read can start after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted(pub u64);
 
 /// Some entries, in order.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Batch<T> {
-    /// Revision and what it is about.
+    /// Each entry with its revision.
     pub entries: Vec<(u64, T)>,
-    /// Where to go on.
+    /// Where the next read starts.
     pub next: Place,
     /// All entries up to this revision have been given, in this batch or before.
     pub complete: u64,
-    /// Nothing was held beyond the batch.
+    /// The batch reaches the end of the feed.
     pub at_end: bool,
 }
 
 impl<T: Clone> Ring<T> {
-    /// Nothing is held any more, and who was anywhere in it must begin again.
+    /// An empty ring in which every earlier cursor is invalid.
     fn anew(&self, floor: u64) -> Self {
         Self {
             dropped: self.place_of(self.entries.len()).saturating_add(1),
@@ -98,7 +98,7 @@ impl<T: Clone> Ring<T> {
         self.entries.push_back((revision, at, entry));
     }
 
-    /// Drops what need not be held; gives it to `dropped`.
+    /// Drops expired and surplus entries and passes each to `dropped`.
     fn trim(&mut self, held: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
         while self.entries.len() > LEAST {
             let old = self
@@ -157,7 +157,7 @@ impl<T: Clone> Ring<T> {
 }
 
 impl Feed {
-    /// An empty feed, and who is to be told of what applies.
+    /// Creates an empty feed and the follower that fills it.
     #[must_use]
     pub fn new(held: Changes) -> (Arc<Self>, FeedFollower) {
         let feed = Arc::new(Self {
@@ -168,12 +168,11 @@ impl Feed {
         (Arc::clone(&feed), FeedFollower(feed))
     }
 
-    /// The state was replaced by a snapshot, or is that of a start whose log begins after
-    /// `revision`: everything before it is compacted.
+    /// Compacts everything up to `revision`, after a snapshot restore or at startup.
     fn restart(&self, state: &State, revision: u64) {
         let mut inside = self.inside();
-        // The log's index may be ahead of the last command: nothing has changed in between, and a
-        // list says the state's revision.
+        // The log index may be ahead of the last command. Nothing changed in between, and lists
+        // report the state's revision.
         let floor = state.revision().min(revision);
         *inside = Inside {
             revision,
@@ -243,8 +242,8 @@ impl Feed {
         self.inside().changes.place_after(revision)
     }
 
-    /// Changes from `place` on; at most `most` of them, and not those whose object is known to
-    /// change again later. Of runs the reader tells that itself, by their revision.
+    /// Up to `most` changes from `place` on, without those that a later change of the same object
+    /// supersedes. For runs, the reader has to check that by the run's revision.
     ///
     /// # Errors
     /// [`Compacted`] when the place is no longer held.
@@ -302,7 +301,7 @@ impl Feed {
     }
 }
 
-/// Live runs whose agent is another one than before: their rows show how it is.
+/// The live runs of changed agents. Task rows show their agent's state, so they change too.
 fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change> {
     let is_about_agents = matches!(
         done.command,
@@ -324,7 +323,7 @@ fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change
     runs.filter(|run| !told.contains(run)).collect()
 }
 
-/// The loop's end of a [`Feed`].
+/// Fills a [`Feed`] from the event loop.
 #[derive(Debug)]
 pub struct FeedFollower(Arc<Feed>);
 
@@ -362,7 +361,7 @@ impl Inside {
         self.last.insert(change.clone(), revision);
     }
 
-    /// Names of agents that nothing is held about any more.
+    /// Drops the names of removed agents that no entry refers to.
     fn forget_names(&mut self, state: &State) {
         let oldest = self.changes.floor.min(self.happened.floor);
         while let Some((revision, agent)) = self.gone.front().copied()

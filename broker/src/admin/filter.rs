@@ -1,4 +1,5 @@
-//! Which rows are meant. All that is set must match; a list matches any of its values.
+//! Filters for lists and watches. Every field that is set must match; a list field matches any of
+//! its values.
 
 use std::collections::BTreeMap;
 
@@ -9,24 +10,24 @@ use mete_state::{Run, State};
 
 use super::rows::framework_name;
 
-/// Values of one list of a filter.
+/// Maximum number of states in a filter.
 const MOST_STATES: usize = 32;
 
 /// A checked filter.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// As it came, for page tokens.
+    /// The filter as received; page tokens are bound to it.
     pub wire: wire::Filter,
 }
 
-/// Whether a row is meant.
+/// Whether a row matches a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Match {
-    /// It is.
+    /// The row matches.
     Yes,
-    /// Not now; it may have been, or become.
+    /// The row does not match, but only in a field that can change.
     NotNow,
-    /// Never, whatever happens to it.
+    /// The row differs in a field that never changes.
     Never,
 }
 
@@ -60,13 +61,13 @@ impl Filter {
         })
     }
 
-    /// Says whether nothing is left out.
+    /// Whether the filter matches every row.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.wire == wire::Filter::default()
     }
 
-    /// Says cheaply, before a row is made of it, whether a run cannot be meant.
+    /// A cheap test that rejects a run before its row is built.
     #[must_use]
     pub fn rules_out(&self, state: &State, run: &Run) -> bool {
         let filter = &self.wire;
@@ -89,7 +90,7 @@ impl Filter {
         false
     }
 
-    /// Says whether a row is meant.
+    /// Matches a row against the filter.
     #[must_use]
     pub fn on(&self, object: &wire::Object) -> Match {
         let Some(row) = &object.object else {
@@ -126,7 +127,7 @@ impl Filter {
     }
 }
 
-/// What a filter looks at.
+/// The fields of a row that a filter compares.
 struct Facets<'a> {
     names: Vec<String>,
     framework: Vec<&'a str>,
@@ -276,7 +277,6 @@ mod tests {
         }
     }
 
-    /// No list of words stands between a row and whoever looks for it.
     #[test]
     fn whatever_state_a_row_carries_can_be_asked_for() {
         let filter = |state: &str| {

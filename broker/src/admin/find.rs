@@ -19,7 +19,7 @@ const CANDIDATES: usize = 10;
 /// A shorter prefix of an id could be meant as a name, such as `db` or `cafe`.
 const MIN_STRICT_ID_PREFIX: usize = 6;
 
-/// What a kind is called in sentences.
+/// The name of a kind in messages.
 #[must_use]
 pub fn word(kind: wire::Kind) -> &'static str {
     match kind {
@@ -118,7 +118,7 @@ fn removed(kind: wire::Kind, name: &str) -> Problem {
     Problem::refused(Code::NotFound, detail)
 }
 
-/// One of the exact ones, else the only one with the prefix.
+/// The single exact match, or else the single prefix match.
 fn only<T: Clone>(
     kind: wire::Kind,
     name: &str,
@@ -218,8 +218,7 @@ pub fn role(state: &State, name: &str) -> Result<RolePath, Problem> {
     })
 }
 
-/// Frameworks that the part of a name before the first `/` may mean, and the rest; all frameworks
-/// with the whole name otherwise.
+/// The ways to read `name`: as `FRAMEWORK/REST`, or as a plain name in any framework.
 fn readings<'a>(state: &State, name: &'a str) -> Vec<(FrameworkId, &'a str)> {
     let mut all = state.frameworks_with_runs();
     all.extend(state.frameworks().map(|framework| framework.id));

@@ -1,10 +1,10 @@
-//! How old what one master says may be, when it does not lead.
+//! Reports how stale a follower's answer may be.
 
 use mete_proto::admin::v1 as wire;
 
 use crate::master::Master;
 
-/// How far behind the present this master may be.
+/// This master's commit index and the time since it last heard from the leader.
 pub(super) fn of(master: &Master) -> wire::Freshness {
     let replica = master.replica();
     let leads = master.leader().is_some();

@@ -1,6 +1,6 @@
-//! What happened, for people and audits: worked out from an applied command and what it changed.
+//! Derives the events that `mete events` shows from each applied command and its outcome.
 //!
-//! Kept as ids and written out when read: there may be a million.
+//! Events hold ids and are rendered only when read, because the feed may keep a million.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,13 @@ use crate::machine::Done;
 pub struct Happened {
     /// Position inside the revision.
     pub number: u32,
-    /// When, by the leader's stamp.
+    /// The leader's timestamp of the command.
     pub at: Timestamp,
-    /// What.
+    /// The kind of event and its subject.
     pub what: What,
 }
 
-/// What happened to what.
+/// The kind of an event, with its subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(
     missing_docs,
@@ -40,7 +40,7 @@ pub enum What {
     NodeUnreachable(AgentId),
     TasksReplaceable(AgentId, u32),
     NodeRemoved(AgentId, Box<str>),
-    /// With why, for people.
+    /// With the reason and the actor.
     NodeDeactivated(AgentId, Box<str>, Box<str>),
     NodeReactivated(AgentId, Box<str>),
     FrameworkConnected(FrameworkId, u64),
@@ -52,13 +52,13 @@ pub enum What {
     RolesRevived(FrameworkId, Box<str>, Box<str>),
     RoleSet(RolePath, Option<u32>, bool, Box<str>),
     RoleRemoved(RolePath, Box<str>),
-    /// Capacity is taken back: by which rule.
+    /// A preemption began under this rule.
     TicketOpened(TicketId, Cause),
     /// A ticket's deadline has passed: what is left is evicted.
     TicketEvicts(TicketId),
-    /// Nothing more happens to a ticket; how it ended, and who ended it if somebody did.
+    /// A ticket closed, with its final phase and the actor who closed it, if any.
     TicketOver(TicketId, TicketPhase, Box<str>),
-    /// Work is moved away from a node, or not any more.
+    /// A drain started (`true`) or ended.
     NodeDrained(AgentId, bool, Box<str>),
     TaskLaunched(FrameworkId, RunId, AgentId),
     TaskKillAsked(FrameworkId, RunId, Box<str>, Box<str>),
@@ -67,10 +67,10 @@ pub enum What {
     MasterRemoved(u64, Box<str>),
 }
 
-/// What an applied command did, in order; `state` is that after the batch it belongs to.
+/// The events of an applied command, in order. `state` is the state after its batch.
 #[must_use]
 pub fn happened(done: &Done, outcome: &Outcome, state: &State) -> Vec<Happened> {
-    // A repeated call changes nothing and is told once only.
+    // A repeated call changes nothing and produces no second event.
     if outcome.changes.is_empty() || outcome.revision != done.revision {
         return Vec::new();
     }
@@ -238,7 +238,7 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         }
         Command::ChangeRoles(change) => roles_changed(change, outcome, done, state),
         Command::EvictTicket { ticket } => vec![What::TicketEvicts(*ticket)],
-        // They are told by what becomes of the ticket.
+        // `tickets` reports these through their effect on the ticket.
         Command::OpenTicket(_)
         | Command::ExpireTicket { .. }
         | Command::CancelTicket { .. }
@@ -255,7 +255,7 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
             vec![What::RoleRemoved(path.clone(), actor.as_str().into())]
         }
         Command::AddMaster(add) => masters_set(outcome, &add.actor, state),
-        // That its store is known is nothing that happened to it.
+        // Recording a store's birth id is not an event.
         Command::SetMaster(set) if set.birth.is_some() => Vec::new(),
         Command::SetMaster(set) => masters_set(outcome, &set.actor, state),
         Command::RemoveMaster { node, actor } => {
@@ -346,8 +346,7 @@ fn kills<'a>(
     .collect()
 }
 
-/// Tickets that began or ended: by a command of their own, or since what they are about has
-/// changed.
+/// Tickets that this command opened or closed, directly or as a side effect.
 fn tickets(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
     let actor = if let Command::CancelTicket { actor, .. } = &done.command {
         actor.as_str()
@@ -370,7 +369,7 @@ fn tickets(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
     list
 }
 
-/// Runs that ended with this command: by a status in it, or by the master's own word.
+/// Runs that this command ended, through an agent's status or a decision of the master.
 fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
     let ended = |framework: FrameworkId, id: &RunId| {
         let run = state
@@ -400,7 +399,7 @@ fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
             .map(|(what, _)| what)
             .collect(),
         Command::Acknowledge { .. } | Command::Launch(_) | Command::LaunchTogether(_) => Vec::new(),
-        // An agent's status of the same moment is told with its own command.
+        // An agent's status with the same timestamp is reported with its own command.
         Command::AdmitAgent(_)
         | Command::SetAgentCondition { .. }
         | Command::MarkReplaceable { .. }
@@ -677,7 +676,7 @@ impl Happened {
     }
 }
 
-/// What people call things.
+/// Resolves ids to display names.
 pub trait Names {
     /// The name of an agent's node, or its id when no name is known.
     fn node(&self, id: AgentId) -> String;

@@ -1,4 +1,4 @@
-//! The numbers that are shown of roles, as rows: from the targets that were published last.
+//! Builds the per-resource numbers of role rows from the allocator's last published targets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::edits::ROOT;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::{Numbers, numbers_by};
 
-/// Those of the roles that are wanted, each kind that concerns them.
+/// The numbers of the wanted roles, one row per resource kind.
 pub(super) fn of_roles(
     state: &State,
     leader: &LeaderTerm,

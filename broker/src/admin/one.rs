@@ -1,4 +1,4 @@
-//! One object: its row, and what a call that names it needs to know of it.
+//! Answers `Get` for a single object, and resolves the names in admin calls.
 
 use mete_model::{AgentId, FrameworkId, OfferId, RunId};
 use mete_proto::admin::v1 as wire;
@@ -10,7 +10,7 @@ use super::rows::{self, RoleSums};
 use super::{Feed, Problem, find, roles, soft, views};
 use crate::handle::Handle;
 
-/// Runs named as still being killed at the most.
+/// Maximum number of runs that a response lists as being killed.
 const KILLING: usize = 10_000;
 
 /// The row of the object of `kind` that `name` means.
@@ -125,7 +125,7 @@ fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<C
     find::find_strict(&handle.state(), kind, name)
 }
 
-/// Runs of a framework that have not ended, as many as an answer names.
+/// A framework's live runs, up to the response limit.
 #[must_use]
 pub fn still_ending(handle: &Handle, framework: FrameworkId) -> Vec<RunId> {
     let state = handle.state();

@@ -1,8 +1,8 @@
-//! Plans of the quota: what a change of roles would come to, kept until somebody makes it.
+//! Quota plans: dry runs of a change to the role tree that can be applied later.
 //!
-//! One is worked out at a time, beside the loop, which only says who takes part in the rehearsal. A
-//! plan is remembered by the leader that made it. When it is carried out, it is worked out again if
-//! anything has happened since: nobody has to make room whom the plan has not named.
+//! Plans are computed one at a time, off the event loop, and kept in the leader's memory. If the
+//! state has changed when a plan is applied, the plan is computed again and refused if it would
+//! preempt more from any role than it announced.
 
 mod told;
 
@@ -23,16 +23,16 @@ use crate::handle::Handle;
 use crate::leader::rehearsal::{Cast, Leaving, Outlook, rehearse};
 use crate::request::{OperatorAction, Refusal};
 
-/// Plans that are remembered.
+/// Maximum number of stored plans.
 const MOST: usize = 100;
 
-/// For how long.
+/// How long a plan is stored.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// How long the plans of others are waited for.
+/// How long a request waits for other plans to finish.
 const TURN_WITHIN: Duration = Duration::from_secs(5);
 
-/// When to come again after that.
+/// The retry delay suggested after that.
 const AGAIN: Span = Span(1_000);
 
 /// A change of the role tree.
@@ -46,7 +46,7 @@ pub struct Change {
     pub extras: ExtrasChange,
 }
 
-/// `p-41-7`: of a leader's term, so that it never means another leader's plan.
+/// A plan id such as `p-41-7`. It includes the term, so two leaders never share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Id {
     term: u64,
@@ -70,7 +70,7 @@ struct Plan {
     takes: Takes,
 }
 
-/// What is taken from each role.
+/// The resources preempted from each role.
 type Takes = BTreeMap<RolePath, Charge>;
 
 #[derive(Debug, Default)]
@@ -79,17 +79,17 @@ struct Kept {
     plans: VecDeque<Plan>,
 }
 
-/// Makes plans and remembers them.
+/// Computes and stores plans.
 #[derive(Clone, Debug)]
 pub struct Plans {
     handle: Handle,
-    /// Held by the one that is worked out.
+    /// Held while a plan is computed.
     turn: Arc<tokio::sync::Mutex<()>>,
     kept: Arc<Mutex<Kept>>,
 }
 
 impl Plans {
-    /// With this door to the loop.
+    /// Creates an empty plan store.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -103,7 +103,7 @@ impl Plans {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says what a change would come to, and remembers it. Changes nothing.
+    /// Computes the effect of a change and stores it as a plan. Changes nothing.
     ///
     /// # Errors
     /// What the change itself would be refused with; `BUSY`; `NOT_LEADER` with where to go.
@@ -135,7 +135,7 @@ impl Plans {
         Ok(told)
     }
 
-    /// The same for the changes of an earlier plan.
+    /// Plans the changes of an earlier plan again.
     ///
     /// # Errors
     /// `NOT_FOUND`, or as [`Plans::plan`].
@@ -144,15 +144,15 @@ impl Plans {
         self.plan(change, None).await
     }
 
-    /// What is to be asked of the loop so that a plan is carried out, and what that changes.
+    /// The action that applies a plan, and the edits that it makes.
     ///
     /// # Errors
-    /// `NOT_FOUND`; `CONFLICT` when it would come to something else by now; as [`Plans::plan`].
+    /// `NOT_FOUND`; `CONFLICT` if the plan is outdated; otherwise as [`Plans::plan`].
     pub async fn to_apply(
         &self,
         id: &str,
     ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), Problem> {
-        // Only the leader remembers plans: this also says who that is.
+        // Only the leader stores plans, so redirect first.
         views::at_present(&self.handle).await?;
         let plan = self.find(id)?;
         let is_as_it_was = self.handle.state().revision() == plan.revision;
@@ -223,7 +223,7 @@ impl Plans {
     }
 }
 
-/// A defect of ours costs a plan, and not the master.
+/// Runs the dry run under a panic guard, so that a bug fails the plan and not the master.
 fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     run_guarded_here(|| rehearse(cast, change)).unwrap_or_else(|panic| {
         tracing::error!(%panic, "a plan of the quota made its rehearsal panic");
@@ -241,7 +241,7 @@ fn takes(leaves: &[Leaving]) -> Takes {
     takes
 }
 
-/// Refuses what takes more from anybody than was planned.
+/// Refuses if any role would lose more than planned.
 fn more(planned: &Takes, now: &Takes) -> Result<(), Problem> {
     for (role, charge) in now {
         for (kind, amount) in charge.iter() {

@@ -1,4 +1,4 @@
-//! Why a read is refused; the services make a status of it.
+//! The error type of admin reads. The gRPC services convert it to a status.
 
 use mete_model::Code;
 use mete_proto::convert::Faults;
@@ -21,7 +21,7 @@ pub enum Problem {
     },
     /// The reader does not keep up.
     Slow {
-        /// Where to go on: everything up to here was sent.
+        /// Everything up to this revision was sent.
         resume: u64,
     },
     /// A name that means several things.
@@ -53,7 +53,7 @@ impl Problem {
         Self::Refused(Refusal::field(field, fault))
     }
 
-    /// A watch from `asked`, answered with what is still held.
+    /// `COMPACTED` for a watch that starts after `asked`.
     #[must_use]
     pub fn compacted(asked: u64, compacted: Compacted) -> Self {
         let Compacted(oldest) = compacted;

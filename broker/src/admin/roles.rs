@@ -1,6 +1,7 @@
-//! A watch of the roles with what they are entitled to and use. That follows from demand, from
-//! agents and from the quota of all others, so no record of a role changes with it: whoever watches
-//! is told what differs from what he was told before.
+//! Watches roles together with their usage and targets.
+//!
+//! These numbers depend on demand, agents and the other roles' quota, so they change without a
+//! change to the role's record. The watch therefore polls the rows and sends those that differ.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,28 +23,28 @@ use super::{Feed, Problem, views};
 use crate::handle::Handle;
 use crate::leader::numbers::Numbers;
 
-/// Between two looks at the least.
+/// Minimum time between two polls.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// However long a look takes, watching takes no more than one part in so many of the time.
+/// The pause after a poll is at least this many times its duration.
 const RARELY: u32 = 20;
 
-/// Bytes after which a message is sent although more is to be told.
+/// Size at which a response is split.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// When nothing is in the log offers may still have come and gone.
+/// Maximum wait for a log change. Offers come and go without one.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// One watch.
+/// One watch of a role subtree.
 #[derive(Debug, Default)]
 pub struct WatchRoles {
     /// This role and those below it; empty = all.
     top: String,
-    /// What was told of each.
+    /// The rows that were last sent.
     told: BTreeMap<String, wire::Role>,
-    /// When one may look again.
+    /// The earliest time of the next poll.
     again: Option<Instant>,
-    /// What is still to be told of the last look.
+    /// Unsent parts of the last response.
     parts: VecDeque<wire::WatchRolesResponse>,
 }
 
@@ -73,7 +74,7 @@ impl WatchRoles {
         loop {
             if let Some(again) = self.again {
                 tokio::time::sleep_until(again).await;
-                // A feed that has ended is told by the look.
+                // If the feed has ended, the poll reports it.
                 drop(tokio::time::timeout(PATIENCE, latest.changed()).await);
             }
             latest.mark_unchanged();
@@ -124,7 +125,7 @@ impl WatchRoles {
         }
     }
 
-    /// Notes the roles as they are, and gives those that are not as they were.
+    /// Records the current rows and returns the difference from the previous ones.
     fn differing(&mut self, roles: BTreeMap<String, wire::Role>) -> wire::WatchRolesResponse {
         let gone = self.told.keys().filter(|path| !roles.contains_key(*path));
         let removed: Vec<String> = gone.cloned().collect();
@@ -140,8 +141,7 @@ impl WatchRoles {
     }
 }
 
-/// The root of the tree as a row: what there is, and what is set for the cluster as a whole. It is
-/// no role, and in no list of them.
+/// The row of the root: the cluster's capacity and settings. It appears in no list of roles.
 ///
 /// # Errors
 /// `BUSY`; `NO_LEADER`.
@@ -172,7 +172,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
     })
 }
 
-/// What there is, and what all roles at the top come to.
+/// The cluster's capacity and the sums over the top-level roles.
 fn of_all(state: &State, targets: &Targets, capacity: &Charge) -> BTreeMap<Kind, Numbers> {
     let mut kinds: BTreeMap<Kind, Numbers> = BTreeMap::new();
     for (kind, limit) in capacity.iter() {

@@ -1,4 +1,4 @@
-//! One object of the state as a row. Resolved when read, never kept.
+//! Converts objects of the replicated state to admin API rows, on demand.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use mete_state::{Agent, AgentCondition, Change, ClaimRecord, Framework, Role, Ru
 
 use super::Feed;
 
-/// What roles add up to, gathered once for a page.
+/// Per-role totals, computed once for a page.
 #[derive(Debug, Default)]
 pub struct RoleSums<'a> {
     frameworks: BTreeMap<&'a RolePath, Vec<&'a str>>,
@@ -92,8 +92,7 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
     }
 }
 
-/// The word for a node: its condition, unless it is there and gets no new work. That work is moved
-/// away says more than that none comes.
+/// The state shown for a node. For a ready agent, a drain takes precedence over a deactivation.
 #[must_use]
 pub fn standing(state: &State, agent: &Agent) -> &'static str {
     match (agent.condition, agent.drain(), agent.deactivation()) {
@@ -104,7 +103,7 @@ pub fn standing(state: &State, agent: &Agent) -> &'static str {
     }
 }
 
-/// Since when it stands so.
+/// When the node entered that state.
 #[must_use]
 pub fn since(agent: &Agent) -> Timestamp {
     match (agent.condition, agent.drain(), agent.deactivation()) {
@@ -123,7 +122,7 @@ pub fn overcommitted(state: &State, agent: &Agent) -> Option<Resources> {
     (!beyond.is_zero()).then_some(beyond)
 }
 
-/// The word for a condition.
+/// The name of a condition.
 #[must_use]
 pub fn condition(condition: AgentCondition) -> &'static str {
     match condition {
@@ -172,7 +171,7 @@ pub fn framework(state: &State, framework: &Framework) -> wire::Framework {
     }
 }
 
-/// The word for a framework's connection.
+/// The name of a framework's connection.
 #[must_use]
 pub fn connection(framework: &Framework) -> &'static str {
     if framework.away.is_none() {
@@ -234,7 +233,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
     let agent = state.agent(run.agent);
     let last = run.statuses.last();
     let reason = last.and_then(|status| status.reason);
-    // What has ended does not change with its agent any more.
+    // The row of an ended run does not follow its agent's state.
     let live = agent.filter(|_| !run.phase.is_terminal());
     let away = live.filter(|agent| agent.condition != AgentCondition::Ready);
     let mut labels = run.spec.labels.clone();
@@ -347,12 +346,12 @@ pub fn amounts(charge: &Charge) -> types::Resources {
     resources
 }
 
-/// Resources of many agents without their names: ids and cores of different agents are not one.
+/// Adds only the amounts: device ids and cores of different agents must not be merged.
 pub fn add_amounts(sum: &mut Charge, resources: &Resources) {
     sum.add(&Charge::of(resources));
 }
 
-/// An object by what a change names; `None` when it is gone. `sums` is for roles only.
+/// The row of the object that `change` names, or `None` if it is gone. Only roles use `sums`.
 #[must_use]
 pub fn resolve(
     state: &State,
@@ -390,7 +389,7 @@ pub fn resolve(
                 Row::Ticket(super::tickets::row(state, ticket)),
             )
         }
-        // Masters are listed with their standing, which is no row of the state.
+        // Masters have no row; `cluster::raft` lists them.
         Change::Master(_) => return None,
     };
     Some(wire::Object {

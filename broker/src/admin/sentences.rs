@@ -1,4 +1,4 @@
-//! Decisions in words: an enum and its numbers become a sentence when somebody asks.
+//! Renders the allocator's waiting reasons, a code and some numbers, as sentences.
 
 use mete_allocator::{Bound, Short};
 use mete_model::{Bytes, Code, MilliCpu};
@@ -41,7 +41,7 @@ pub(super) fn detail_of(record: &Record) -> String {
     sentence(record.reason, record.short.as_ref(), behind.as_deref())
 }
 
-/// The sentence where not the size of one task is the matter.
+/// The sentence for a shortage of gang members, nodes or counted resources.
 fn about_places(code: Code, short: &Short) -> Option<String> {
     let (want, have) = (short.want, short.have);
     let never = code == Code::Infeasible;
@@ -94,7 +94,7 @@ pub(super) fn held_back(code: Code, bound: &Bound) -> String {
     format!("role '{role}' has {held}; {want} more would pass {which} of {most}")
 }
 
-/// The sentence of a reason of the part "waiting".
+/// The sentence for a waiting reason.
 pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) -> String {
     let want = short.map(|short| amount(&short.kind, short.want));
     let have = short.map(|short| amount(&short.kind, short.have));

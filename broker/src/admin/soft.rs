@@ -1,7 +1,7 @@
-//! What only a leader knows, added to rows: presence, offers, reasons of waiting.
+//! Adds the leader's in-memory state to rows: agent presence, offers and waiting reasons.
 //!
-//! Asked of the loop for the rows of one page at a time. On a master that does not lead nothing is
-//! added: rows then show what is replicated.
+//! Each page costs one query to the event loop. A follower adds nothing, so its rows show only
+//! replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ use crate::request::Refusal;
 #[derive(Clone, Debug)]
 enum Fact {
     Node {
-        /// Since when it is awaited, if it is.
+        /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
         offered: Option<mete_model::Resources>,
     },
@@ -100,7 +100,7 @@ fn roles_of(changes: &[Change]) -> BTreeSet<&str> {
     roles.collect()
 }
 
-/// What is out below each role that is asked for.
+/// The offered resources in the subtree of each wanted role.
 fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<RolePath, Charge> {
     let mut sums: BTreeMap<RolePath, Charge> = BTreeMap::new();
     if wanted.is_empty() {
@@ -199,7 +199,7 @@ fn apply(row: &mut Row, fact: Fact) {
                 claim.reason_detail = super::sentences::detail_of(&record);
             }
         }
-        // A row and the fact of another kind: the lists are made together, so there is none.
+        // Unreachable: rows and their additions are built in the same order.
         (
             Row::Node(_)
             | Row::Framework(_)
@@ -213,8 +213,7 @@ fn apply(row: &mut Row, fact: Fact) {
     }
 }
 
-/// Rows of offers that are out, in order, after the number `after`, at most `most`; each with its
-/// number. Names are those of `state`.
+/// Up to `most` open offers after number `after`, in order, each with its number.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -246,8 +245,8 @@ pub async fn offers(
     Ok(resolved(state, taken))
 }
 
-/// The same of offers that are over, the newest first, from below the place `before` in the
-/// history; each with its place.
+/// Up to `most` ended offers before history position `before`, newest first, each with its
+/// position.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -286,7 +285,7 @@ fn ended_row(ended: &Ended) -> wire::OfferRow {
     }
 }
 
-/// Puts names to what the leader has told.
+/// Fills in the names of frameworks and nodes.
 fn resolved(
     state: &State,
     taken: Option<Vec<(u64, Offer, wire::OfferRow)>>,
@@ -319,7 +318,7 @@ fn offer_row(state: &State, offer: &Offer, row: wire::OfferRow) -> wire::Object 
     }
 }
 
-/// One offer, out or over, as far as it is remembered.
+/// One open or recently ended offer.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -342,7 +341,7 @@ pub async fn offer(handle: &Handle, id: OfferId) -> Result<Option<wire::Object>,
     Ok(list.into_iter().map(|(_, row)| row).find(named))
 }
 
-/// Presence of the agents named, `true` = not back since this leader took over.
+/// Those of `agents` that have not reconnected since this leader was elected.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.

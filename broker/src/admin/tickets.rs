@@ -1,4 +1,4 @@
-//! Rows of reclaim tickets: who takes what back from whom, and how far it has come.
+//! Converts preemption tickets to admin API rows.
 
 use mete_model::FrameworkId;
 use mete_proto::admin::v1 as wire;
@@ -7,7 +7,7 @@ use mete_state::{Place, Run, Said, State, Ticket, Victim};
 
 use super::rows::{amounts, framework_name};
 
-/// All that are known: the open ones and the last that are over, the newest first.
+/// The open and the recently closed tickets, newest first.
 pub(super) fn newest_first(state: &State) -> impl Iterator<Item = &Ticket> {
     let mut all: Vec<&Ticket> = state.open_tickets().chain(state.closed_tickets()).collect();
     all.sort_unstable_by_key(|ticket| std::cmp::Reverse(ticket.id));

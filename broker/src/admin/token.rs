@@ -1,12 +1,12 @@
 //! Page tokens: opaque to clients, checked when they come back.
 //!
-//! A token says which list it belongs to and the last key that was looked at. Its checksum refuses
-//! what was cut, made up, or taken to a list with another filter; it is no secret.
+//! A token holds the last key that was scanned. Its checksum covers the list's kind and filter, so
+//! a truncated token, or one from another list, is rejected. It is not a secret.
 
 use mete_proto::admin::v1 as wire;
 use prost::Message;
 
-/// Where a list goes on: after this key, in this section of the list.
+/// The position after which a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct After {
     /// 0 = what is live, 1 = history.

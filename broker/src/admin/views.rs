@@ -1,7 +1,7 @@
-//! Pages of rows, and the cluster at a glance.
+//! Paginated lists of rows.
 //!
-//! Made from a copy of the state, which holds up nobody. Each page says the revision it was read
-//! at; a watch from the first page's revision misses nothing.
+//! Pages are built from a copy of the state and never block the event loop. Each page carries its
+//! revision; a watch from the first page's revision misses no change.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -22,14 +22,14 @@ use crate::background::Pauses;
 use crate::handle::Handle;
 use crate::request::{Reply, Request};
 
-/// Rows of one page at the most, whatever is asked.
+/// Maximum rows per page.
 pub const MOST_ROWS: usize = 1_000;
 
-/// Objects looked at in one go, some ten microseconds' worth; see [`Pauses`].
+/// Objects scanned between two yields, some ten microseconds of work; see [`Pauses`].
 const LOOKED_AT: usize = 1_000;
 
-/// Rows made in one go, some hundred microseconds' worth; see [`Pauses`]. Those that only the
-/// leader can complete are a question to the loop each time, and roles a walk over all sums.
+/// Rows built between two yields, some hundred microseconds of work. Batches are larger where each
+/// costs a query to the event loop or, for roles, a pass over all claims.
 fn rows_at_once(kind: wire::Kind) -> usize {
     match kind {
         wire::Kind::Task => 32,
@@ -40,7 +40,7 @@ fn rows_at_once(kind: wire::Kind) -> usize {
     }
 }
 
-/// Objects looked at for one page; then it ends, full or not.
+/// Maximum objects scanned for one page, which may therefore be short.
 const LOOKED_AT_IN_ALL: usize = 400_000;
 
 /// Bytes of a page, below the limit of a message.
@@ -70,14 +70,14 @@ pub async fn list(
     } else {
         None
     };
-    // Later pages go on with what the first one was made from, or anything newer.
+    // Later pages may use any copy, because none is older than the first page's.
     let revision = if is_first || size.1 > 0 {
         handle.present_copy().await?.revision()
     } else {
         0
     };
     let _turn = handle.turn_to_read().await;
-    // Who had to wait for his turn takes the copy that others have by now.
+    // After waiting for a permit, share the copy that other readers have by then.
     let state = handle.copy(revision).await?;
     let mut page = Page {
         state,
@@ -135,8 +135,8 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
     Ok(read?)
 }
 
-/// Makes sure that this master leads and has applied everything that was acknowledged before: what
-/// is read after this is the present, also on a master that had stopped for a while.
+/// A read barrier (Raft ReadIndex): confirms that this master leads and has applied every
+/// acknowledged command, so the next read is linearizable.
 ///
 /// # Errors
 /// `NOT_LEADER` with where to go; `NO_LEADER`; `BUSY`.
@@ -257,14 +257,14 @@ impl Page {
     }
 }
 
-/// Rows made in one go.
+/// One batch of rows.
 #[derive(Default)]
 struct Taken {
     rows: Vec<wire::Object>,
     changes: Vec<Change>,
-    /// Where a page that ends with this row goes on.
+    /// For each row, where the list continues if the page ends with it.
     afters: Vec<After>,
-    /// Where the next look goes on; `None` at the end.
+    /// Where the next batch starts; `None` at the end.
     next: Option<After>,
     /// Objects that were looked at, taken or not.
     looked_at: usize,
@@ -282,7 +282,7 @@ fn take(
     let live = |change: Change, key: String| (change, After { section: 0, key });
     match kind {
         wire::Kind::Node => {
-            // In the order of their texts too.
+            // Agent ids sort in the same order as their text.
             let from = key.parse().map_or(Bound::Unbounded, Bound::Excluded);
             let found = state
                 .agents_from(from)
@@ -343,7 +343,7 @@ fn collect(
 ) -> Taken {
     let mut taken = Taken::default();
     let mut sums = None;
-    // A few more than there is room for: the filter will leave some out.
+    // Take extra rows, because the filter drops some.
     let most = room.max(100);
     for (change, place) in found {
         taken.looked_at += 1;

@@ -1,9 +1,8 @@
-//! Changes after a revision: misses nothing, repeats nothing.
+//! Watches: streams the changes after a revision without gaps or repeats.
 //!
-//! A watch walks along the [`Feed`] at its own pace and resolves each changed object from the state
-//! as it is then. A change whose object has changed again since is passed: the later entry carries
-//! it. What a slow reader costs is one message in flight; when it does not take that in time it is
-//! told where to go on, and when the feed has forgotten that place, that it must list again.
+//! A watch follows the [`Feed`] at its own pace and sends each changed object's current value. It
+//! skips a change that a later one supersedes. A slow reader gets the revision to resume from; if
+//! the feed has dropped that revision, the reader must list again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,13 +20,13 @@ use crate::handle::Handle;
 /// Changes resolved under one lock.
 const CHANGES: usize = 500;
 
-/// Bytes after which a message is sent although more is there.
+/// Size at which a response is split.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// How often a watch waits for the feed to have what the state has.
+/// How many times a watch waits for the feed to catch up with the state.
 const PATIENCE: usize = 20;
 
-/// Without changes, progress is sent so often: a reader learns that its revision is still good.
+/// Interval of empty responses, which tell an idle reader that its revision is current.
 pub const PROGRESS: Duration = Duration::from_secs(10);
 
 /// One watch.
@@ -125,20 +124,20 @@ impl Watch {
         for _ in 0..PATIENCE {
             {
                 let state = handle.state();
-                // Else a batch is applied and not told yet: its objects would be sent twice.
+                // Otherwise the feed lacks an applied batch, whose objects would be sent twice.
                 if feed.revision() >= state.revision() {
                     return self.resolve(&state, feed);
                 }
             }
-            // It is told within the same turn of the loop; the timeout is for one that ended.
+            // The feed catches up in the same loop iteration; the timeout covers a stopped loop.
             let soon = Duration::from_millis(100);
             drop(tokio::time::timeout(soon, latest.changed()).await);
         }
         self.resolve(&handle.state(), feed)
     }
 
-    /// What is there now, without waiting, and whether the feed ends there. The feed must have been
-    /// told all that `state` has applied.
+    /// Like [`Watch::next`] without waiting; also returns whether the feed ends there. The feed
+    /// must be up to date with `state`.
     ///
     /// # Errors
     /// [`Problem::Compacted`] when the reader was too slow for the feed.
@@ -227,7 +226,7 @@ impl Watch {
         }
     }
 
-    /// The filter goes by something that changes.
+    /// Whether the filter tests a field that can change.
     fn may_vanish(&self) -> bool {
         !self.filter.wire.states.is_empty() || !self.filter.wire.labels.is_empty()
     }

@@ -1,8 +1,8 @@
-//! What new claims would get now: the allocator's own rounds on a copy of the leader's view.
+//! Previews what new claims would get, by running allocator rounds on a copy of the leader's view.
 //!
-//! The loop only makes the copy; the rounds run beside it, one preview at a time. All previews
-//! share a copy until it is too old, so that the loop's part is bounded however many ask: with
-//! 10 000 agents a copy takes it 20 to 30 ms (optimised), so it serves for 2 to 3 s.
+//! The event loop only makes the copy; previews run off the loop, one at a time. They share a copy
+//! until it expires, which bounds the loop's cost. With 10,000 agents a copy takes 20 to 30 ms in a
+//! release build and is reused for 2 to 3 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,23 +27,23 @@ use crate::leader::rehearsal::forecast;
 use crate::master::Master;
 use crate::request::Refusal;
 
-/// Claims of one preview.
+/// Maximum claims in one preview.
 const CLAIMS: usize = 100;
 
 /// Nodes named for one claim.
 const NODES: usize = 100;
 
-/// How long the previews of others are waited for.
+/// How long a request waits for other previews to finish.
 const TURN_WITHIN: Duration = Duration::from_secs(5);
 
-/// When to come again after that.
+/// The retry delay suggested after that.
 const AGAIN: Span = Span(1_000);
 
-/// A copy is used for so many times as long as the loop has stood for it: the loop gives about a
-/// hundredth of its time at the most, and in a small cluster every preview is of the present.
+/// A copy is reused for this many times the time it took to make. The loop thus spends at most
+/// about 1% of its time on copies, and previews of a small cluster are always current.
 const SERVES: u32 = 100;
 
-/// However long that was, a copy is not used after this.
+/// Maximum lifetime of a copy.
 const OLDEST: Duration = Duration::from_secs(20);
 
 /// An answer goes out without a preemption forecast that takes longer than this.
@@ -68,7 +68,7 @@ impl Copied {
         })
     }
 
-    /// One that came after the copy was made is not in it, and needs another one.
+    /// A framework that registered after the copy was made needs a new one.
     fn serves(&self, framework: FrameworkId, now: Instant) -> bool {
         now < self.until && self.view.framework(framework).is_some()
     }
@@ -83,14 +83,14 @@ fn serves_until(began: Instant, ended: Instant) -> Instant {
 #[derive(Clone, Debug)]
 pub struct WhatIf {
     handle: Handle,
-    /// Held by the one preview that is worked out.
+    /// Locked while a preview runs.
     copied: Arc<Mutex<Option<Copied>>>,
     /// Held by the one preemption forecast that runs.
     forecasting: Arc<Mutex<()>>,
 }
 
 impl WhatIf {
-    /// With this door to the loop.
+    /// Creates the service without a cached view.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl WhatIf {
         self.preemptions(framework, vec![claim]).await.remove(id)
     }
 
-    /// Puts a new copy where the old one does not serve any more.
+    /// Replaces the copy if it has expired or lacks the framework.
     async fn renew(
         &self,
         copied: &mut Option<Copied>,
@@ -161,7 +161,7 @@ impl WhatIf {
             let detail = "the leader has changed meanwhile; ask again";
             return Err(Problem::refused(Code::NoLeader, detail));
         };
-        // It may be large: it goes when it is of no more use, also when nobody asks again.
+        // The copy may be large, so free it on expiry even if no other request comes.
         let (until, copied) = (*until, Arc::clone(&self.copied));
         tokio::spawn(async move {
             tokio::time::sleep_until(until).await;
@@ -183,7 +183,7 @@ impl WhatIf {
             return Err(Problem::field("claims", format!("1 to {CLAIMS} claims")));
         }
         let claims = whole(|faults| read_claims(request.claims, At::root("claims"), faults))?;
-        // Only the leader decides: this also says who that is.
+        // Only the leader has the allocator's view, so redirect first.
         views::at_present(&self.handle).await?;
         let framework = {
             let state = self.handle.state();
@@ -233,7 +233,7 @@ impl WhatIf {
     }
 }
 
-/// What declaring them would refuse, beside the form of each.
+/// Checks roles and bands as declaring the claims would.
 fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), Problem> {
     let Some(framework) = state.framework(id) else {
         return Err(Problem::not_found("framework", &id.to_string()));

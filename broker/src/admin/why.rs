@@ -1,8 +1,8 @@
-//! Why something waits: one dominant reason with its arithmetic, then all others by layer.
+//! Answers `mete why`: the dominant reason with its numbers, then the other reasons by layer.
 //!
-//! Answered by the leader, from what it decided last ([`crate::leader::reasons`]) and what the
-//! state says. Never empty: where nothing is known, that is the answer. A decision is an enum and
-//! numbers; sentences are made here, when somebody asks.
+//! The leader answers from the allocator's last decisions ([`crate::leader::reasons`]) and the
+//! state. Decisions are stored as codes and numbers and rendered on request. An answer always has
+//! at least one reason.
 
 mod claim;
 pub(super) mod constraints;
@@ -39,7 +39,7 @@ pub async fn explain(
     request: wire::ExplainRequest,
 ) -> Result<wire::ExplainResponse, Problem> {
     let subject = read(&request)?;
-    // Only the leader knows why: this also says who that is.
+    // Only the leader has the reasons, so redirect first.
     views::at_present(handle).await?;
     let name = request.name.as_str();
     match subject {
@@ -85,14 +85,12 @@ fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
     Ok(read?)
 }
 
-/// What time it is. The state knows only when something was applied last, and where nothing happens
-/// an age would stand still.
+/// The current time. The state's clock advances only with commands, so it lags in an idle cluster.
 async fn present(handle: &Handle) -> Result<Timestamp, Problem> {
     let seen = handle.read(|master| master.now().at).await?;
     Ok(seen.max(handle.state().clock()))
 }
 
-/// One reason.
 fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
     wire::Reason {
         code: code.to_owned(),
@@ -103,7 +101,6 @@ fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
     }
 }
 
-/// One piece of advice.
 fn help(who: &str, text: impl Into<String>, command: impl Into<String>) -> wire::Help {
     wire::Help {
         who: who.to_owned(),
@@ -142,7 +139,7 @@ fn layer(code: Code) -> &'static str {
     }
 }
 
-/// What to ask for in place of what no node can hold.
+/// Advice for a request that no node can hold.
 fn less(short: &Short) -> String {
     if short.kind == "nodes" {
         return "relax its constraints, or tolerate the taint".to_owned();
@@ -197,7 +194,7 @@ pub(super) fn of_waiting(
     )
 }
 
-/// What helps where the quota holds a claim back.
+/// Advice for a claim that the quota holds back.
 fn helps_of_quota(
     state: &State,
     code: Code,
@@ -243,7 +240,7 @@ fn helps_of_quota(
     Some([wait].into_iter().chain(raise).collect())
 }
 
-/// What helps against a reason of the part "waiting".
+/// Advice for a waiting reason.
 fn helps(
     state: &State,
     code: Code,

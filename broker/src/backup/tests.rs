@@ -1,4 +1,4 @@
-//! A backup comes back whole or not at all, and a cluster begins with it.
+//! Tests that backups round-trip, that damage is detected, and that a restore starts a new cluster.
 
 use mete_model::{MilliCpu, NodeKey, RolePath, Timestamp};
 use mete_state::command::AdmitAgent;

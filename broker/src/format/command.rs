@@ -1,4 +1,4 @@
-//! Commands to log entries and back.
+//! Encodes commands as log entries and decodes them.
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};

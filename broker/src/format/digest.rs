@@ -1,14 +1,13 @@
-//! The digest of a state: one number that two replicas share if they hold the same records.
+//! The state digest: a hash that is equal on replicas that hold the same records.
 //!
-//! It is stored with each snapshot and sent with it, so it is a format like any other: worked out
-//! from the stored form of the records, which is additive, and never from how a type happens to be
-//! laid out in memory. Its highest byte says in which form it was worked out, so that a later
-//! release may change the form and still check what an earlier one has written.
+//! The digest is stored and sent with each snapshot, so it is a stable format. It is computed from
+//! the records' stored messages, never from their memory layout. Its top byte is the algorithm's
+//! version, so a later release can change the algorithm and still verify old digests.
 //!
-//! Form 1: FNV-1a of 64 bits over all records in snapshot order, folded into the lower 56 bits.
-//! Each record is its stored message with position 0 for its spec, behind its length (4 bytes,
-//! little endian); behind a run follow the FNV-1a of its spec's message (8 bytes). How records are
-//! cut into pieces does not show.
+//! Version 1 is 64-bit FNV-1a over all records in snapshot order, folded into the lower 56 bits.
+//! Each record contributes its length (4 bytes, little endian) and its stored message with the spec
+//! position set to 0. A run is followed by the FNV-1a of its spec's message (8 bytes). Piece
+//! boundaries do not affect the digest.
 
 use std::sync::Arc;
 
@@ -22,10 +21,10 @@ use prost::Message;
 use super::read::Positions;
 use super::snapshot_write::put_part;
 
-/// The form of digests that this release writes, and the only one that it knows.
+/// The digest version that this release writes, and the only one that it can verify.
 pub const DIGEST_FORM: u8 = 1;
 
-/// Specs that are remembered before all are forgotten again.
+/// Size at which the cache of spec hashes is cleared.
 const MOST_SPECS: usize = 4_096;
 
 /// The lower 56 bits.
@@ -53,7 +52,7 @@ pub fn digest(parts: impl Iterator<Item = Part>) -> u64 {
     (u64::from(DIGEST_FORM) << 56) | ((hash ^ (hash >> 56)) & HASH)
 }
 
-/// Whether a digest is of a form that this release can work out.
+/// Whether this release can compute a digest of this version.
 #[must_use]
 pub fn knows_form(digest: u64) -> bool {
     digest >> 56 == u64::from(DIGEST_FORM)
@@ -68,7 +67,7 @@ struct Specs {
 }
 
 impl Specs {
-    /// A record's message, without the place of its spec, and that one's hash.
+    /// A record's message with the spec position zeroed, and the spec's hash.
     fn take(&mut self, part: &Part) -> (SnapshotPart, Option<u64>) {
         if self.list.len() >= MOST_SPECS {
             *self = Self::default();

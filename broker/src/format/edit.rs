@@ -1,4 +1,4 @@
-//! Changes of the role tree, as they are stored.
+//! The stored form of role history entries.
 
 use mete_model::Timestamp;
 use mete_model::quota::{RoleQuota, RootQuota};

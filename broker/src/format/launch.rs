@@ -1,4 +1,5 @@
-//! Launches as stored: 10 000 tasks that share one spec stay far below one message.
+//! The stored form of launches. Specs, claims and resources are deduplicated, so a launch of 10,000
+//! similar tasks stays far below the message limit.
 
 use std::sync::Arc;
 

@@ -1,11 +1,10 @@
-//! Commands and the state as stored bytes.
+//! The stored formats: converts commands and the state to and from protobuf bytes.
 //!
-//! Called by the loop: a command becomes an entry of the log, a committed entry becomes a command
-//! again, the state becomes a snapshot and back. What is written here by one release is read by
-//! every later one (`tests/corpus`): messages are additive, and a `format` number rises where an
-//! older release could misread what is new. Damaged bytes are a typed error, never a panic.
+//! Every later release must read what this one writes; `tests/corpus` pins that. Messages change
+//! only by addition, and a `format` number rises when an older release could misread new data.
+//! Damaged bytes give a typed error, never a panic.
 //!
-//! Checksums, files and the order of records are not known here.
+//! Checksums and files belong to [`crate::store`].
 
 pub mod command;
 mod digest;
@@ -35,7 +34,7 @@ pub const SNAPSHOT_FORMAT: u32 = 1;
 /// Why stored bytes cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// Not a message of ours: damaged or foreign.
+    /// The bytes are not a valid protobuf message.
     #[error("stored {what} of {size} bytes is damaged: {source}")]
     Damaged {
         /// What was read.
@@ -58,7 +57,7 @@ pub enum FormatError {
         /// The highest that this release reads.
         known: u32,
     },
-    /// A message of ours whose content makes no sense.
+    /// The message decodes, but its fields are invalid.
     #[error("stored {what} makes no sense: {faults}")]
     Meaningless {
         /// What was read.

@@ -1,4 +1,4 @@
-//! Small readers and writers that all stored messages share.
+//! Field conversions shared by all stored messages.
 
 use std::hash::Hash;
 

@@ -1,4 +1,4 @@
-//! What a framework says about itself, as stored.
+//! The stored form of a framework's settings.
 
 use mete_proto::convert::{At, Faults};
 use mete_proto::internal::v1 as stored;

@@ -1,8 +1,7 @@
-//! The state as a stream of bytes and back, piece by piece.
+//! Encodes the state's records as a stream of length-prefixed pieces, and decodes it.
 //!
-//! A piece is its length (4 bytes, little endian) and a message of about [`PIECE`] bytes. The last
-//! piece says how many records there were, so that a stream that stops early never looks whole.
-//! Nothing larger than one piece is held in memory beside the records themselves.
+//! A piece is a length (4 bytes, little endian) and a message of about [`PIECE`] bytes. The last
+//! piece holds the record count, so truncation is detected. Only one piece is buffered at a time.
 
 use std::collections::HashSet;
 use std::io::{self, Read, Write};

@@ -1,4 +1,4 @@
-//! Stored messages as records of the state.
+//! Decodes snapshot messages into state records.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Records of the state as stored messages.
+//! Encodes state records as snapshot messages.
 
 use std::sync::Arc;
 

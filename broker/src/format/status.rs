@@ -1,4 +1,4 @@
-//! Statuses as stored: without what stands beside them.
+//! The stored form of task statuses. It leaves out the ids that the enclosing message holds.
 
 use mete_model::{RunId, Status, StatusSource, Timestamp};
 use mete_proto::convert::{
@@ -30,7 +30,7 @@ pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> sto
     }
 }
 
-/// Reads a status; `beside` is the run it belongs to where it does not say so itself.
+/// Reads a status. `beside` is its run, if the enclosing message holds that.
 pub(super) fn read_status(
     status: stored::StoredStatus,
     beside: Option<&RunId>,

@@ -1,4 +1,4 @@
-//! Reclaim tickets and drains, as stored.
+//! The stored form of preemption tickets and drains.
 
 use std::str::FromStr;
 

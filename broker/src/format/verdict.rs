@@ -1,4 +1,4 @@
-//! Answers that may be asked for again, as stored.
+//! The stored form of verdicts, which are kept to answer repeated calls.
 
 use mete_model::quota::TicketId;
 use mete_model::{Code, GrantId};

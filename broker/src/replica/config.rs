@@ -1,21 +1,21 @@
-//! The replica's settings: timers by rank, limits, when to take snapshots.
+//! The replica's settings: election timers, size limits and snapshot thresholds.
 
-/// Ranks that are told apart; whoever comes after them stands with the last.
+/// Number of distinct election ranks. Further voters share the last one.
 const RANKS: usize = 16;
 
-/// Ticks of the protocol. One tick is 20 ms in the shipped profile.
+/// Raft timers, in ticks of 20 ms by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
-    /// Ticks without a word from the leader before (pre-)votes are listened to.
+    /// Ticks without contact with the leader before a replica grants votes or pre-votes.
     pub election_ticks: usize,
     /// Ticks between the leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// The first rank stands after this many ticks, or one more.
+    /// Election timeout of the first rank.
     pub first_stand_ticks: usize,
-    /// Each further rank waits this much longer, so that two never stand at once.
+    /// Added to the timeout for each further rank, so that two voters never campaign at once.
     pub stand_step_ticks: usize,
-    /// How many different waits one rank draws from. The protocol's library draws by itself, so a
-    /// simulator, where everything must repeat, says 1; then `first_stand_ticks` decides alone.
+    /// Number of timeouts that the raft crate randomly picks from within a rank. The simulator sets
+    /// 1 to stay deterministic.
     pub stand_draws: usize,
 }
 
@@ -44,8 +44,8 @@ impl Timers {
         }
     }
 
-    /// Checks that elections can end and are not held without need: heartbeats come well before
-    /// anybody stands, and nobody stands while votes are not listened to.
+    /// Checks that heartbeats come well within the election timeout, and that no replica campaigns
+    /// while the others still refuse votes.
     ///
     /// # Errors
     /// The name of a timer, and what it must be.
@@ -64,14 +64,14 @@ impl Timers {
         Ok(())
     }
 
-    /// From how many ticks on (inclusive) to how many (exclusive) a node of this rank stands.
+    /// The half-open range of election timeouts for a rank, in ticks.
     #[must_use]
     pub const fn stand_range(&self, rank: usize) -> (usize, usize) {
         let from = self.first_stand_ticks + rank * self.stand_step_ticks;
         (from, from + self.stand_draws)
     }
 
-    /// The same, where the protocol's library has drawn `drawn` out of the ranges of all ranks.
+    /// Maps the raft crate's random timeout, drawn over all ranks, into this rank's range.
     pub(super) const fn stand_after(&self, rank: usize, drawn: usize) -> usize {
         let rank = if rank < RANKS { rank } else { RANKS - 1 };
         let (from, to) = self.stand_range(rank);
@@ -88,7 +88,7 @@ impl Timers {
 pub enum Encoding {
     /// On a thread of its own, so that the loop never waits for it.
     Thread,
-    /// In the turn that decides it: for simulators, where everything must repeat.
+    /// Synchronously, which keeps the simulator deterministic.
     Inline,
 }
 
@@ -97,8 +97,8 @@ pub enum Encoding {
 pub struct Config {
     /// Timers.
     pub timers: Timers,
-    /// Founders of a new cluster, this node among them; all founders must name the same ones. Used
-    /// only when the store is empty. Empty for a node that joins an existing cluster.
+    /// The initial members of a new cluster, including this node and identical on all of them. Used
+    /// only if the store is empty. Empty for a node that joins an existing cluster.
     pub founders: Vec<u64>,
     /// The longest command that is taken, in bytes.
     pub command_bytes: usize,
@@ -136,8 +136,8 @@ impl Config {
         }
     }
 
-    /// The raft crate's own settings for node `id`. The ranges of all ranks: a node's rank changes
-    /// with the members.
+    /// The raft crate's settings for node `id`. The timeout range covers all ranks, because a
+    /// node's rank changes with the membership.
     pub(super) fn raft(&self, id: u64, applied: u64) -> raft::Config {
         let (min_election_tick, _) = self.timers.stand_range(0);
         let (_, max_election_tick) = self.timers.stand_range(RANKS - 1);
@@ -156,8 +156,8 @@ impl Config {
             read_only_option: raft::ReadOnlyOption::Safe,
             max_uncommitted_size: self.uncommitted_bytes.max(1 << 20),
             max_committed_size_per_ready: 4 << 20,
-            // Followers hear what is committed with the next entries, or at the next tick: a
-            // message for that alone, and its answer, would cost as much as the entries.
+            // Followers learn the commit index with the next entries or tick. A separate broadcast
+            // would cost as much as the entries.
             skip_bcast_commit: true,
             ..raft::Config::default()
         }

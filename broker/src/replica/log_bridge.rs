@@ -1,5 +1,4 @@
-//! Forwards the raft crate's log lines to `tracing`, with their keys and values: they carry the
-//! facts.
+//! Forwards the raft crate's `slog` records, with their key-value pairs, to `tracing`.
 
 use std::fmt::Write as _;
 
@@ -13,7 +12,7 @@ impl Drain for Bridge {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        // The crate asks only here, and writes down every message that it sends.
+        // The raft crate does not check the level itself, and it logs every message that it sends.
         if !self.is_enabled(record.level()) {
             return Ok(());
         }

@@ -1,7 +1,7 @@
-//! What a replica drives: the replicated machine, seen as bytes in and outcomes out.
+//! The state machine interface that a replica drives: command bytes in, outcomes out.
 //!
-//! The master's loop implements [`Machine`] over the real state; tests implement it over a map. The
-//! replica never learns what a command means, so a change of commands never touches this room.
+//! The master implements [`Machine`] over the real state, and tests over a list. The replica never
+//! interprets a command.
 
 use std::io::{self, Read, Write};
 
@@ -11,10 +11,9 @@ use crate::store::TooNew;
 
 /// The replicated machine behind a [`crate::replica::Replica`].
 ///
-/// `apply` must give the same result on every replica from the same commands in the same order. A
-/// deterministic no is an outcome, and a bug in it must end the process, since a replica that skips
-/// a committed command is no replica any more. So must a command of a level that this release does
-/// not know: that is the one way to fail.
+/// `apply` must be deterministic. A rejected command is an outcome, not an error. The only error is
+/// a command of an unknown level. That, like a bug, must end the process, because a replica that
+/// skipped a committed command would diverge.
 pub trait Machine {
     /// What one applied command gives back; handed to whoever proposed it.
     type Outcome;
@@ -41,7 +40,7 @@ pub trait Machine {
     /// over everything: not for every turn.
     fn digest(&self) -> u64;
 
-    /// Whether `digest` is of the form that [`Machine::digest`] gives, and not of a later one.
+    /// Whether `digest` has the version that [`Machine::digest`] computes.
     fn knows_form(&self, digest: u64) -> bool;
 }
 
@@ -60,7 +59,7 @@ pub trait Image: Send + 'static {
 /// A snapshot's content cannot become a machine.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// Reading the snapshot failed, or its checksums do not hold.
+    /// Reading the snapshot failed, or its checksum does not match.
     #[error("read the snapshot's content")]
     Read(#[from] io::Error),
     /// It holds what only a newer release knows.

@@ -1,8 +1,8 @@
-//! Who belongs to the cluster: the changes that may be proposed and how they apply.
+//! The Raft membership and the changes that may be proposed to it.
 //!
-//! One change at a time, always a learner first: an empty voter would count for the majority at
-//! once. Whether a change makes sense is decided before it is proposed; at apply every replica does
-//! the same with it.
+//! Changes happen one at a time. A node always joins as a learner, because a voter with an empty
+//! log would count towards the majority at once. A change is validated before it is proposed;
+//! applying it is unconditional.
 
 /// One change of the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,14 +13,14 @@ pub enum Change {
     Promote(u64),
     /// Take the node out. Its id is never used again.
     Remove(u64),
-    /// Give a learner its vote and take a voter out, in one step that needs both majorities.
+    /// Promote a learner and remove a voter in one step, by joint consensus.
     Replace {
         /// The learner that has caught up.
         enters: u64,
         /// The voter that goes.
         leaves: u64,
     },
-    /// End a step that needs two majorities and was left open by a leader that is gone.
+    /// Leave a joint configuration that a previous leader did not finish.
     Settle,
 }
 
@@ -29,14 +29,14 @@ pub enum Change {
 pub struct Members {
     /// Those whose votes count, in order of their ids.
     pub voters: Vec<u64>,
-    /// Those who only listen.
+    /// Those that receive the log without voting.
     pub learners: Vec<u64>,
-    /// True in the middle of a change that needs two majorities.
+    /// True during joint consensus.
     pub changing: bool,
 }
 
 impl Members {
-    /// Which voter this node is, from 0 by order of ids; those who are none come after all voters.
+    /// The node's position among the voters by id, from 0. Non-voters rank last.
     #[must_use]
     pub fn rank(&self, node: u64) -> usize {
         self.voters

@@ -1,18 +1,15 @@
-//! One seat of the replicated log: the protocol, the store below it and the machine above it.
+//! One Raft replica: drives the `raft` crate between a [`LogStore`] and a [`Machine`].
 //!
-//! The master's loop calls [`Replica::step`] with everything that waits and carries out what comes
-//! back. The same proposals in one turn share one message and one flush. What the commands mean is
-//! the [`Machine`]'s; what an entry looks like on disk is the store's; who is connected to whom is
-//! nobody's here. No clock: ticks come in. No async, and no thread except the one that encodes a
-//! snapshot.
+//! The event loop calls [`Replica::step`] with all pending input and acts on the result. The
+//! proposals of one step share one message and one flush. The replica is synchronous and has no
+//! clock or network: ticks and frames are inputs. Its only thread encodes snapshots.
 //!
 //! Promises: an outcome is reported only after its command is durable on a majority and applied
-//! here; a proposal that was taken is answered once, if need be with "unknown"; a replica that does
-//! not lead refuses and says who does, it never forwards.
+//! here. Every accepted proposal is answered once, possibly with "unknown". A follower refuses
+//! proposals and names the leader; it never forwards them.
 //!
-//! Upkeep that fails (a snapshot on a full disk) is undone and tried again later; see [`Trouble`].
-//! Any [`Fault`] out of a turn is final: the process ends, memory and disk may disagree. A panic in
-//! here is as final.
+//! Failed maintenance, such as a snapshot on a full disk, is undone and retried; see [`Trouble`]. A
+//! [`Fault`] or a panic is fatal, because memory and disk may disagree afterwards.
 
 mod config;
 mod log_bridge;
@@ -52,17 +49,17 @@ use waiting::{Proposals, Reads};
 /// The most proposals that may wait for a majority at once.
 const WAITING_LIMIT: usize = 65_536;
 
-/// Ticks between two looks at the room on the disk: a second as shipped.
+/// Ticks between two checks of the free disk space: one second by default.
 const LOOK_FOR_ROOM: u64 = 50;
 
-/// Ticks after which the others have noticed as well that a process has ended.
+/// Ticks until the other replicas have also noticed that a process has ended.
 const HEARD_BY_ALL: usize = 2;
 
-/// What upkeep is called when people are told that it has failed.
+/// The names of the maintenance tasks in messages.
 const SNAPSHOT: &str = "write a snapshot";
 const TIDY: &str = "move the log to a smaller file";
 
-/// One replica. See the module's story.
+/// A Raft replica with its store and state machine.
 pub struct Replica<M: Machine> {
     node: RawNode<Tail>,
     store: Box<dyn LogStore>,
@@ -83,15 +80,15 @@ pub struct Replica<M: Machine> {
     standing: Standing,
     /// Ticks since the start.
     ticks: u64,
-    /// The commit index that followers were told apart from entries.
+    /// The commit index that was last broadcast without entries.
     commit_told: u64,
     /// The last index of the log at the last tick.
     last_at_tick: u64,
     snapshot_upkeep: Upkeep,
     tidy_upkeep: Upkeep,
-    /// The last entries of the leader were not taken: no room.
+    /// The leader's last entries were dropped because the disk is full.
     takes_no_entries: bool,
-    /// What the start has applied, until somebody takes it.
+    /// The outcomes replayed at startup, until they are taken.
     replayed: Replayed<M::Outcome>,
 }
 
@@ -108,7 +105,7 @@ impl<M: Machine> std::fmt::Debug for Replica<M> {
 }
 
 impl<M: Machine> Replica<M> {
-    /// What the start has applied; nothing when it is asked for again.
+    /// Takes the outcomes replayed at startup.
     pub fn take_replayed(&mut self) -> Replayed<M::Outcome> {
         std::mem::replace(&mut self.replayed, Replayed::begin(self.applied.0))
     }
@@ -147,13 +144,13 @@ impl<M: Machine> Replica<M> {
             finished,
         } in input.transfers
         {
-            // One that was overtaken by a later transfer to the same peer says nothing any more.
+            // Ignore a transfer that a later one to the same peer has replaced.
             if !self.snapshots.transfer_ends(to, index) {
                 continue;
             }
             let status = [raft::SnapshotStatus::Failure, raft::SnapshotStatus::Finish];
             self.node.report_snapshot(to, status[usize::from(finished)]);
-            // What was kept for it may go.
+            // The log that was kept for the transfer can be trimmed.
             self.trim()?;
         }
         for received in input.received {
@@ -181,8 +178,7 @@ impl<M: Machine> Replica<M> {
         Ok((progress, more))
     }
 
-    /// Tells the followers what is committed, at the first tick after which nothing new follows:
-    /// until then the entries themselves tell it.
+    /// Broadcasts the commit index at the first tick without new entries, which otherwise carry it.
     fn tell_commit(&mut self) {
         let (committed, last) = (self.node.raft.raft_log.committed, self.last_index());
         let is_quiet = std::mem::replace(&mut self.last_at_tick, last) == last;
@@ -199,12 +195,12 @@ impl<M: Machine> Replica<M> {
             Ok(message) if wire::announced(&message).is_some() => {
                 "a snapshot was announced without its content".to_owned()
             }
-            // The protocol would take it for a lost log of ours, and end the process.
+            // The raft crate would treat this as a lost log and panic.
             Ok(message) if wire::committed_by(&message) > self.last_index() => {
                 "a heartbeat tells of entries that were never received here".to_owned()
             }
-            // Lost on the way, as far as the protocol knows: the leader sends it again. Votes and
-            // heartbeats are taken, so this one is back as soon as there is room.
+            // Raft treats this as a lost message and resends it. Votes and heartbeats still pass,
+            // so the replica resumes as soon as there is space.
             Ok(message) if !self.has_room(wire::entry_bytes(&message)) => {
                 "its entries find no room on the disk".to_owned()
             }
@@ -338,7 +334,7 @@ impl<M: Machine> Replica<M> {
         if tokens.is_empty() {
             return;
         }
-        // The protocol drops such a request without a word; saying so is our part.
+        // The raft crate would drop these reads silently.
         if !self.leads() || !self.node.raft.commit_to_current_term() {
             progress.reads_dropped.extend(tokens);
             return;
@@ -353,7 +349,7 @@ impl<M: Machine> Replica<M> {
         self.take_snapshot()?;
         self.begin_snapshot();
         if self.ticks.is_multiple_of(LOOK_FOR_ROOM) {
-            // What was given up on a full disk is made again when there is plenty.
+            // Recreates the disk reserve once there is enough space.
             self.store.room_for(0);
         }
         if self.tidy_upkeep.is_owed(self.ticks) {
@@ -409,7 +405,7 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Gives space back, unless that has failed a moment ago.
+    /// Compacts the store, unless it is backing off after a failure.
     fn tidy(&mut self) -> Result<(), Fault> {
         if self.tidy_upkeep.waits(self.ticks) {
             return Ok(());
@@ -443,9 +439,9 @@ impl<M: Machine> Replica<M> {
         self.tidy()
     }
 
-    /// Two that stand at once take each other's votes: each waits as its present rank says. The
-    /// protocol's library draws anew whenever its role or term changes, out of one range for all
-    /// time, while ranks change with the members.
+    /// Keeps the election timeout within this node's rank, to avoid split votes. The raft crate
+    /// redraws it from a fixed range on every change of role or term, while ranks follow the
+    /// membership.
     fn keep_rank(&mut self) {
         let rank = self.members.rank(self.identity.node);
         let drawn = self.node.raft.randomized_election_timeout();
@@ -453,9 +449,9 @@ impl<M: Machine> Replica<M> {
         self.node.raft.set_randomized_election_timeout(after);
     }
 
-    /// A peer's process has ended. If it led, its silence counts as long enough at once: others are
-    /// listened to, and the first rank of those who are left stands next. Who stood before others
-    /// had noticed, and was ignored, stands again as soon.
+    /// Handles the death of a peer's process. If it was the leader, the election timeout counts as
+    /// expired, so the first remaining rank campaigns next. A pre-candidate that was ignored
+    /// retries just as early.
     fn miss(&mut self, gone: u64) {
         let (leader, state) = (self.node.raft.leader_id, self.node.raft.state);
         let was_ignored = state == StateRole::PreCandidate;
@@ -466,7 +462,7 @@ impl<M: Machine> Replica<M> {
         let is_before = self.members.rank(gone) < self.members.rank(own);
         let first = usize::from(leader == gone && is_before);
         let (stands, _) = self.config.timers.stand_range(first);
-        // The others hear of it a moment later: whom they ignore now would wait for long.
+        // The others notice slightly later; a campaign that they ignore would wait a full timeout.
         let silent = stands.saturating_sub(HEARD_BY_ALL);
         let raft = &mut self.node.raft;
         raft.election_elapsed = raft.election_elapsed.max(silent);
@@ -503,7 +499,7 @@ impl<M: Machine> Replica<M> {
         self.standing
     }
 
-    /// Who this replica is.
+    /// This replica's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
@@ -515,7 +511,7 @@ impl<M: Machine> Replica<M> {
         &self.members
     }
 
-    /// How far the other members are, as a leader sees it; nothing anywhere else.
+    /// The replication progress of the other members. Empty on a follower.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
         if !self.leads() {
@@ -558,7 +554,7 @@ impl<M: Machine> Replica<M> {
         self.applied.0
     }
 
-    /// The machine as it is now, cheap to take, with where the log is: what a snapshot holds.
+    /// A cheap copy of the machine, with its log position.
     #[must_use]
     pub fn copy(&self) -> (M::Image, store::Applied) {
         (self.machine.image(), self.present())
@@ -633,7 +629,7 @@ impl<M: Machine> Replica<M> {
     /// to another thread.
     ///
     /// # Errors
-    /// The frame's error as text for the sender; a [`Setback`] when there is no room for it here.
+    /// The frame's error as text for the sender; a [`Setback`] when there is no space for it here.
     pub fn receive_snapshot(
         &self,
         announcement: &[u8],

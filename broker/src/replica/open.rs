@@ -1,4 +1,4 @@
-//! From a store to a running replica: found or load, rebuild the machine, catch up.
+//! Opens a replica: bootstraps or loads the store, restores the snapshot and replays the log.
 
 use raft::RawNode;
 use thiserror::Error;
@@ -51,7 +51,7 @@ pub enum OpenError {
     /// The settings contradict each other.
     #[error("start the protocol: {0}; check the timers and limits in the configuration")]
     Settings(String),
-    /// The cluster has gone on to what only a newer release knows.
+    /// The log needs a newer release.
     #[error(transparent)]
     TooNew(#[from] TooNew),
     /// The disk failed at once.
@@ -60,7 +60,7 @@ pub enum OpenError {
 }
 
 impl From<Fault> for OpenError {
-    /// What an applied entry has told says the same whether it was replayed or committed just now.
+    /// Reports `TooNew` the same way for replayed and for newly committed entries.
     fn from(fault: Fault) -> Self {
         match fault {
             Fault::TooNew(found) => Self::TooNew(found),
@@ -72,10 +72,9 @@ impl From<Fault> for OpenError {
 impl<M: Machine> Replica<M> {
     /// Starts a replica on an open store.
     ///
-    /// A new store is founded first, by the same steps for one founder as for three. The machine is
-    /// rebuilt from snapshot and log; whatever is known as committed is applied before this
-    /// returns.
-    /// `machine` must be empty. A replica that is alone leads when this returns.
+    /// An empty store is bootstrapped first. `machine` must be empty; it is rebuilt from the
+    /// snapshot and all entries known to be committed. A single-node replica is the leader on
+    /// return.
     ///
     /// # Errors
     /// [`OpenError`]; the process should end with it.
@@ -143,8 +142,8 @@ impl<M: Machine> Replica<M> {
         Ok(replica)
     }
 
-    /// Applies what is known as committed; a replica that is alone also takes the lead. Outcomes
-    /// answer nobody: whoever asked for them was answered by an earlier life, or asks again.
+    /// Applies the committed entries; a single-node replica also elects itself. Nobody waits for
+    /// the outcomes: their callers were answered before the restart, or will retry.
     fn catch_up(&mut self) -> Result<(), OpenError> {
         if self.members.is_alone(self.identity.node) {
             let stood = self.node.campaign();

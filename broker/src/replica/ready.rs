@@ -1,9 +1,9 @@
-//! One turn of the protocol, in the order that keeps promises. Written once, here.
+//! The Raft `Ready` loop, in the order that durability requires:
 //!
-//! Free messages leave first (a leader's, so that the followers' disks work at the same time as
-//! ours), then snapshot, entries and hard state are made durable with one flush, then what had to
-//! wait for the disk leaves (votes and append responses: sending them early is how data is lost),
-//! then committed entries apply.
+//! 1. Send the leader's messages, so that the followers write in parallel with this disk.
+//! 2. Make the snapshot, entries and hard state durable with one flush.
+//! 3. Send votes and append responses. Sending them before the flush could lose data.
+//! 4. Apply the committed entries.
 
 use raft::StateRole;
 
@@ -14,7 +14,7 @@ use crate::replica::turn::{Applied as AppliedEntry, NotLogged, Outgoing, Progres
 use crate::replica::wire::{self, RaftEntry, RaftMessage, RaftSnapshot};
 use crate::store::{Applied, Entry, Fault, Manifest};
 
-/// Rounds of one turn. Each does bounded work; what is left over is the next turn's.
+/// Maximum `Ready` rounds per step. The next step handles the rest.
 const ROUNDS: u32 = 64;
 
 impl<M: Machine> Replica<M> {
@@ -64,7 +64,7 @@ impl<M: Machine> Replica<M> {
         Ok(self.node.has_ready())
     }
 
-    /// A leadership that ended, or began anew in a later term, answers whoever still waits.
+    /// Answers the pending callers when the term of their leadership has ended.
     pub(super) fn settle_callers(&mut self, progress: &mut Progress<M::Outcome>) {
         let raft = &self.node.raft;
         let leading = (raft.state == StateRole::Leader).then_some(raft.term);
@@ -103,7 +103,7 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Makes a received snapshot the beginning of everything.
+    /// Replaces the machine and the log with a received snapshot.
     fn install(
         &mut self,
         snapshot: &RaftSnapshot,
@@ -192,7 +192,7 @@ impl<M: Machine> Replica<M> {
             .map_err(|error| bad(error.to_string()))?;
         let membership = wire::encode_conf(&conf);
         if self.node.raft.state == StateRole::Leader && !wire::votes(&conf, self.identity.node) {
-            // It leads nobody any more, and the protocol does not step down by itself.
+            // A removed leader must step down, which the raft crate does not do by itself.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }

@@ -1,8 +1,8 @@
-//! When a snapshot is taken, who encodes it, and what is trimmed afterwards.
+//! Schedules, encodes and restores the replica's snapshots.
 //!
-//! The loop only takes the machine's cheap copy; encoding runs on a thread of its own and the
-//! finished file is picked up in a later turn. Only then does the log shrink, and never past a tail
-//! for slow followers, nor past a snapshot that is on its way to one.
+//! The event loop takes a cheap copy of the machine, a background thread encodes it, and a later
+//! step publishes the file. Only then is the log trimmed, keeping a tail for slow followers and the
+//! entries after any snapshot that is being sent.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -21,7 +21,7 @@ pub(super) struct Snapshots {
     running: Option<Receiver<Result<Manifest, Setback>>>,
     entries: u64,
     bytes: u64,
-    /// What the running one has counted as done: counts again if it comes to nothing.
+    /// The entries and bytes that the running snapshot covers; added back if it fails.
     begun: (u64, u64),
     /// Peers that receive a snapshot, with its index.
     transfers: BTreeMap<u64, u64>,
@@ -72,7 +72,7 @@ impl Snapshots {
         self.running = Some(result);
     }
 
-    /// The finished snapshot, if there is one; or why it came to nothing, and then it is due again.
+    /// Polls the running snapshot. After a failure it is due again.
     pub(super) fn poll(&mut self) -> Result<Option<Manifest>, Setback> {
         let Some(running) = &self.running else {
             return Ok(None);
@@ -120,7 +120,7 @@ impl Snapshots {
     }
 }
 
-/// Stands for the file in messages; the writer names it in its own.
+/// A placeholder for the path in errors; the writer's own errors name the file.
 const CONTENT: &str = "the snapshot";
 
 fn write(image: &impl Image, mut writer: Box<dyn SnapshotWriter>) -> Result<Manifest, Setback> {
@@ -151,7 +151,7 @@ pub(super) fn restore<M: Machine>(
     }
     let written = manifest.digest;
     if !machine.knows_form(written) {
-        // Of a later release. The checksums hold, and what this release does not know was refused.
+        // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
             "the digest of the snapshot has a form that is not known here"
@@ -165,9 +165,8 @@ pub(super) fn restore<M: Machine>(
     Ok(())
 }
 
-/// Writes the first snapshot of a cluster: the machine as it begins, at index 1 unless it is that
-/// of a backup, with the founders as voters. All founders write the same, so none of them has a
-/// first day of its own.
+/// Writes a cluster's first snapshot, with the founders as voters. It is at index 1 unless it comes
+/// from a backup. All founders write the same one.
 pub(super) fn found<M: Machine>(
     store: &mut dyn LogStore,
     machine: &M,

@@ -1,7 +1,7 @@
-//! The log's tail in memory: what the raft crate reads instead of the disk.
+//! The in-memory tail of the log, which implements the raft crate's `Storage`.
 //!
-//! Holds every entry from the last trim on, bounded by count and bytes through the snapshots that
-//! the replica takes. Everything here is also on disk, or about to be in this very turn.
+//! It holds every entry since the last trim; snapshots bound its size. Each entry is also on disk,
+//! or is written in the current step.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -41,7 +41,7 @@ impl Tail {
         let below = if begins_right_above {
             base
         } else {
-            // The term below the first entry is not stored, so the first one gives its place up.
+            // The preceding term is not stored, so the first entry becomes the sentinel.
             entries
                 .pop_front()
                 .map_or(base, |first| (first.index, first.term))

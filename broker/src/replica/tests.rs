@@ -1,4 +1,4 @@
-//! Replicas over disks in memory: alone and three of them, on a network that loses and reorders.
+//! Tests of one and three replicas on in-memory disks and a network that drops and reorders.
 
 mod elections;
 mod full_disk;

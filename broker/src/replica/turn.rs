@@ -1,8 +1,8 @@
-//! What goes into one turn of a replica and what comes out of it.
+//! The input and output types of [`crate::replica::Replica::step`].
 //!
-//! Plain data, so that the master's loop, the simulator and tests drive a replica alike. Messages
-//! to other replicas leave during the turn, through the outlet given to `step`, because some must
-//! leave before the disk is written and some only after it.
+//! They are plain data, so the event loop, the simulator and tests drive a replica in the same way.
+//! Peer messages leave through a callback during the step, because some must be sent before the
+//! flush and some after it.
 
 use std::collections::VecDeque;
 
@@ -30,8 +30,8 @@ pub struct Input {
     pub reads: Vec<Token>,
     /// Peers whose connection failed.
     pub unreachable: Vec<u64>,
-    /// Those of them whose process has ended, as far as can be seen from here. If it was the leader
-    /// nobody waits until its silence is long enough. A mistake costs an election, nothing else.
+    /// Peers whose process seems to have ended. For the leader, this skips the election timeout. A
+    /// wrong guess costs at most an election.
     pub gone: Vec<u64>,
     /// Ends of snapshot transfers to peers: finished or failed, always reported.
     pub transfers: Vec<Transfer>,
@@ -130,7 +130,7 @@ impl<O> Default for Progress<O> {
     }
 }
 
-/// Outcomes that a start brought back from the log: as many of the last ones as are kept.
+/// The most recent outcomes that were replayed from the log at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replayed<O> {
     /// Everything after this place in the log is here.
@@ -198,14 +198,14 @@ pub enum NotLogged {
     ChangePending,
 }
 
-/// How far another member is, as the leader sees it.
+/// A peer's replication progress, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
     /// Its node id.
     pub node: u64,
     /// Its log equals the leader's up to this index.
     pub matched: u64,
-    /// It has acknowledged something since the leader last looked, at most an election's time ago.
+    /// It has responded within the last election timeout.
     pub active: bool,
     /// It is being sent a snapshot.
     pub in_snapshot: bool,
@@ -216,7 +216,7 @@ pub struct Peer {
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Stands for election.
+    /// Campaigns in an election.
     Candidate,
     /// Leads.
     Leader,

@@ -1,18 +1,17 @@
-//! Work beside the log that did not come off, and when it is tried again.
+//! Exponential backoff for failed maintenance: snapshots and log compaction.
 //!
-//! A snapshot that finds no room, or a log that cannot move to a new generation, loses nothing that
-//! was promised: what was begun is gone, the log goes on and grows meanwhile. Each kind waits
-//! longer after each failure in a row. Counted in ticks, since there is no clock here.
+//! A failed attempt is undone and loses nothing, but the log grows until one succeeds. Delays are
+//! counted in ticks.
 
 use crate::store::Setback;
 
-/// Ticks to wait after a first failure: five seconds as shipped.
+/// Ticks to wait after the first failure: five seconds by default.
 const FIRST_WAIT: u64 = 250;
 
-/// Ticks to wait at the most: a minute as shipped.
+/// Maximum ticks to wait: one minute by default.
 const LONGEST_WAIT: u64 = 3_000;
 
-/// One kind of work.
+/// The backoff state of one maintenance task.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     failed: Option<Failed>,
@@ -26,7 +25,7 @@ struct Failed {
     why: String,
 }
 
-/// Upkeep that has failed and waits to be tried again.
+/// A maintenance task that failed and will be retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     /// What could not be done.
@@ -52,7 +51,7 @@ impl Upkeep {
         self.failed.is_some() && !self.waits(tick)
     }
 
-    /// It did not come off.
+    /// Records a failure.
     pub(super) fn failed(&mut self, what: &'static str, setback: &Setback, tick: u64) {
         let before = self.failed.as_ref().map_or(0, |failed| failed.in_a_row);
         let wait = (FIRST_WAIT << before.min(8)).min(LONGEST_WAIT);
@@ -65,14 +64,14 @@ impl Upkeep {
         });
     }
 
-    /// It came off.
+    /// Records a success.
     pub(super) fn done(&mut self, what: &'static str) {
         if self.failed.take().is_some() {
             tracing::info!(what, "upkeep that had failed is done");
         }
     }
 
-    /// What people are told.
+    /// The current failure, for status output.
     pub(super) fn trouble(&self, what: &'static str, tick: u64) -> Option<Trouble> {
         self.failed.as_ref().map(|failed| Trouble {
             what,

@@ -1,7 +1,6 @@
-//! What callers wait for: proposals on their way through the log, and reads on their way to an
-//! index.
+//! Tracks pending proposals and ReadIndex reads.
 //!
-//! The rule of this room: a token that came in goes out, once, whatever happens to the leadership.
+//! Every token that enters is returned exactly once, whatever happens to the leadership.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,8 @@
-//! The only file that names the raft crate's own message types.
+//! Converts the raft crate's message types to and from peer frames and stored records. No other
+//! file names these types.
 //!
-//! Between masters a raft message travels as a frame of ours; on disk an entry is a plain record.
-//! The crate's protobuf 2 parser never sees a byte from the network: frames are decoded by the
-//! mirrors below (same wire format, prost, bounded recursion) and converted struct to struct.
+//! The raft crate's protobuf 2 parser never sees network input. Frames are decoded by the prost
+//! mirrors below, which have the same wire format and bounded recursion.
 //!
 //! ```text
 //! frame  version u8, cluster 16 bytes, message, CRC32C
@@ -35,7 +35,7 @@ pub enum FrameError {
     /// Longer than any message.
     #[error("a frame of {0} bytes is longer than any message")]
     TooLong(usize),
-    /// Shorter than its head, or the checksum does not hold.
+    /// Shorter than its head, or the checksum does not match.
     #[error("a frame arrived damaged")]
     Damaged,
     /// Of a release that speaks another form.
@@ -384,7 +384,7 @@ pub(super) fn decode_conf(bytes: &[u8]) -> Result<RaftConfState, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The membership of a cluster's first day.
+/// The initial membership of a cluster.
 pub(super) fn founding_conf(founders: &[u64]) -> RaftConfState {
     let mut voters = founders.to_vec();
     voters.sort_unstable();
@@ -430,9 +430,9 @@ pub(super) fn change(change: Change) -> RaftChange {
         Change::AddLearner(node) => vec![single(pb::ConfChangeType::AddLearnerNode, node)],
         Change::Promote(node) => vec![single(add, node)],
         Change::Remove(node) => vec![single(remove, node)],
-        // Two at once make the crate go through both majorities, and leave by itself.
+        // With two changes, the raft crate enters joint consensus and leaves it automatically.
         Change::Replace { enters, leaves } => vec![single(add, enters), single(remove, leaves)],
-        // None at all leaves.
+        // An empty change leaves joint consensus.
         Change::Settle => Vec::new(),
     };
     let mut change = RaftChange::default();

@@ -1,4 +1,4 @@
-//! `mete.admin.v1`: decode, ask, encode.
+//! The `mete.admin.v1` service, which the command line and operators call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle, feed: Arc<Feed>) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl Admin {
     }
 }
 
-/// The loop answered something that does not belong to the question.
+/// The error for a reply of the wrong kind.
 fn odd() -> Status {
     status::refuse(
         Code::Internal,
@@ -330,7 +330,7 @@ impl AdminService for Admin {
     ) -> Result<Response<Self::WatchRolesStream>, Status> {
         let mut watch = WatchRoles::of(request.into_inner().role);
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
-        // The first word at once: who is asked and does not lead says so in the answer itself.
+        // Poll before opening the stream, so that a follower redirects in the response itself.
         let first = watch.next(&handle, &feed).await;
         let first = first.map_err(|problem| from_problem(&problem))?;
         let answers = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));

@@ -1,5 +1,5 @@
-//! `mete.agent.v1`: one stream for each agent; what comes in goes to the loop, what waits in the
-//! outbox goes out.
+//! The `mete.agent.v1` service: one bidirectional stream per agent. Incoming messages go to the
+//! event loop, and outgoing ones come from the agent's outbox.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -39,7 +39,7 @@ pub struct Agents {
 }
 
 impl Agents {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -75,10 +75,10 @@ impl AgentService for Agents {
     }
 }
 
-/// How long a turn is kept for an agent that has not said all of its hello.
+/// How long an agent may hold a registration permit before its hello is complete.
 const TURN_WAITS: Duration = Duration::from_millis(100);
 
-/// The hello, and the turn in which it was read. Who is slow to say it keeps nobody waiting.
+/// Reads the hello under a registration permit. A slow agent gives the permit up meanwhile.
 async fn first_words_in_turn<'a>(
     handle: &'a Handle,
     incoming: &mut Streaming<wire::AgentMessage>,
@@ -206,7 +206,7 @@ fn read_hello(hello: wire::Hello) -> Result<AdmitAgent, Faults> {
         let inventory = read_inventory(hello.inventory, At::root("inventory"), faults);
         let held = read_held(hello.runs, faults);
         Some(AdmitAgent {
-            // The loop knows the id, or mints it.
+            // The leader looks the id up or assigns one.
             agent: AgentId(Uuid::nil()),
             node_key: node_key?,
             node_name: node_name?,

@@ -1,4 +1,4 @@
-//! `mete.events.v1`: decode, ask, encode.
+//! The `mete.events.v1` service, which streams cluster events from the change feed.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle, feed: Arc<Feed>) -> Self {
         Self { handle, feed }
@@ -118,7 +118,8 @@ impl Reading {
                     Ok(()) => {}
                     Err(NotTaken::Gone) => return Ok(()),
                     Err(NotTaken::Slow) => {
-                        // Of this revision some may be missing: it is told again.
+                        // Some events of this revision may be unsent, so the reader resumes before
+                        // it.
                         let resume = revision.saturating_sub(1);
                         return Err(from_problem(&Problem::Slow { resume }));
                     }

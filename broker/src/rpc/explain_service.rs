@@ -1,4 +1,4 @@
-//! `mete.explain.v1`: decode, ask, encode.
+//! The `mete.explain.v1` service: `mete why`, claim checks and previews.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub struct Explain {
 }
 
 impl Explain {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle, feed: Arc<Feed>) -> Self {
         let what_if = WhatIf::new(handle.clone());

@@ -1,4 +1,4 @@
-//! One task that fills one bounded stream from the feed; the last word always gets through.
+//! A bounded response stream that a spawned task fills. Its final error always reaches the reader.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,10 +9,10 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Messages that wait for a reader.
+/// Capacity of the stream, in messages.
 const WAITING: usize = 4;
 
-/// How long a reader may leave a full stream alone.
+/// How long a send waits on a full stream.
 pub const SLOW: Duration = Duration::from_secs(10);
 
 /// A stream of answers.
@@ -35,7 +35,7 @@ pub enum NotTaken {
 }
 
 impl<T> Sink<T> {
-    /// Puts a message in; waits for room, but not for ever.
+    /// Sends a message, waiting a limited time for space.
     ///
     /// # Errors
     /// [`NotTaken`].
@@ -53,8 +53,7 @@ impl<T> Sink<T> {
     }
 }
 
-/// Runs `feed` as a task of its own until it ends or the reader goes away; what it ends with is the
-/// last word of the stream.
+/// Spawns `feed`, which runs until it returns or the reader goes away. Its error ends the stream.
 pub fn stream<T, F>(feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
 where
     T: Send + 'static,
@@ -69,7 +68,7 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(WAITING + 1);
-    // One place is kept free for the last word: a slow reader hears why it was closed.
+    // Reserve one slot, so that even a slow reader receives the final error.
     let kept = sender.clone().try_reserve_owned();
     let feeding = feed(Sink { sender, patience });
     tokio::spawn(async move {

@@ -1,5 +1,7 @@
-//! Pages that frameworks read: runs, and records of their store. Read from the applied state, after
-//! the fence was compared and the leader was found to lead; the state is held for one page only.
+//! Builds the pages that frameworks read: runs, store records and free resources.
+//!
+//! The caller has already checked the framework's incarnation and passed a read barrier. The state
+//! is locked for one page at a time.
 
 use mete_model::{Code, FrameworkId, RunId};
 use mete_proto::convert::{At, Faults, write_device, write_resources, write_topology};
@@ -14,12 +16,11 @@ use crate::leader::opening::write_run_status;
 /// Bytes of one page, roughly; far below the limit of a message.
 const PAGE_BYTES: usize = 3 << 20;
 
-/// Items of a page when the caller does not say, and the most it may ask for.
+/// Default and maximum number of items per page.
 const ITEMS: usize = 1_000;
 const MOST_ITEMS: usize = 10_000;
 
-/// Agents of a page of what is free when the caller does not say, and the most it may ask for: the
-/// leader's loop adds them up, and everybody waits meanwhile.
+/// Default and maximum number of agents per page of free resources, which the event loop computes.
 const AGENTS: u32 = 500;
 const MOST_AGENTS: u32 = 2_000;
 
@@ -29,7 +30,7 @@ pub(super) fn view_size(asked: u32) -> usize {
     usize::try_from(asked.min(MOST_AGENTS)).unwrap_or(ITEMS)
 }
 
-/// Reads a place that was given out with an earlier page; empty = none.
+/// Parses a token from an earlier response; empty means none.
 pub(super) fn point<T: std::str::FromStr>(
     field: &str,
     text: &str,

@@ -1,4 +1,4 @@
-//! Frameworks' requests from the wire: every wrong field is named, nothing is silently dropped.
+//! Decodes and validates framework requests. Every invalid field is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::event::SubscribeRequest;
 use crate::leader::accept::OFFERS_OF_AN_ACCEPT;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refuse};
 
-/// How long a framework's tasks live without it when it does not say.
+/// The default failover timeout.
 pub(super) const FAILOVER_TIMEOUT: Span = Span::days(7);
 
-/// Longest text that says why.
+/// Maximum length of a reason.
 const LONGEST_REASON: usize = 4096;
 
 /// Distinct specs in one accept.
@@ -87,7 +87,7 @@ pub(super) fn subscribe(
     })
 }
 
-/// 0 would tear a framework down at its first hiccup: it must be asked for by another name.
+/// A zero timeout would tear the framework down at its first disconnect, so it needs `ephemeral`.
 fn read_timeout(timeout: u64, faults: &mut Faults) -> Option<Span> {
     if timeout == 0 {
         let fault = "0 is refused: set ephemeral if tasks shall end with the last stream";
@@ -276,7 +276,7 @@ fn launch(
         agent => read_agent(agent, at.field("agent_id"), faults).map(Some),
     };
     let resources = read_resources(launch.resources, at.field("resources"), faults);
-    // What its devices draw, the agent has said.
+    // Device counters come from the agent's inventory, not from the caller.
     let resources = resources.map(|resources| Resources {
         counters: Counters::NONE,
         ..resources
@@ -388,7 +388,7 @@ pub(super) fn record_time_limit(
 pub(super) fn resize(request: wire::ResizeRequest, faults: &mut Faults) -> Option<FrameworkAction> {
     let run = read_run(request.run, At::root("run"), faults);
     let mut size = read_size(request.size, At::root("size"), faults)?;
-    // What devices draw is the agent's word, not the caller's.
+    // Device counters come from the agent's inventory, not from the caller.
     size.resources.counters = Counters::NONE;
     Some(FrameworkAction::Resize {
         run: run?,

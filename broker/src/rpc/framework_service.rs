@@ -1,4 +1,4 @@
-//! `mete.framework.v1`: decode, ask, encode.
+//! The `mete.framework.v1` service, which frameworks call.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub struct Frameworks {
 }
 
 impl Frameworks {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -71,7 +71,7 @@ impl Frameworks {
             .map_err(|refusal| to_status(&refusal))
     }
 
-    /// Compares the fence and finds the point from which the state may be read.
+    /// Checks the caller's incarnation and waits for a read barrier.
     async fn fence(&self, caller: Caller) -> Result<(), Status> {
         match self.ask(caller, FrameworkAction::Read).await? {
             Reply::ReadAt { .. } => Ok(()),
@@ -93,7 +93,7 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
     Ok(launches.collect())
 }
 
-/// The loop answered something that does not belong to the question.
+/// The error for a reply of the wrong kind.
 fn odd() -> Status {
     status::refuse(
         Code::Internal,
@@ -140,7 +140,7 @@ impl FrameworkService for Frameworks {
         let asked = asked.map_err(|faults| status::invalid(&faults))?;
         let outbox = Outbox::new(FrameworkQueue::new(OUTBOX_BYTES));
         let (stream, listener) = self.handle.new_stream();
-        // Before the question: if the caller goes away meanwhile, the loop hears of it.
+        // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
         let subscribed = self.handle.subscribe(stream, asked, outbox).await;
         subscribed.map_err(|refusal| to_status(&refusal))?;
@@ -456,7 +456,7 @@ impl Frameworks {
             .await
     }
 
-    /// Looks at what only a leader has.
+    /// Runs a query on the leader's in-memory state.
     async fn of_leader<T: Send + 'static>(
         &self,
         look: impl FnOnce(&LeaderTerm, &State) -> T + Send + 'static,

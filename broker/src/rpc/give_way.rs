@@ -1,5 +1,5 @@
-//! Long reads on threads that give way: lists are made and encoded there, however many ask, and
-//! launches and heartbeats go on as if nobody did.
+//! A service wrapper that runs and encodes long reads on low-priority threads, so that they do not
+//! delay launches and heartbeats.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -56,7 +56,7 @@ where
         }
         let mut reading = JoinSet::new();
         reading.spawn_on(whole(answer), &self.readers);
-        // Whoever goes away meanwhile takes the reading with him.
+        // Dropping the `JoinSet` cancels the read if the caller goes away.
         Box::pin(async move {
             let read = reading.join_next().await.and_then(Result::ok);
             Ok(read.unwrap_or_else(|| refuse(Code::Internal, "the reading has ended").into_http()))
@@ -64,8 +64,8 @@ where
     }
 }
 
-/// The answer with its message encoded, which would else happen where it is sent. A refusal has
-/// none: it stays as it is, since some clients read it only from a head that ends its stream.
+/// Encodes the response here instead of on the connection's thread. An error response stays
+/// trailers-only, because some clients read the status only from that form.
 async fn whole(answer: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
     let Ok(answer) = answer.await;
     if answer.body().is_end_stream() {

@@ -1,8 +1,8 @@
-//! The gRPC services: decode, ask, encode.
+//! The master's gRPC services.
 //!
-//! Called by `tonic`, once for each call. A service checks every field ([`mete_proto::convert`]),
-//! asks the loop through its handle, and writes the answer down. It decides nothing and keeps
-//! nothing. Refusals are made in [`status`] and [`redirect`] only.
+//! A service validates every field ([`mete_proto::convert`]), calls the event loop through its
+//! handle and encodes the reply. It makes no decisions. Only [`status`] and [`redirect`] build gRPC
+//! errors.
 
 pub mod admin_service;
 pub mod agent_service;

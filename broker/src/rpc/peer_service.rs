@@ -1,7 +1,8 @@
-//! `mete.internal.v1.PeerService`: what other masters send comes in here.
+//! `mete.internal.v1.PeerService`: receives Raft messages and snapshots from other masters.
 //!
-//! Every call begins with who is meant. Messages go to the loop as they are: the replica checks
-//! each. A master that was taken out of the cluster is told so, and nothing else.
+//! Every call starts with a hello that names the cluster, the sender and the receiver. Frames go to
+//! the event loop unparsed, and the replica validates them. A removed master gets only
+//! `MASTER_REMOVED`.
 
 use mete_model::Code;
 use mete_proto::internal::v1 as wire;
@@ -23,7 +24,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -32,7 +33,7 @@ impl Peers {
         }
     }
 
-    /// Checks who calls and whom it means.
+    /// Checks the cluster, the sender and the receiver that a hello names.
     async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerFacts, Status> {
         let hello = hello.ok_or_else(|| status::invalid_field("hello", "is missing"))?;
         let from = hello.from;
@@ -71,7 +72,7 @@ impl Peers {
         })
     }
 
-    /// Tells a master of the cluster that this one was restored from: its place is taken.
+    /// Rejects a master of the cluster from whose backup this one was restored.
     fn check_old(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let state = self.handle.state();
         let restored = state.restored();
@@ -88,7 +89,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Tells a master that was taken out: it hears nothing of the log any more.
+    /// Rejects a master that was removed.
     fn check_left(&self, from: u64) -> Result<(), Status> {
         if self.handle.has_left(from) {
             return Err(status::refuse(
@@ -99,8 +100,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Tells a master that has the node id of one with another store: that one may have voted and
-    /// acknowledged what this one has forgotten.
+    /// Rejects a known node id with a different store, which may have forgotten votes and
+    /// acknowledgements.
     fn check_birth(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let from = hello.from;
         if self.handle.state().is_another_life(from, hello.birth) {

@@ -1,4 +1,4 @@
-//! Refused reads as gRPC statuses.
+//! Converts the errors of admin reads to gRPC statuses.
 
 use mete_model::Code;
 use tonic::Status;

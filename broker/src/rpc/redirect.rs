@@ -1,7 +1,7 @@
-//! "Not the leader, try …": where a client should go instead.
+//! Builds the `NOT_LEADER` and `NO_LEADER` statuses that redirect a client.
 //!
-//! The address stands in the error details and, for clients that do not read those, in the metadata
-//! entries `leader-addr` and `leader-term`.
+//! The leader's address is in the error details and also, for clients that do not read those, in
+//! the metadata entries `leader-addr` and `leader-term`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The loop's refusals as gRPC statuses.
+//! Converts the event loop's refusals to gRPC statuses.
 
 use std::time::Duration;
 

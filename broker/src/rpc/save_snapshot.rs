@@ -1,8 +1,8 @@
-//! `AdminService.SaveSnapshot`: a backup on its way out.
+//! `AdminService.SaveSnapshot`: streams a backup to the client.
 //!
-//! The loop only takes its cheap copy; a thread encodes it and waits for the reader piece by piece.
-//! While one is read, what changes is held twice, so there are few at a time and none waits for
-//! long.
+//! The event loop takes a cheap copy of the state, and a thread encodes it at the reader's pace.
+//! State that changes meanwhile is held twice, so concurrent backups are limited and a slow reader
+//! is cut off.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ impl Saves {
         }
     }
 
-    /// Begins one: of everything that was acknowledged, or of what this master has.
+    /// Starts a backup of every acknowledged command or, if `local`, of what this master has
+    /// applied.
     pub(super) async fn begin(
         &self,
         local: bool,

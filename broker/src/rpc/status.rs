@@ -1,8 +1,8 @@
-//! Refusals as gRPC statuses: the only place that makes one.
+//! Builds gRPC error statuses.
 //!
-//! Every status carries `ErrorInfo` whose reason is the stable code; fields at fault and the time
-//! to come again where there are any. Details travel in one header of the answer, and clients
-//! refuse large headers: what does not fit is counted, not sent.
+//! Every status carries an `ErrorInfo` whose reason is the stable code, plus field violations and a
+//! retry delay where they apply. Details travel in one header, and clients reject large headers, so
+//! violations that do not fit are only counted.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub fn grpc_code(code: Code) -> tonic::Code {
         .map_or(tonic::Code::FailedPrecondition, |(_, status)| *status)
 }
 
-/// When a call refused with `code` may come again; `None` where waiting does not help.
+/// The retry delay for `code`; `None` if retrying does not help.
 #[must_use]
 pub fn retry_after(code: Code) -> Option<Duration> {
     if !code.is_retryable() {
@@ -84,13 +84,13 @@ pub fn with_facts(code: Code, detail: impl AsRef<str>, facts: &[(&str, String)])
     build(code, detail.as_ref(), facts, &[], 0, retry_after(code))
 }
 
-/// `BUSY` with the time to come again.
+/// `BUSY` with a retry delay.
 #[must_use]
 pub fn busy(detail: impl AsRef<str>, again_in: Duration) -> Status {
     build(Code::Busy, detail.as_ref(), &[], &[], 0, Some(again_in))
 }
 
-/// A deterministic no of the state machine, or of a preflight that speaks like it.
+/// The status for a rejection by the state machine or by the leader's preflight check.
 #[must_use]
 pub fn from_rejection(rejection: &Rejection) -> Status {
     build(

@@ -1,8 +1,8 @@
-//! Who calls.
+//! Identifies the caller of a request.
 
 use tonic::metadata::MetadataMap;
 
-/// The principal of a caller that proved nothing.
+/// The principal of an unauthenticated caller.
 pub const LOCAL: &str = "local";
 
 /// Metadata entry in which a command line names the person behind it, for the audit.

@@ -1,7 +1,6 @@
-//! Who calls, and may they.
+//! Caller identity.
 //!
-//! Until transport security exists nobody can prove who they are: listeners accept loopback only
-//! (or any address when told so), and every caller is the same principal. Asked by `rpc`, before
-//! anything is handed to the loop; it knows nothing of what a call will do.
+//! Connections are not authenticated or encrypted, so every caller is the same principal, and
+//! listeners must be loopback unless the master runs with `--insecure`.
 
 pub mod identity;

@@ -1,8 +1,8 @@
-//! What waits to be sent to one agent.
+//! The queue of messages to one agent.
 //!
-//! Everything in here is owed by the state (starts, kills) or harmless to lose (forgets, beacons;
-//! discards, if the stream ends with them): a message that finds no room is dropped and the queue
-//! remembers it, so that the loop sends what is owed again once the reader has caught up.
+//! Every message can be recomputed from the state (starts, kills) or is harmless to lose (forgets,
+//! heartbeats, and discards if the stream ends with them). A full queue drops the message and
+//! remembers that, so the event loop resends what is outstanding once the queue drains.
 
 use std::collections::VecDeque;
 
@@ -38,8 +38,8 @@ impl AgentQueue {
         }
     }
 
-    /// Queues the first messages of the stream. Bounded by what the agent has said it holds, not by
-    /// bytes: the state does not owe them, so none may be dropped.
+    /// Queues the stream's first messages, ignoring the byte limit: they cannot be recomputed, and
+    /// the agent's hello bounds them.
     pub fn open(&mut self, messages: impl IntoIterator<Item = Message>) {
         if self.ended {
             return;
@@ -51,7 +51,7 @@ impl AgentQueue {
         }
     }
 
-    /// Queues a message; false if there was no room and it was dropped.
+    /// Queues a message; false if there was no space and it was dropped.
     pub fn push(&mut self, message: Message) -> bool {
         if self.ended {
             return false;
@@ -67,7 +67,8 @@ impl AgentQueue {
         true
     }
 
-    /// Queues a last message and ends the stream after it. What waits is dropped: it is owed.
+    /// Ends the stream with `last`. Queued messages are dropped; they are resent on the next
+    /// stream.
     pub fn end(&mut self, last: Redirect) {
         if self.ended {
             return;

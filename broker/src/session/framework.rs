@@ -1,11 +1,11 @@
-//! What waits to be sent to one framework.
+//! The queue of events to one framework.
 //!
-//! First what is put together as it is read: the snapshot, and what is told again. Then two queues:
-//! what is persisted (statuses, agents) leaves in order of revision; offers travel on their own, so
-//! that a backlog of statuses never makes them stale. When the bytes run out, statuses that are no
-//! ends are merged per run, then offers are dropped (the loop takes them back), and at last
-//! statuses and agents' changes: from the first that finds no room on none is taken, until the
-//! reader has caught up and the loop tells again what is owed.
+//! Lazily built events (the snapshot and resends) go first. Offers have their own queue, so a
+//! backlog of statuses cannot make them stale. Statuses and agent changes go in revision order.
+//!
+//! When the byte limit is reached, the queue first merges non-terminal statuses per run, then drops
+//! offers, which the event loop rescinds. Finally it drops all further statuses and agent changes
+//! until the reader has caught up and the loop resends them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,14 +18,14 @@ use super::outbox::{Outbox, Popped, Queue};
 /// The outbox of one framework's stream.
 pub type FrameworkOutbox = Outbox<FrameworkQueue>;
 
-/// Events that are put together on the reader's side, as it takes them: what a framework is told
-/// when its stream begins, or falls behind, may be as much as it holds.
+/// Builds events lazily, at the reader's pace. A snapshot or a resend can be as large as everything
+/// that the framework holds.
 pub trait Source: Send + std::fmt::Debug {
     /// Does a bounded piece of work: the queue is locked meanwhile.
     fn step(&mut self) -> Step;
 }
 
-/// What came of a piece of work.
+/// The result of [`Source::step`].
 #[derive(Debug)]
 pub enum Step {
     /// The next event.
@@ -39,7 +39,7 @@ pub enum Step {
 /// Events for one framework.
 #[derive(Debug)]
 pub struct FrameworkQueue {
-    /// Subscribed, the snapshot and its end; later on what is told again. One after the other.
+    /// The opening snapshot and later resends, in order.
     sources: VecDeque<Box<dyn Source>>,
     /// Why the stream ends.
     last: Option<Event>,
@@ -50,7 +50,7 @@ pub struct FrameworkQueue {
     /// Bytes of `soft` and `firm`.
     bytes: usize,
     most_bytes: usize,
-    /// A status or an agent's change found no room, and the loop has not told it again yet.
+    /// A status or an agent change was dropped and has not been resent yet.
     lagging: bool,
     drained: bool,
     ended: bool,
@@ -67,11 +67,11 @@ struct Soft {
 struct Firm {
     event: Event,
     bytes: usize,
-    /// The run of a status that is no end.
+    /// The run, if this is a non-terminal status.
     mergeable: Option<RunId>,
 }
 
-/// What became of an event that was put in.
+/// The result of queueing an event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Put {
     /// It waits for the reader; false = dropped.
@@ -113,7 +113,7 @@ impl FrameworkQueue {
         }
     }
 
-    /// What comes before everything that waits.
+    /// Queues a source, whose events go before all queued events.
     pub fn open(&mut self, source: Box<dyn Source>) {
         if !self.ended {
             self.sources.push_back(source);
@@ -160,7 +160,7 @@ impl FrameworkQueue {
         self.push_soft(event, bytes, Vec::new());
     }
 
-    /// Queues a status or an agent's change. `mergeable` names the run of a status that is no end.
+    /// Queues a status or an agent change. `mergeable` names the run of a non-terminal status.
     pub fn push_firm(&mut self, event: Event, mergeable: Option<RunId>) -> Put {
         if self.ended || self.lagging {
             return Put::dropped();
@@ -190,14 +190,14 @@ impl FrameworkQueue {
         }
     }
 
-    /// The loop tells again what was dropped: statuses and agents' changes are taken again. Not
-    /// before, or a reader would see later revisions than those it has to be told again.
+    /// Accepts statuses and agent changes again. Call it only when resending the dropped ones, or
+    /// the reader would see revisions out of order.
     pub fn caught_up(&mut self) {
         self.lagging = false;
     }
 
-    /// Queues a last event and ends the stream after it. What waits is dropped: statuses are owed,
-    /// offers are the loop's to take back.
+    /// Ends the stream with `last`. Queued events are dropped: statuses are resent on the next
+    /// stream, and the loop rescinds the offers.
     pub fn end(&mut self, last: Moved) {
         if self.ended {
             return;
@@ -206,7 +206,7 @@ impl FrameworkQueue {
         self.last = Some(soft_event(event::Event::Moved(last)));
     }
 
-    /// Ends the stream without a word.
+    /// Ends the stream without a final event.
     pub fn close(&mut self) {
         self.sources.clear();
         self.soft.clear();
@@ -230,7 +230,7 @@ impl FrameworkQueue {
         });
     }
 
-    /// Keeps the last of each run's statuses that are no ends, marked as coalesced.
+    /// Keeps only each run's last non-terminal status, marked as coalesced.
     fn merge(&mut self) {
         let mut last: BTreeMap<RunId, usize> = BTreeMap::new();
         let mut merged: BTreeMap<RunId, ()> = BTreeMap::new();

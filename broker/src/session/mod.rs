@@ -1,8 +1,8 @@
-//! Live streams: what waits to be sent on each, and what happens when one ends.
+//! Outgoing queues for the streams to agents and frameworks.
 //!
-//! The loop puts messages into an [`outbox`]; the transport takes them out at the reader's pace.
-//! Nothing here is the only copy of anything: whatever is dropped, or dies with its stream, is owed
-//! by the state and sent again. Sessions own no truth and decide nothing.
+//! The event loop puts messages into an [`outbox`], and the transport takes them at the reader's
+//! pace. An outbox never holds the only copy of anything that matters: what is dropped or lost with
+//! a stream is recomputed from the state and sent again.
 
 pub mod agent;
 pub mod framework;

@@ -1,8 +1,7 @@
-//! A bounded queue between the loop and one stream: synchronous on one side, a stream on the other.
+//! A bounded queue from the synchronous event loop to one async stream.
 //!
-//! What a full queue does is the business of the [`Queue`] inside; this file only moves items and
-//! wakes the reader. A closed outbox takes nothing more, so that a stream that has gone costs
-//! nothing until the loop hears of it.
+//! The [`Queue`] inside decides what happens on overflow; this module only moves items and wakes
+//! the reader. Dropping the reader closes the outbox and notifies the loop.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,7 +50,7 @@ struct Inside<Q> {
     closed: bool,
 }
 
-/// Told by the reader's side, from whatever thread it runs on: must not wait.
+/// Receives notices from the reader's thread. Must not block.
 pub trait Listener: Send + Sync {
     /// The queue has been full and is empty again.
     fn drained(&self);

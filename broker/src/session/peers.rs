@@ -1,8 +1,8 @@
-//! The ways to the other masters: one connection for each, and transfers of snapshots.
+//! The Raft transport: one connection to each other master, plus snapshot transfers.
 //!
-//! The loop puts messages into bounded boxes in the middle of its turn; a task for each other
-//! master takes them out and sends them in batches. What finds no room, or nobody at the other end,
-//! is dropped and the loop is told: the log's protocol sends again.
+//! The event loop puts frames into a bounded queue per peer, and a task sends them in batches. If
+//! the queue overflows or the peer is unreachable, the frames are dropped and the loop is notified;
+//! Raft resends them.
 
 mod apart;
 mod arriving;
@@ -36,8 +36,8 @@ const BOX_BYTES: usize = 32 << 20;
 /// Bytes of a batch at which no more frames join it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Where the loop puts what is for other masters. Called in the middle of a turn: must not block,
-/// and may drop, since the protocol sends again.
+/// The event loop's interface to the peer transport. It must not block, and it may drop messages,
+/// because Raft resends them.
 pub trait Outlet: Send {
     /// One message or snapshot for another master.
     fn send(&mut self, outgoing: Outgoing);
@@ -45,14 +45,14 @@ pub trait Outlet: Send {
     /// Where each master is dialled, by node id, this one included. Replaces what was known.
     fn directory(&mut self, addresses: &BTreeMap<u64, String>);
 
-    /// How this master is from now on, for all others.
+    /// Sets the health that is reported to all peers.
     fn health(&mut self, health: PeerHealth);
 
-    /// Another master has connected here: whoever waits to dial it need not wait any longer.
+    /// A peer has connected, so a pending reconnect to it can skip its backoff.
     fn arrived(&mut self, _node: u64) {}
 }
 
-/// Nobody is there: a master that is alone.
+/// The transport of a master without peers.
 #[derive(Debug, Default)]
 pub struct Nobody;
 
@@ -64,21 +64,20 @@ impl Outlet for Nobody {
     fn health(&mut self, _health: PeerHealth) {}
 }
 
-/// What every way out needs to know.
+/// The context shared by all outgoing peer connections.
 #[derive(Clone, Debug)]
 pub struct Way {
-    /// The door to our own loop, for what becomes of it.
+    /// Reports connection events to the event loop.
     pub handle: Handle,
     /// How connections for messages are opened.
     pub dial: SharedDial,
-    /// How those for snapshots are, behind which no message waits; and for messages to whoever does
-    /// not understand the others.
+    /// Opens plain connections: for snapshots, and for peers that do not understand the greeting.
     pub bulk: SharedDial,
     /// The cluster.
     pub cluster: ClusterId,
-    /// What this master says of itself.
+    /// This master's identity.
     pub own: PeerFacts,
-    /// How it is at the moment; goes with each batch.
+    /// This master's health, sent with each batch.
     pub health: Arc<Mutex<PeerHealth>>,
 }
 
@@ -110,7 +109,7 @@ impl Way {
     }
 }
 
-/// All ways out of one master.
+/// The outgoing connections to all peers.
 pub struct Links {
     way: Way,
     /// For messages.
@@ -145,8 +144,8 @@ impl std::fmt::Debug for Links {
 }
 
 impl Links {
-    /// Ways out whose messages are carried on `runtime` and whose snapshots on `bulk`; they begin
-    /// when addresses are known.
+    /// Sends messages on `runtime` and snapshots on `bulk`. Connections open once addresses are
+    /// known.
     #[must_use]
     pub fn new(way: Way, runtime: Runtime, bulk: Runtime) -> Self {
         Self {
@@ -251,7 +250,7 @@ struct Frames {
 struct Inside {
     frames: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// Something found no room: the connection is of no use any more.
+    /// Something found no space: the connection is of no use any more.
     overflowed: bool,
 }
 

@@ -1,13 +1,12 @@
-//! The form of one record of the log: pure, no I/O.
+//! Encodes and decodes the log's records. Pure, no I/O.
 //!
-//! A chunk carries the entries of (part of) one turn *and* the present hard state, so that one
-//! insert and one sync make a turn durable, and so that a trim never takes the newest hard state.
-//! An entry too large for one value is spread over pieces. Every record carries the cluster id, a
-//! write sequence that rises over the store's whole life, the flushed mark (the highest index whose
-//! flush had returned when the record was written) and a CRC32C over key and value.
+//! A chunk holds consecutive entries and the current hard state, so one write makes both durable
+//! and a trim never removes the newest hard state. An entry too large for one value is split into
+//! pieces. Every record carries the cluster id, a write sequence number that rises over the store's
+//! lifetime, the highest index flushed before it was written, and a CRC32C of key and value.
 //!
-//! Values stay below [`VALUE_LIMIT`]: above it the engine may put values into side files that it
-//! never syncs.
+//! Values stay within [`VALUE_LIMIT`], because sled may put larger ones in side files that it never
+//! syncs.
 
 use crate::store::{Applied, ClusterId, Entry, EntryKind, HardState, Manifest};
 
@@ -62,7 +61,7 @@ pub fn parse_entry_key(key: &[u8]) -> Option<(u64, u32)> {
     (*prefix == ENTRY_PREFIX).then(|| (u64::from_be_bytes(*first), u32::from_be_bytes(piece)))
 }
 
-/// What every record of the log says beside its content.
+/// The header of every log record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// The cluster.
@@ -109,7 +108,7 @@ pub enum Bad {
     /// Written by a later release.
     #[error("format {0} is newer than this release")]
     Format(u8),
-    /// The checksum does not hold.
+    /// The checksum does not match.
     #[error("checksum does not hold")]
     Checksum,
     /// It belongs to another cluster.

@@ -1,7 +1,7 @@
-//! What every store promises, as a model and random lives to hold a store against it.
+//! A model-based test of the [`LogStore`] contract, shared by all stores.
 //!
-//! The model is a plain vector. A life is a list of acts with restarts in between; after each
-//! restart the store must know exactly what the model knows.
+//! The model is a plain vector. A test case is a random list of operations and restarts; after each
+//! restart the store must hold exactly what the model holds.
 
 use proptest::prelude::*;
 
@@ -237,7 +237,7 @@ impl Model {
     }
 }
 
-/// Lives one life: `open` opens the store, the first time on an empty place.
+/// Runs one test case. `open` opens the store, and creates it on the first call.
 pub(super) fn live<S: LogStore>(acts: &[Act], mut open: impl FnMut() -> Result<S, OpenError>) {
     let mut model = Model::default();
     let mut store = open().expect("an empty place becomes a store");

@@ -1,6 +1,6 @@
-//! The two families of errors of this room: why a store was not opened, and why it failed later.
+//! The store's errors: failures to open it, recoverable maintenance failures and fatal faults.
 //!
-//! Both are for people: each says what was tried, the facts, and what to do.
+//! Messages give the facts first and the advice after a semicolon, where `RunError` splits them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,7 @@ pub enum OpenError {
         /// Newest version known here.
         known: u8,
     },
-    /// What was flushed once cannot be read any more.
+    /// Flushed data cannot be read.
     #[error(
         "open the store in {dir}: it is damaged: {what} ({}); keep the directory as it is, nothing \
          in it was changed. One of several masters: with an empty directory, mete master init \
@@ -92,15 +92,15 @@ pub enum OpenError {
     Damaged {
         /// The store's directory.
         dir: PathBuf,
-        /// What does not hold, in words for those who run masters.
+        /// The check that failed.
         what: String,
         /// The last index that could be read without a doubt, if that is known.
         last_good: Option<u64>,
-        /// What the storage engine says of it, if it was the one that found it.
+        /// sled's own error, if sled found the damage.
         #[source]
         detail: Option<Said>,
     },
-    /// The note of how far the log was flushed is gone or cannot be read.
+    /// The `FLUSHED` file is missing or unreadable.
     #[error(
         "open the store in {dir}: {what}, so nobody can tell whether the end of the log is still \
          there (it can be read up to index {last}); put the file back, or decide: one of several \
@@ -112,7 +112,7 @@ pub enum OpenError {
     NoMark {
         /// The store's directory.
         dir: PathBuf,
-        /// What is the matter with the note.
+        /// What is wrong with the file.
         what: &'static str,
         /// The last index of the log; 0 if it is empty.
         last: u64,
@@ -139,7 +139,7 @@ pub enum OpenError {
         /// Bytes wanted.
         wanted_bytes: u64,
     },
-    /// The file system said no.
+    /// An I/O error.
     #[error("{action} {path}; check that this user may read and write there")]
     Io {
         /// What was tried.
@@ -152,8 +152,8 @@ pub enum OpenError {
     },
 }
 
-/// What is stored speaks of a level of commands that this release does not know. It cannot tell
-/// how to apply them, and applying them in its own way would part it from the other masters.
+/// The log or snapshot needs a level that this release does not know. Applying it anyway would make
+/// this master diverge.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
     "apply the cluster's log: its commands behave by level {level}, this release knows up to level \
@@ -167,7 +167,7 @@ pub struct TooNew {
     pub known: u32,
 }
 
-/// The words of a part that this room did not write, kept for those who look further.
+/// An error message from sled.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("the storage engine said: {0}")]
 pub struct Said(pub String);
@@ -201,8 +201,7 @@ impl OpenError {
     }
 }
 
-/// Upkeep beside the log that did not come off: a snapshot, a move to a new generation. What was
-/// begun is gone again, and nothing that was promised depended on it: go on, and try again later.
+/// A failed snapshot or compaction. The attempt was undone and nothing was lost, so retry later.
 #[derive(Debug, Error)]
 #[error("{action} {path}")]
 pub struct Setback {
@@ -232,7 +231,7 @@ impl Setback {
     }
 }
 
-/// The disk keeps this much for the log, which must never find it full.
+/// The error for a write that would use the space reserved for the log.
 pub(super) fn no_room(free: u64, wanted: u64) -> io::Error {
     let what = format!(
         "{free} bytes are free there and {wanted} are needed, with what is kept for the log; free \
@@ -242,7 +241,7 @@ pub(super) fn no_room(free: u64, wanted: u64) -> io::Error {
 }
 
 impl From<Setback> for Fault {
-    /// Where there is nothing to go on with: while a store is founded.
+    /// For bootstrapping, where a failed snapshot is fatal.
     fn from(setback: Setback) -> Self {
         let Setback {
             action,
@@ -257,9 +256,8 @@ impl From<Setback> for Fault {
     }
 }
 
-/// This machine's disk failed while running, or the log went beyond this release. Final: the caller
-/// writes it down and aborts, since memory may disagree with the disk; the next start decides what
-/// can be trusted.
+/// A fatal error while running: the disk failed, or the log needs a newer release. The caller logs
+/// it and aborts, because memory may disagree with the disk. The next start checks the store.
 #[derive(Debug, Error)]
 pub enum Fault {
     /// Writing or reading failed.
@@ -292,10 +290,10 @@ pub enum Fault {
     Snapshot {
         /// The file's name.
         file: String,
-        /// What does not hold.
+        /// The check that failed.
         what: String,
     },
-    /// The cluster has gone on to what only a newer release knows.
+    /// The log needs a newer release.
     #[error(transparent)]
     TooNew(#[from] TooNew),
 }

@@ -1,13 +1,11 @@
-//! The newest writes of the log, in a file that is made once and written over, round after round.
+//! A write-ahead log (WAL) in front of sled, in a preallocated file that is reused circularly.
 //!
-//! The engine hands each flush to threads of its own, wakes all of them for it, and lets its file
-//! grow, so that the file system has to note the new length as well. This file has its length and
-//! its blocks from the beginning: one write and one sync by whoever asks. The engine gets the same
-//! writes when nobody waits for it, and is flushed once in a round.
+//! A sled flush wakes a thread pool and grows a file, which forces a metadata sync. A WAL commit is
+//! one write and one `fdatasync` in existing blocks. sled receives the same changes afterwards and
+//! is flushed once per *round*, when the file is full and writing wraps to its start.
 //!
-//! A frame is whole or not there. Frames have numbers without gaps; the engine remembers the last
-//! one that it has on disk, and a round begins behind that one, at the file's beginning. So what is
-//! left of an earlier round never passes for a part of the present one.
+//! Frames are checksummed and numbered without gaps. sled records the last frame that it has on
+//! disk, and a round starts with the next number, so a leftover frame never looks current.
 //!
 //! ```text
 //! frame  length u32 of what follows the CRC32C, CRC32C, form u8, number u64, newest u64, changes
@@ -21,7 +19,7 @@ use std::path::Path;
 
 use crate::store::chunk::Key;
 
-/// The file's name, beside the engine's own.
+/// The file's name in the generation's directory.
 pub(super) const NAME: &str = "journal";
 
 /// The only form of a frame so far.
@@ -38,7 +36,7 @@ const WRITTEN: u8 = 1;
 /// A record written, or removed.
 pub(super) type Change = (Key, Option<Vec<u8>>);
 
-/// What was made durable together.
+/// Changes that were made durable together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
     /// Its place among all frames of the store's generation.
@@ -61,7 +59,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, or makes one of `bytes` bytes. Its name is durable once the
+    /// Opens the WAL in `dir`, or makes one of `bytes` bytes. Its name is durable once the
     /// directory is synced.
     pub(super) fn open(dir: &Path, bytes: usize) -> io::Result<Self> {
         let path = dir.join(NAME);
@@ -70,7 +68,8 @@ impl Journal {
         let file = options.open(path)?;
         let mut found = file.metadata()?.len();
         if found == 0 {
-            // Written, not only set aside: else each first write of a block changes the file's map.
+            // Write zeros instead of `fallocate`, or each block's first write would change file
+            // metadata.
             file.write_all_at(&vec![0; bytes], 0)?;
             file.sync_all()?;
             found = bytes as u64;
@@ -83,7 +82,7 @@ impl Journal {
         })
     }
 
-    /// The frames behind number `known`, up to the first that is not whole.
+    /// The intact frames after number `known`.
     pub(super) fn read_after(&self, known: u64) -> io::Result<Vec<Frame>> {
         let length = usize::try_from(self.bytes).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length];
@@ -102,23 +101,23 @@ impl Journal {
         self.number
     }
 
-    /// It was made, but never filled: of no use.
+    /// The file was created but never preallocated, so it is unusable.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// Begins a round: the engine has everything so far on disk.
+    /// Wraps to the start of the file. sled must have flushed all earlier frames.
     pub(super) fn begin_round(&mut self) {
         self.end = 0;
     }
 
-    /// Takes a number for the next frame that no frame in the file has, whatever is wrong with it.
+    /// Skips ahead to a number that no frame in the file can have, even a damaged one.
     pub(super) fn go_on_above(&mut self, number: u64) {
         // No file holds as many frames as it has bytes.
         self.number = number.saturating_add(self.bytes);
     }
 
-    /// Makes the writes durable as one frame. False, and nothing done, if the round has no room
+    /// Makes the writes durable as one frame. False, and nothing done, if the round has no space
     /// left for them.
     pub(super) fn write(&mut self, newest: u64, writes: &[Vec<Change>]) -> io::Result<bool> {
         let number = self.number + 1;
@@ -244,7 +243,7 @@ mod tests {
         assert_eq!(numbers(&journal, 0), [0; 0]);
         while write(&mut journal) {}
         assert_eq!(numbers(&journal, 0), [1, 2, 3, 4, 5]);
-        // The engine has them: the next round goes over them, frame by frame of the same length.
+        // sled has them: the next round goes over them, frame by frame of the same length.
         journal.begin_round();
         assert_eq!(numbers(&journal, 5), [0; 0]);
         assert!(write(&mut journal) && write(&mut journal));

@@ -1,7 +1,7 @@
-//! The directory around the generations: names, the CURRENT file, syncs, cleaning, free space.
+//! The layout of the state directory: file names, `CURRENT`, cleanup and the disk reserve.
 //!
-//! Every rename here is followed by a sync of the directory, and every new directory by a sync of
-//! its parent: a name is only there after a power cut if the directory that holds it was synced.
+//! Every rename is followed by a sync of the directory, and every new directory by a sync of its
+//! parent; otherwise a power cut could lose the name.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::store::{OpenError, Origin, mark};
 
 const CURRENT: &str = "CURRENT";
-/// There while a store is being made: without CURRENT it says that nothing was promised yet.
+/// Exists during bootstrap. Without `CURRENT`, it shows that nothing was acknowledged yet.
 const FOUNDING: &str = "FOUNDING";
 const RESERVE: &str = "RESERVE";
 const LOCK: &str = "LOCK";
@@ -25,7 +25,7 @@ const QUARANTINE: &str = "quarantine-";
 /// What was found where a store should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// Nothing, or a founding that did not finish (cleaned away).
+    /// Nothing, or an unfinished bootstrap.
     Nothing,
     /// A store; the number of its live generation.
     Generation(u64),
@@ -47,8 +47,7 @@ pub fn snapshot_name(index: u64, origin: Origin) -> String {
     format!("{SNAPSHOT}{index:010}{origin}")
 }
 
-/// The name of what has arrived of the snapshot at `index`; the next attempt knows it by length and
-/// digest of the whole.
+/// The name of a partially received snapshot. The full length and digest identify it for a resume.
 #[must_use]
 pub fn part_name(index: u64, bytes: u64, digest: u64) -> String {
     let whole = snapshot_name(index, Origin::Received);
@@ -166,7 +165,7 @@ fn parse_current(dir: &Path, text: &str) -> Result<u64, OpenError> {
     })
 }
 
-/// Takes away what a founding that did not finish left behind: it promised nothing.
+/// Deletes the remains of an unfinished bootstrap.
 ///
 /// Call it under the lock only, and only when [`look`] found nothing.
 ///
@@ -193,7 +192,7 @@ pub fn begin_founding(dir: &Path) -> Result<(), OpenError> {
     sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
-/// Ends a founding: from here on the store is there.
+/// Finishes a bootstrap; the store exists from here on.
 ///
 /// # Errors
 /// [`OpenError::Io`].
@@ -206,7 +205,7 @@ pub fn end_founding(dir: &Path, generation: u64) -> Result<(), OpenError> {
 /// Names `generation` as the live one, atomically and durably.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
     prepare_current(dir, generation)?;
     switch_current(dir)
@@ -215,17 +214,17 @@ pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
 /// The first half: writes what CURRENT will say, and changes nothing.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn prepare_current(dir: &Path, generation: u64) -> io::Result<()> {
     let mut file = File::create(dir.join(CURRENT_NEW))?;
     writeln!(file, "{GENERATION}{generation:06}")?;
     file.sync_all()
 }
 
-/// The second half: after an error nobody knows which one is the live one.
+/// The second half. After an error, either generation may be the live one.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn switch_current(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(CURRENT_NEW), dir.join(CURRENT))?;
     sync_dir(dir)
@@ -304,7 +303,7 @@ pub fn quarantine(dir: &Path, label: &str) -> Result<PathBuf, OpenError> {
 /// Syncs a directory's names.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -312,20 +311,21 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Free bytes that an ordinary user may still write below `path`.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stats = rustix::fs::statvfs(path)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// The room that lets a full disk start and compact once more.
+/// A preallocated file that is released when the disk fills, so the store can still start and
+/// compact.
 #[derive(Debug)]
 pub struct Reserve {
     path: PathBuf,
     bytes: u64,
     /// It was given up and could not be made again yet.
     given_up: bool,
-    /// It is not there for want of room, also if an earlier life gave it up.
+    /// It is absent for lack of space, possibly since before this start.
     missing: bool,
     /// The disk was nearly full at the last look.
     low: AtomicBool,
@@ -386,7 +386,7 @@ impl Reserve {
         let Some(dir) = self.path.parent().map(Path::to_owned) else {
             return true;
         };
-        // The engine rounds up, and writes beside the entries.
+        // sled rounds up, and writes beside the entries.
         let wanted = bytes.saturating_mul(3).saturating_add(self.bytes / 8);
         let Ok(free) = free_bytes(&dir) else {
             return true;
@@ -426,8 +426,8 @@ impl Reserve {
         }
     }
 
-    /// True when new commands should wait for room: less free than the reserve. Once it is so, a
-    /// little more is wanted before it is not; twice the reserve, if that was given up.
+    /// Whether new commands must be refused: less space is free than the reserve's size. With
+    /// hysteresis: it clears at 1.25 times that size, or at twice if the reserve was released.
     #[must_use]
     pub fn space_low(&self) -> bool {
         let Some(dir) = self.path.parent() else {

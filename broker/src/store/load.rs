@@ -1,9 +1,8 @@
-//! What a set of records means when a store is opened: pure, no I/O.
+//! Rebuilds and validates the log from its records at startup. Pure, no I/O.
 //!
-//! The one question here is trust. A power cut may leave an unfinished write at the end of the log:
-//! it was never acknowledged, so it is cut off. Anything wrong at or below the flushed mark was
-//! acknowledged once, perhaps to a majority that counted on it: then this replica refuses, and says
-//! up to where it is good.
+//! A power cut may leave a torn write at the end of the log. It was never acknowledged, so it is
+//! truncated. Damage at or below the flushed index affects acknowledged entries, so the store
+//! refuses to open and reports the last intact index.
 
 use crate::store::chunk::{self, Bad, HEAD_KEY, Key, Piece, Record, Stamp};
 use crate::store::plan::{ChunkMap, Extent};
@@ -31,7 +30,7 @@ pub struct Log {
 /// The log cannot be trusted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// What does not hold.
+    /// The check that failed.
     pub what: String,
     /// The last index good without a doubt; 0 if none.
     pub last_good: u64,

@@ -1,16 +1,13 @@
-//! How far the log was flushed, kept outside of it.
+//! The `FLUSHED` file, which records outside sled how far the log was flushed.
 //!
-//! The engine takes damage inside its newest segment for an unfinished write and quietly drops
-//! everything behind it: inside the log nothing tells the two apart. So the write sequence of the
-//! newest flushed record is noted here after every flush. The note itself is not synced and need
-//! not be: it is written only after a flush returned, so whatever of it survives is true, and a log
-//! that ends before it has lost something.
+//! sled treats damage in its newest segment as a torn write and silently drops the rest. This file
+//! tells the two apart: it holds the write sequence of the newest flushed record, and a log that
+//! ends before it has lost data. It needs no sync, because it is written after the flush and can
+//! only lag.
 //!
-//! That the note is *there* is certain: it is made with both slots written, and synced, while the
-//! store is founded, and from then on one slot at a time is written in place. A power cut may take
-//! a slot back or tear it, never both. A note that is missing or has no slot left was lost to
-//! something else, and whatever took it may have taken the end of the log: the start is refused
-//! until a person says, by [`ACCEPT`] in the file, that the log is to be taken as it is.
+//! Bootstrap writes and syncs both slots; afterwards they are overwritten in turn, so a power cut
+//! tears at most one. If the file is missing or has no valid slot, the same cause may have damaged
+//! the log, and the store refuses to open until an operator writes [`ACCEPT`] into the file.
 //!
 //! ```text
 //! FLUSHED  two slots, written in turn: sequence u64, CRC32C
@@ -26,28 +23,29 @@ use crate::store::{Fault, OpenError};
 /// The file's name in the store's directory.
 pub(super) const NAME: &str = "FLUSHED";
 const SLOT_BYTES: usize = 12;
-/// What a person writes into the file to have the log accepted as it is. No damage makes it.
+/// The text that an operator writes into the file to accept the log unverified.
 pub(super) const ACCEPT: &str = "accept the log as it is";
 /// Slots in sectors of their own, also where a sector has 4 KiB: a torn write of one leaves the
 /// other alone.
 const SLOT_STRIDE: u64 = 4096;
-/// Where the second slot was before; read as long as the file is too short for the other place.
+/// The second slot's offset in older releases, used while the file is too short for the current
+/// one.
 const FORMER_STRIDE: usize = 512;
 
-/// What is in place of the note.
+/// The content of the file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Found {
     /// The newest sequence that was noted as flushed.
     Noted(u64),
-    /// A person's word instead of it.
+    /// The operator's [`ACCEPT`].
     Accepted,
     /// No file.
     Missing,
-    /// A file without a slot that holds.
+    /// No slot has a valid checksum.
     Damaged,
 }
 
-/// The open note.
+/// The open file.
 #[derive(Debug)]
 pub(super) struct Mark {
     file: File,
@@ -57,7 +55,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// Makes the note, both slots written, and syncs it. Its name is durable once the directory is
+    /// Makes the mark, both slots written, and syncs it. Its name is durable once the directory is
     /// synced.
     pub(super) fn create(dir: &Path, sequence: u64) -> Result<Self, OpenError> {
         let path = dir.join(NAME);
@@ -76,7 +74,7 @@ impl Mark {
         })
     }
 
-    /// Opens the note. `newest` says what it holds; 0 if nothing, see [`look`].
+    /// Opens the mark. `newest` says what it holds; 0 if nothing, see [`look`].
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(NAME);
         let bytes = fs::read(&path).map_err(OpenError::io("read", &path))?;
@@ -118,7 +116,7 @@ fn seal(sequence: u64) -> Vec<u8> {
     [bytes.as_slice(), &crc32c::crc32c(&bytes).to_le_bytes()].concat()
 }
 
-/// Says what is in place of the note.
+/// Reads the file without opening it for writing.
 pub(super) fn look(dir: &Path) -> Result<Found, OpenError> {
     let path = dir.join(NAME);
     let bytes = match fs::read(&path) {

@@ -1,10 +1,8 @@
-//! A store whose disk is in memory and does to order what real disks do by accident.
+//! An in-memory store with fault injection, for tests and the simulator.
 //!
-//! Tests and the simulator use it in place of the real one: the same records, the same rules at the
-//! start. A [`MemoryDisk`] outlives the store on it, as a disk outlives a process;
-//! [`MemoryDisk::crash`] decides which of the writes that were not flushed survive, and how much of
-//! the next. A [`FaultPlan`] names single writes and flushes that fail or lie, and the operation at
-//! which the power goes.
+//! It uses the same records and startup checks as the real store. A [`MemoryDisk`] outlives its
+//! store, and [`MemoryDisk::crash`] decides which unflushed writes survive. A [`FaultPlan`] makes
+//! individual writes and flushes fail or lie, or cuts the power at a given operation.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Write};
@@ -33,7 +31,7 @@ pub struct FaultPlan {
     pub flushes_lie: bool,
     /// The disk says that it is nearly full.
     pub space_low: bool,
-    /// It has no room for entries of another master.
+    /// It has no space for entries of another master.
     pub no_room: bool,
     /// Snapshots cannot be written: the disk has room for the log only.
     pub no_snapshots: bool,
@@ -125,15 +123,15 @@ impl MemoryDisk {
         self.lock().unflushed.len()
     }
 
-    /// The power goes: of the writes that wait for a flush, the first `kept` survive. (The engine
-    /// on disk keeps its writes in order, so what survives is always a prefix.)
+    /// The power goes: of the writes that wait for a flush, the first `kept` survive. (sled on disk
+    /// keeps its writes in order, so what survives is always a prefix.)
     pub fn crash(&self, kept: usize) {
         self.crash_torn(kept, 0);
     }
 
     /// As [`MemoryDisk::crash`]; of the write behind the last that survives, so many bytes do too.
-    /// Only new records can be torn: the engine never writes over old ones, and a write that
-    /// replaces or removes any is whole or not there. Gives whether one is torn now.
+    /// Only new records can be torn: sled never writes over old ones, and a write that replaces or
+    /// removes any is whole or not there. Gives whether one is torn now.
     pub fn crash_torn(&self, kept: usize, bytes: usize) -> bool {
         let mut disk = self.lock();
         disk.snapshots.retain(|_, stored| stored.is_durable);

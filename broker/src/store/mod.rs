@@ -1,27 +1,25 @@
-//! Where a replica's log, votes, meta and snapshots live.
+//! Durable storage for a replica's Raft log, hard state and snapshots.
 //!
-//! The replica calls this room and nobody else does. It promises that what [`LogStore::append`]
-//! returned for survives a power cut, and that what cannot be trusted any more is refused at the
-//! start with a sentence instead of being served. It does not know what an entry means, and it does
-//! not know a protocol: entries and hard state are plain records here.
+//! Promises: what [`LogStore::append`] has returned for survives a power cut, and a store that has
+//! lost acknowledged data refuses to open. The store keeps bytes and knows nothing about commands
+//! or the Raft protocol.
 //!
-//! One replica's store on disk:
+//! The state directory:
 //!
 //! ```text
 //! CURRENT          name of the live generation; replaced by rename
-//! gen-000007/      the log and everything about this replica, with a journal of the newest writes
-//! snap-...         one snapshot of the machine, checksummed
+//! gen-000007/      the sled database and the write-ahead log
+//! snap-...         a snapshot
 //! FLUSHED          how far the log was flushed
-//! RESERVE          preallocated room, given up when the disk is full
+//! RESERVE          preallocated space, released when the disk is full
 //! LOCK             held by the process that uses it
 //! ```
 //!
-//! [`chunk`], [`plan`] and [`load`] are pure: the form of a record, which records one append
-//! writes and removes, and what a set of records means when it is read again. [`SledStore`] and
-//! [`MemoryStore`] share the trait and the records.
+//! [`chunk`] (the record format), [`plan`] (the records that an append writes and removes) and
+//! [`load`] (validation at startup) are pure, and shared by [`SledStore`] and [`MemoryStore`].
 //!
-//! What it deliberately does not do: it has no background thread of its own, it never retries a
-//! failed sync, and it never reads the disk for an entry after the start.
+//! The store has no background thread, never retries a failed sync, and does not serve entries from
+//! disk after startup.
 
 pub mod chunk;
 #[cfg(test)]
@@ -50,7 +48,7 @@ use std::time::Duration;
 /// Sixteen bytes that all replicas of one cluster share and no two clusters do.
 pub type ClusterId = [u8; 16];
 
-/// One place in the log.
+/// One log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Position, counted from 1 without gaps.
@@ -74,7 +72,7 @@ pub enum EntryKind {
     ChangeV2,
 }
 
-/// What a replica must never forget about elections, plus how far it knows the log to be committed.
+/// Raft's hard state: term, vote and commit index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term it has seen.
@@ -96,17 +94,17 @@ pub struct Applied {
     pub membership: Vec<u8>,
 }
 
-/// Who this replica is.
+/// This replica's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its node id; never used again after a lost disk.
     pub node: u64,
-    /// How often this store was opened: a second life of the same store is told apart by it.
+    /// How many times this store has been opened.
     pub incarnation: u64,
-    /// Drawn when the store was made: another store of the same node id has another one. 0 = of a
-    /// store that was made before there were any.
+    /// A random id drawn when the store was created, which distinguishes stores with the same node
+    /// id. 0 in stores that predate it.
     pub birth: u64,
 }
 
@@ -135,7 +133,7 @@ pub enum Origin {
 /// Everything a store knows at the start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loaded {
-    /// Who this replica is; the incarnation is the one of this start.
+    /// This replica's identity; the incarnation is the one of this start.
     pub identity: Identity,
     /// The newest hard state.
     pub hard: HardState,
@@ -151,14 +149,11 @@ pub struct Loaded {
 
 /// Log, hard state, meta and snapshot of one replica.
 ///
-/// A [`Setback`] is not: what was tried is undone, the log is as it was.
-///
-/// Any [`Fault`] is about this machine and final: the caller ends the process, since memory and
-/// disk may disagree from then on. Contract errors (a gap in the log, an overwrite of what is
-/// inside the snapshot) are bugs of the caller and panic.
+/// A [`Fault`] is fatal: the caller ends the process, because memory and disk may disagree. After a
+/// [`Setback`], the attempt is undone and the log is unchanged. Contract violations, such as a gap
+/// in the log or an overwrite inside the snapshot, panic.
 pub trait LogStore: Send + std::fmt::Debug {
-    /// Does what the last appends left for later, because nobody has to wait for it: at the end of
-    /// a turn.
+    /// Does the work that appends have deferred. Called at the end of a step.
     ///
     /// # Errors
     /// [`Fault`] when the disk refuses.
@@ -198,7 +193,7 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// Begins a new snapshot. The writer may move to another thread.
     ///
     /// # Errors
-    /// [`Setback`] when the file cannot be made, or there is no room for one as large as the last.
+    /// [`Setback`] when the file cannot be made, or there is no space for one as large as the last.
     fn snapshot_writer(
         &self,
         at: &Applied,
@@ -232,16 +227,16 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// True when the disk is so full that no new command should be taken. Cheap.
     fn space_low(&self) -> bool;
 
-    /// True when entries of so many bytes can still be written without finding the disk full. What
-    /// is kept for that case is given up for it first, and kept again when there is plenty. Cheap.
+    /// Whether entries of this size fit on the disk. Releases the reserve if needed, and recreates
+    /// it when there is enough space. Cheap.
     fn room_for(&mut self, bytes: u64) -> bool;
 
     /// Bytes that the log and the snapshot take on the disk now, without the reserve. Cheap: a
     /// handful of files is asked for its size.
     fn disk_bytes(&self) -> u64;
 
-    /// Housekeeping after trims: gives space back when it is worth it. May take tens of
-    /// milliseconds, rarely. Says what kept it from doing so.
+    /// Compacts the log after trims, if that is worthwhile; this can take tens of milliseconds.
+    /// Returns a recoverable failure as `Some`.
     ///
     /// # Errors
     /// [`Fault`] when the disk refuses to write the log itself, or gives it back wrong.
@@ -257,9 +252,8 @@ pub trait LogStore: Send + std::fmt::Debug {
 /// Takes a snapshot's content slice by slice. Dropped before it is finished, it leaves nothing but
 /// what [`SnapshotWriter::resume`] may find.
 pub trait SnapshotWriter: Send + std::fmt::Debug + std::io::Write {
-    /// Goes on with what an earlier attempt at the same content has left here, also one of an
-    /// earlier process, and lets a later one do the same. Gives the bytes that are there. To be
-    /// called before anything is written; reads all of it.
+    /// Resumes an earlier transfer of the same content, even one from before a restart, and returns
+    /// the bytes already received. Call it before the first write; it reads the whole partial file.
     ///
     /// `bytes` and `digest` are those of the whole content. A store that keeps nothing has none.
     ///

@@ -1,7 +1,7 @@
-//! Which records one append or trim writes and removes: pure, no I/O.
+//! Plans which records an append or a trim writes and removes. Pure, no I/O.
 //!
-//! Keeps a map of the chunks on disk (first index → extent, a few bytes each) so that an overwrite
-//! after a conflict knows what it cuts and a trim what it may drop. The stores carry the plan out.
+//! A map of the stored chunks (first index to extent) tells an overwrite which records it cuts and
+//! a trim which ones it may drop.
 
 use std::collections::BTreeMap;
 

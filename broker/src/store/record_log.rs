@@ -1,8 +1,7 @@
-//! The log as records under keys: what is common to every store that keeps records.
+//! The Raft log on top of a key-value store, shared by the real and the in-memory store.
 //!
-//! [`RecordLog`] knows which record to write for an append, a trim, a snapshot; a [`Keys`] knows
-//! how to put records somewhere. The engine on disk and the disk in memory are two of them, so that
-//! the simulator's store differs from the real one only below this line.
+//! [`RecordLog`] turns appends, trims and snapshots into record writes, and a [`Keys`] stores them.
+//! The simulator's store therefore differs from the real one only below that trait.
 
 use std::path::Path;
 
@@ -22,7 +21,7 @@ pub(super) const MANIFEST: &[u8] = b"mmanifest";
 /// All records of a store, in key order.
 pub(super) type Records = Vec<(Key, Vec<u8>)>;
 
-/// Somewhere to keep records. What was written before a flush that returned is durable.
+/// A key-value store. Writes are durable once a later flush has returned.
 pub(super) trait Keys {
     /// Writes one record.
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault>;
@@ -40,7 +39,7 @@ pub(super) trait Keys {
     /// record.
     fn flush(&self, newest: u64) -> Result<(), Fault>;
 
-    /// A fault of this place, in words.
+    /// Wraps a message in a fault that names this store.
     fn fault(&self, what: String) -> Fault;
 }
 
@@ -134,7 +133,7 @@ impl<K: Keys> RecordLog<K> {
             self.base(),
             self.last
         );
-        // What is about to be overwritten is no longer promised, before the new is.
+        // Lower the flushed index below the entries that are about to be overwritten.
         let mut stamp = self.stamp(self.flushed.min(first - 1));
         let (keys, cluster) = (&self.keys, &self.identity.cluster);
         let plan = self

@@ -1,14 +1,12 @@
-//! The store of a real replica: the log in sled, snapshots beside it. The only file that names
-//! sled.
+//! The production store: the log in sled behind a write-ahead log (WAL), and snapshots in files.
 //!
-//! What a turn adds to the log is one frame of a journal, and one sync of the disk; sled gets it
-//! when the turn is over. What must be there together (an overwrite after a conflict, the pieces of
-//! a large entry) goes in one batch. Nothing is read from sled after the start except the one chunk
-//! that a conflict cuts in the middle.
+//! An append is one WAL frame and one sync; sled receives it at the end of the step. Changes that
+//! must be atomic, such as a conflict overwrite or the pieces of a large entry, use a sled batch.
+//! After startup, sled is read only to split a chunk at a conflict and to compact.
 //!
-//! sled panics on damage, so it is opened on a guarded thread; it is careless while it opens, so it
-//! only ever opens a copy; it never gives disk space back, so the live records move to a new
-//! generation when the file has grown too far.
+//! Three measures work around sled. It panics on damage, so it is opened on a guarded thread. Its
+//! recovery is not crash-safe, so it opens a copy. It never returns disk space, so live records
+//! move to a new generation when its file has grown too large.
 
 mod at_start;
 mod generation;
@@ -38,9 +36,9 @@ use crate::store::{
 pub struct Settings {
     /// The store's own directory; nothing else may be in it.
     pub dir: PathBuf,
-    /// The engine's cache.
+    /// Size of sled's cache.
     pub cache_bytes: u64,
-    /// The journal ahead of the engine; 0 = none, each flush is the engine's own.
+    /// Size of the WAL. With 0, every flush goes to sled directly.
     pub journal_bytes: usize,
     /// A generation larger than this is replaced…
     pub rotate_above_bytes: u64,
@@ -182,7 +180,7 @@ impl SledStore {
         })
     }
 
-    /// Who this replica is.
+    /// This replica's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.log.identity
@@ -204,7 +202,7 @@ impl SledStore {
         self.settings.dir.join(file)
     }
 
-    /// What no record names may go at any time: if not now, then at the next start.
+    /// Deletes a snapshot that no record refers to. After a failure, the next start deletes it.
     fn delete_snapshot(&self, file: &str) {
         let path = self.path(file);
         if let Err(error) = fs::remove_file(&path)
@@ -215,7 +213,7 @@ impl SledStore {
         }
     }
 
-    /// Notes what is flushed now, outside of the engine.
+    /// Updates the `FLUSHED` file.
     fn note_flushed(&mut self) -> Result<(), Fault> {
         self.mark.note(self.log.newest())
     }
@@ -268,7 +266,7 @@ impl SledStore {
         let path = layout::generation_path(dir, number);
         let failed = |what: String| Setback::io("copy the log to", &path)(io::Error::other(what));
         let free = layout::free_bytes(dir).map_err(Setback::io("ask for free space in", dir))?;
-        // Fresh and packed it takes little more than what lives in it; the engine rounds up.
+        // Fresh and packed it takes little more than what lives in it; sled rounds up.
         let wanted = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
         if free < wanted {
             return Err(Setback::no_room("copy the log to", &path, free, wanted));
@@ -351,9 +349,9 @@ impl Opened {
     }
 }
 
-/// Copies the live generation for the engine to open; see [`start_copy`]. Gives the copy's number,
-/// or nothing if there is no room for one: a full disk must be able to start and compact, so then
-/// the live one itself is opened.
+/// Copies the live generation for sled to open; see [`start_copy`]. Gives the copy's number, or
+/// nothing if there is no space for one: a full disk must be able to start and compact, so then the
+/// live one itself is opened.
 fn copy_for_start(settings: &Settings, live: u64) -> Result<Option<u64>, OpenError> {
     let dir = &settings.dir;
     let from = layout::generation_path(dir, live);
@@ -419,7 +417,7 @@ impl LogStore for SledStore {
 
     fn append(&mut self, entries: &[Entry], hard: &HardState) -> Result<(), Fault> {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        // What the protocol has taken must be written, so this only makes what room can be had.
+        // Raft has already accepted these entries, so they are written even if space is short.
         self.reserve.room_for(bytes as u64);
         let began = Instant::now();
         self.log.append(entries, hard)?;

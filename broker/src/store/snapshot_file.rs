@@ -1,4 +1,4 @@
-//! Snapshots of the machine as files: every byte under a checksum, complete or not there.
+//! The snapshot file format, in which every byte is covered by a checksum.
 //!
 //! ```text
 //! header  magic "metesnap", version, cluster, index, term, membership, CRC32C
@@ -6,11 +6,10 @@
 //! footer  'f', number of pieces, bytes, digest, CRC32C
 //! ```
 //!
-//! A file is written as `snap-….new`, synced, renamed, and its directory synced; only then may the
-//! log's records name it. So a name without `.new` is always whole, and anything no record names is
-//! rubbish of a crash. The pieces go to other masters as they are. What arrives from there is
-//! written as `snap-….part-…` until it is whole, which is no rubbish: the next attempt goes on
-//! behind its last whole piece, also after a restart.
+//! A file is written as `snap-….new`, synced and renamed, and its directory is synced before the
+//! log refers to it. A finished name is therefore always complete, and a file that no record refers
+//! to is left over from a crash. The exception is `snap-….part-…`, a partially received snapshot,
+//! whose transfer resumes after its last valid piece, even across a restart.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
@@ -30,8 +29,7 @@ const PIECE_ON_DISK: u64 = 9 + PIECE_BYTES as u64;
 /// Bounds what a damaged header can make a reader allocate.
 const HEADER_LIMIT: u32 = 1 << 20;
 
-/// The form of a snapshot, written to anything that takes bytes: a file of the store, or a backup
-/// on its way to somewhere else.
+/// Writes the snapshot format to any sink, such as a file or a backup stream.
 #[derive(Debug)]
 pub struct Framed<W> {
     out: W,
@@ -138,7 +136,7 @@ impl FileWriter {
     /// Begins the file for the machine at `at` in the store's directory.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// The I/O error.
     pub fn create(
         dir: &Path,
         cluster: &ClusterId,
@@ -175,8 +173,8 @@ impl FileWriter {
         self
     }
 
-    /// Takes the file of an earlier attempt in place of the new one, or names the new one so that a
-    /// later attempt finds it.
+    /// Reuses the file of an earlier attempt, or renames the new one so that a later attempt finds
+    /// it.
     fn go_on(&mut self, bytes: u64, digest: u64) -> io::Result<u64> {
         let at = &self.manifest.at;
         let name = layout::part_name(at.index, bytes, digest);

@@ -1,11 +1,9 @@
-//! The engine opens a copy of the live generation, never the live one.
+//! Copies the live generation at startup, because sled's recovery is not crash-safe.
 //!
-//! Opening is where the engine is least careful: it cuts torn ends off, overwrites segments that it
-//! found unused without a sync, and renames its recovery snapshot without syncing the directory. A
-//! power cut in that moment can leave an old recovery snapshot beside overwritten segments, which
-//! no later start can read (the power-cut replay found it). So a start copies the generation, opens
-//! the copy, checks it, and only then makes it the live one. What CURRENT names is never touched by
-//! an opening, and a store that is refused stays exactly as it was found.
+//! While it opens, sled truncates torn writes, overwrites unused segments without a sync, and
+//! renames its recovery snapshot without syncing the directory. A power cut at that moment can
+//! leave an unreadable database. Startup therefore opens and verifies a copy before it switches
+//! `CURRENT`, and a refused store stays untouched.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,11 +14,11 @@ use rustix::fs::FlockOperation;
 
 use crate::store::{journal, layout};
 
-/// How long an engine that was closed in this very process may take to let go of its file.
+/// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// The files of a generation that a copy takes along: not the engine's unfinished ones.
+/// The files of a generation that a copy takes along: not sled's unfinished ones.
 fn is_wanted(name: &str) -> bool {
     let is_snapshot = name.starts_with("snap.") && !name.ends_with("generating");
     is_snapshot || ["conf", "db", journal::NAME].contains(&name)
@@ -70,7 +68,7 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     target.sync_all()
 }
 
-/// Waits until an engine of this process, closed a moment ago, has written its last. Other
+/// Waits until a sled instance of this process, closed a moment ago, has written its last. Other
 /// processes are kept out by the store's own lock.
 fn engine_lock(data: &Path) -> io::Result<File> {
     let file = File::open(data)?;

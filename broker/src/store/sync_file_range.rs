@@ -1,9 +1,8 @@
-//! The one symbol that makes the log's flush durable.
+//! Overrides `sync_file_range` with `fdatasync` to make sled's flush durable.
 //!
-//! The storage engine ends each flush with `sync_file_range`, which neither empties the drive's
-//! cache nor commits the file's length. This program therefore defines that C function itself and
-//! answers it with `fdatasync`; the linker binds the engine's call to it in every program that
-//! links this crate. Writes keep their order, so what the engine assumes about it stays true.
+//! sled ends each flush with `sync_file_range`, which commits neither the drive's cache nor the
+//! file's length. This module defines that C symbol, and the linker binds sled's call to it in
+//! every program that links this crate. Writes keep their order, as sled assumes.
 //!
 //! The counter lets a store refuse to run when its first flush did not come through here.
 

@@ -1,4 +1,4 @@
-//! SIGKILL of a process that appends: what it was told to be safe is there afterwards.
+//! Kills an appending process with SIGKILL and checks that every acknowledged entry survives.
 //!
 //! The test starts itself again as the child. (A kill leaves the page cache alone, so this test can
 //! never show a missing sync; the power-cut replay does that.)

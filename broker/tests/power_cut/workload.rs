@@ -1,4 +1,4 @@
-//! The life of a store that gets recorded, and what is known about it at each mark.
+//! The store workload that is recorded, and the state that it has promised at each mark.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! An outlook as people and programs are told it: names instead of ids, and no list without an end.
+//! Renders the result of a dry run as a `RolePlan` message, with names for ids and bounded lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::admin::sentences::detail_of;
 use crate::leader::reasons::Record;
 use crate::leader::rehearsal::{Leaving, Outlook};
 
-/// Entries of one list.
+/// Maximum length of each list.
 const MOST: usize = 1_000;
 
 /// Nodes named for one claim.
@@ -23,7 +23,7 @@ const NODES: usize = 8;
 /// The label that says which job a claim or task belongs to.
 const JOB: &str = "job";
 
-/// Everything but the plan's name.
+/// Fills every field except the plan id.
 pub(super) fn plan(state: &State, outlook: &Outlook) -> wire::RolePlan {
     let leaves = outlook.leaves.iter().take(MOST);
     let starts = outlook.starts.iter().take(MOST);
@@ -57,7 +57,7 @@ fn edits(outlook: &Outlook) -> Vec<wire::RoleEdit> {
     root.into_iter().chain(roles).collect()
 }
 
-/// Roles whose numbers would be others.
+/// The roles whose numbers would change.
 fn roles(outlook: &Outlook) -> Vec<wire::RoleOutlook> {
     let (before, after) = (&outlook.before, &outlook.after);
     let paths: BTreeSet<&RolePath> = before.keys().chain(after.keys()).collect();

@@ -1,4 +1,4 @@
-//! Why a claim waits, and a job: all claims with one label.
+//! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
 use mete_allocator::explain::{Explanation, explain};
 use mete_allocator::{Shadow, Short};
@@ -27,7 +27,7 @@ const JOB: &str = "job";
 /// Claims of one job that are explained.
 const CLAIMS: usize = 50;
 
-/// Earlier reasons that are told.
+/// Maximum number of earlier reasons shown.
 const EARLIER: usize = 3;
 
 /// For this long after a reason has arisen, the planner may not have considered the claim.
@@ -40,13 +40,13 @@ struct Known {
     offered: u32,
     explanation: Option<Explanation>,
     connected: bool,
-    /// Why nothing at all is offered at the moment.
+    /// Why the leader has stopped all offers, if it has.
     doubt: Option<String>,
-    /// What all roles have, where that says more.
+    /// The numbers of all roles, if the reason involves the quota.
     numbers: ByRole,
-    /// Its place among those that wait in its role, and their number.
+    /// The claim's position in its role's queue, and the queue's length.
     position: Option<(usize, usize)>,
-    /// What is kept for it.
+    /// The claim's backfill reservation.
     shadow: Option<Shadow>,
     /// The preemption that the leader is about to begin for it.
     forecast: Option<Finding>,
@@ -242,7 +242,7 @@ fn told(
     answer
 }
 
-/// When a claim will start for which room is kept.
+/// The expected start of a claim that has a backfill reservation.
 fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
     let text = match shadow.start {
         Some(start) => format!(
@@ -415,7 +415,7 @@ async fn job_claims(
     let role = known
         .first()
         .map_or("", |record| record.claim.role.as_str());
-    // Claims count launches: with some of them repeated that is no number of tasks.
+    // Claims count launches, which is not the number of tasks once some were restarted.
     let cut_short = [TaskPhase::Failed, TaskPhase::Killed, TaskPhase::Lost];
     let is_once = again == 0 && !cut_short.iter().any(|it| tasks.contains_key(it.word()));
     let waiting = match again {

@@ -1,4 +1,4 @@
-//! Why a framework or a role gets nothing, and why nothing lands on a node.
+//! Explains why a framework or a role gets no resources, and why a node gets no tasks.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::leader::numbers::ByRole;
 use crate::leader::offer_book::How;
 use crate::leader::reasons::Record;
 
-/// Claims that are looked at.
+/// Maximum number of claims examined.
 const CLAIMS: usize = 10_000;
 
-/// Reasons by how many tasks wait for them, the heaviest first, with the oldest record of each.
+/// Groups records by reason, most waiting tasks first, and keeps the oldest record of each.
 fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
     let mut by_code: BTreeMap<Code, (u64, Record)> = BTreeMap::new();
     for record in records.into_iter().flatten() {
@@ -264,7 +264,7 @@ pub(super) async fn role(
     Ok(answer)
 }
 
-/// Who has what a role has lent.
+/// The borrowers of what a role has lent.
 fn lent_to(state: &State, path: &RolePath, numbers: &ByRole) -> Vec<wire::Reason> {
     let kinds = numbers.get(path).into_iter().flatten();
     let lent = kinds.filter(|(_, numbers)| numbers.lent > 0);

@@ -1,5 +1,5 @@
-//! The quota's part in an answer: what is short by its numbers, who has borrowed it, who keeps some
-//! of it free, who has set a limit, and what a plan would have to say.
+//! The quota part of `mete why`: shortfalls, borrowers, reserves, who set a limit, and the `mete
+//! quota plan` command that would help.
 
 use mete_allocator::{Bound, Short};
 use mete_model::quota::{Kind, RolePatch, RoleQuota, RootPatch};
@@ -16,7 +16,7 @@ use crate::leader::reasons::Record;
 /// Roles named in one sentence.
 const NAMED: usize = 3;
 
-/// Reasons that the numbers of other roles say more about.
+/// Reasons that are explained with the numbers of other roles.
 const OF_ROLES: [Code; 6] = [
     Code::QuotaLimit,
     Code::FairWait,
@@ -26,7 +26,7 @@ const OF_ROLES: [Code; 6] = [
     Code::Reclaiming,
 ];
 
-/// What all roles have, as far as it says more about a reason.
+/// The numbers of all roles, or none if `code` does not need them.
 pub(super) fn numbers(state: &State, leader: &LeaderTerm, code: Code) -> ByRole {
     if !OF_ROLES.contains(&code) {
         return ByRole::new();
@@ -38,7 +38,7 @@ pub(super) fn numbers(state: &State, leader: &LeaderTerm, code: Code) -> ByRole 
     )
 }
 
-/// The arithmetic of a reason: by the quota where that holds it back, else by what is free.
+/// The shortfall against the quota if that is the cause, otherwise against the free resources.
 pub(super) fn arithmetic(short: Option<&Short>, bound: Option<&Bound>) -> Vec<wire::Amount> {
     let Some(bound) = bound else {
         return short.map(super::amounts).unwrap_or_default();
@@ -66,7 +66,7 @@ fn kind_of(record: &Record) -> Option<Kind> {
     bound.or_else(|| short?.kind.parse().ok())
 }
 
-/// What else the quota has to say to a decision about a claim of this role.
+/// Additional reasons: who set the limit, and who holds the resource.
 pub(super) fn reasons(state: &State, record: &Record, numbers: &ByRole) -> Vec<wire::Reason> {
     let Some(kind) = kind_of(record) else {
         return Vec::new();
@@ -81,7 +81,7 @@ pub(super) fn reasons(state: &State, record: &Record, numbers: &ByRole) -> Vec<w
     told
 }
 
-/// Who has more than he owns of a kind, and who keeps some of it idle.
+/// The roles that borrow a resource kind or keep it idle as a reserve.
 pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wire::Reason> {
     let is_leaf = |path: &RolePath| {
         let below = format!("{path}/");
@@ -244,7 +244,7 @@ pub(super) fn typed(kind: &Kind, amount: u64) -> String {
     }
 }
 
-/// What a role has of each kind, in the five words.
+/// A role's guarantee, usage, borrowing, lending, limit and target for each resource kind.
 pub(super) fn of_role(role: &RolePath, numbers: &ByRole) -> Vec<wire::Reason> {
     let kinds = numbers.get(role).into_iter().flatten();
     let told = kinds.map(|(kind, numbers)| {

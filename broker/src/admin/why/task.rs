@@ -1,4 +1,4 @@
-//! Why a run is where it is.
+//! Explains the current phase of a run.
 
 use mete_model::{Code, Exit, FrameworkId, RunId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;

@@ -1,4 +1,4 @@
-//! Who leads next, and how soon.
+//! Tests of leader election and leadership transfer.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Upkeep on a full disk: it comes to nothing, is said, and is done when there is room again.
+//! Tests that maintenance fails cleanly on a full disk, is reported, and succeeds later.
 
 use mete_test_support::SmallDisk;
 

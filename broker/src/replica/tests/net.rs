@@ -1,4 +1,4 @@
-//! A network of replicas in one thread: queues for links, ticks by hand, disks that outlive them.
+//! A single-threaded test network of replicas, with manual ticks and in-memory disks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};

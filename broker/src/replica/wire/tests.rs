@@ -1,4 +1,4 @@
-//! Frames survive the way there and back, and nothing else does.
+//! Tests that frames round-trip and that invalid ones are rejected.
 
 use proptest::prelude::*;
 

@@ -1,9 +1,8 @@
-//! Connections between masters, apart from all others on both ends.
+//! Separates peer connections from client connections on the shared port.
 //!
-//! After a change of leader thousands of agents connect and ask at once. A heartbeat that waits
-//! behind them costs the next leader its leadership, and all begins anew. So a connection between
-//! masters says what it is with its first bytes, and a thread that does nothing else works both its
-//! ends. Everybody comes to the same port.
+//! After a failover, thousands of agents connect at once. A Raft heartbeat that waited behind them
+//! would cost the new leader its term. A peer connection therefore starts with a greeting, and a
+//! dedicated thread serves it at both ends.
 
 use std::future::Future;
 use std::io;
@@ -23,14 +22,13 @@ use tonic::codegen::http::Uri;
 /// What a connection between masters begins with. Any other begins with the `P` of HTTP/2.
 const GREETING: &[u8] = b"mete-master/1\n";
 
-/// How long the first byte of a connection is waited for. Whoever connects has something to say;
-/// connections that say nothing would use up what there is of them.
+/// Timeout for a connection's first byte, so that idle connections cannot exhaust descriptors.
 const FIRST_BYTE: Duration = Duration::from_secs(5);
 
 /// Connections that are accepted and not yet taken over.
 const ACCEPTED: usize = 1_024;
 
-/// After a connection that could not be accepted: too many files are open, mostly.
+/// Delay after a failed accept, usually caused by the open file limit.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Dials other masters.
@@ -77,7 +75,7 @@ impl Service<Uri> for Greeter {
 /// The two kinds of connections that a listener accepts.
 #[derive(Debug)]
 pub struct Sorted {
-    /// Of other masters; greeted already, and at home in the runtime that sorts.
+    /// Peer connections, after the greeting, registered with the accepting runtime.
     pub peers: mpsc::Receiver<io::Result<TcpStream>>,
     /// All others. They belong to no runtime yet.
     pub others: mpsc::Receiver<std::net::TcpStream>,

@@ -1,5 +1,4 @@
-//! A snapshot that comes from the leader: written while it arrives. What arrived of one that broke
-//! off is kept for the next attempt: open in this process, and by the store for the next one.
+//! Receives a snapshot from the leader. An interrupted transfer is resumed, even after a restart.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +13,7 @@ use crate::replica::Received;
 use crate::request::Refusal;
 use crate::store::{Setback, SnapshotWriter};
 
-/// What is offered.
+/// The snapshot that a sender offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The message of the log's protocol that announces it.
@@ -27,7 +26,7 @@ pub struct Offer {
     pub offset: u64,
 }
 
-/// The place where one snapshot at a time arrives: a second one would write into the same file.
+/// Receives one snapshot at a time; a second transfer would write into the same file.
 #[derive(Clone, Debug)]
 pub struct Arrivals {
     handle: Handle,
@@ -35,7 +34,7 @@ pub struct Arrivals {
     taken: Arc<AtomicBool>,
 }
 
-/// Somebody writes. Given back when it is dropped, whatever becomes of the call.
+/// The exclusive right to write the snapshot file, released on drop.
 #[derive(Debug)]
 struct Taken(Arc<AtomicBool>);
 
@@ -76,7 +75,7 @@ fn no_room(setback: &Setback) -> Refusal {
 }
 
 impl Arrivals {
-    /// A place behind this door.
+    /// Creates an idle receiver.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -95,7 +94,7 @@ impl Arrivals {
         Ok(Taken(Arc::clone(&self.taken)))
     }
 
-    /// Bytes of the offered snapshot that are here; what is here of any other is dropped.
+    /// How many bytes of the offered snapshot have been received. Drops any other partial snapshot.
     ///
     /// # Errors
     /// `BUSY` while one arrives, `INVALID` for a false announcement, `DISK_FULL`.
@@ -108,7 +107,7 @@ impl Arrivals {
         Ok(bytes)
     }
 
-    /// Goes on with what is here, or begins.
+    /// Starts or resumes a transfer.
     ///
     /// # Errors
     /// `BUSY` while one arrives, `INVALID` for an offset where nothing ends or a false
@@ -188,7 +187,7 @@ impl Arrivals {
 
     /// Keeps what has arrived for the next attempt.
     pub fn keep(&self, mut arriving: Option<Arriving>) {
-        // Given back only when it stands in its place.
+        // Release the lock only after the transfer is stored.
         let _taken = arriving.as_mut().and_then(|arriving| arriving.taken.take());
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         *kept = arriving;

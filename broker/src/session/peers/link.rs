@@ -1,4 +1,5 @@
-//! One way out: connects, says hello, sends batches; again and again.
+//! Maintains the outgoing connection to one peer: connects, sends batches of frames, and reconnects
+//! with backoff.
 
 use std::error::Error;
 use std::io;
@@ -19,16 +20,16 @@ use tonic_types::StatusExt as _;
 use super::{Frames, MESSAGE_BYTES, Way};
 use crate::event::{Event, PeerEvent};
 
-/// Between two attempts at first, and at most.
+/// Initial and maximum backoff.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// After a connection that stood for so long the next attempt comes at once.
+/// A connection that lasted this long is retried without backoff.
 const GOOD: Duration = Duration::from_millis(200);
 
-/// Whoever was connected for so long understands the greeting of masters, or the plain way.
+/// A connection that lasted this long shows that the peer understood its opening.
 const UNDERSTOOD: Duration = Duration::from_secs(5);
 
-/// From one attempt to the next at the least, whatever speaks for it.
+/// Minimum time between two attempts.
 const LEAST: Duration = Duration::from_millis(10);
 
 /// Batches on their way into the connection.
@@ -36,9 +37,9 @@ const BATCHES: usize = 4;
 
 /// Why a connection is over.
 enum Ended {
-    /// The other one says that this master is none of its cluster's any more, and why.
+    /// The peer says that this master was removed from the cluster.
     Removed(String),
-    /// The other one does not take this master for what it is; somebody has to look.
+    /// The peer rejects this master's identity, which needs an operator.
     Refused(String),
     /// Nobody listens there.
     Gone,
@@ -60,7 +61,7 @@ impl From<Status> for Ended {
     }
 }
 
-/// Another master, as its way out sees it.
+/// The remote end of a link.
 pub(super) struct Other {
     pub(super) node: u64,
     /// What waits for it.
@@ -94,7 +95,7 @@ pub(super) async fn keep(way: Way, other: Other) {
             },
         };
         frames.clear();
-        // Where nobody listens another process will, and may understand more.
+        // A restarted peer may be newer, so try the greeting again.
         greets = matches!(ended, Ended::Gone) || stood >= UNDERSTOOD || !greets;
         let event = match ended {
             Ended::Removed(why) => {
@@ -191,7 +192,7 @@ async fn talk(way: &Way, to: u64, frames: &Frames, channel: Channel) -> Ended {
     }
 }
 
-/// Says whether the other machine answered that nobody listens at that port.
+/// Whether the other machine answered that nobody listens at that port.
 fn is_refused(error: &(dyn Error + 'static)) -> bool {
     let io = error.downcast_ref::<io::Error>();
     let is_refused = io.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);

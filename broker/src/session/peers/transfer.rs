@@ -1,5 +1,4 @@
-//! A snapshot on its way to another master: offered, resumed where it broke, checked piece by
-//! piece.
+//! Sends a snapshot to a peer in checksummed pieces, resuming at the offset that the peer reports.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -35,7 +34,7 @@ pub(super) struct Snapshot {
     pub(super) manifest: Manifest,
 }
 
-/// Sends it and tells the loop how that ended: always, else the receiver stays without messages.
+/// Sends the snapshot and always reports the result, because Raft pauses the peer until then.
 pub(super) async fn send(way: Way, snapshot: Snapshot) {
     let (to, index) = (snapshot.to, snapshot.manifest.at.index);
     let file = snapshot.manifest.file.clone();

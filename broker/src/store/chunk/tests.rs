@@ -1,4 +1,4 @@
-//! Records come back as they were written, under their own key, or not at all.
+//! Tests that records round-trip under their own key and are rejected otherwise.
 
 use proptest::prelude::*;
 

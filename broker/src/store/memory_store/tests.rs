@@ -1,4 +1,4 @@
-//! The store in memory keeps the contract, and its disk loses exactly what it is told to.
+//! Tests the in-memory store against the contract, and its fault injection.
 
 use proptest::prelude::*;
 

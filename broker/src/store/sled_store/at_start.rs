@@ -1,4 +1,4 @@
-//! What a start looks at beside the engine: side files, the note of what was flushed, the snapshot.
+//! Startup checks outside sled: side files, the `FLUSHED` file and the snapshot.
 
 use std::fs;
 use std::io;
@@ -20,7 +20,7 @@ pub(super) fn has_side_files(generation: &Path) -> io::Result<bool> {
     }
 }
 
-/// The note of what was flushed; without it the log is taken as it is only if a person says so.
+/// Opens `FLUSHED`. If it is missing or damaged, only an operator can accept the log.
 pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<Mark, OpenError> {
     let what = match mark::look(dir)? {
         mark::Found::Noted(_) => return Mark::open(dir),
@@ -58,8 +58,8 @@ pub(super) fn last_index(contents: &Contents) -> u64 {
         .map_or(base, |entry| entry.index)
 }
 
-/// Everything that was noted as flushed must be there: if not, the engine dropped it on finding
-/// damage that looked like an unfinished write.
+/// Fails if the log ends before the flushed mark, which means that sled took damage for a torn
+/// write.
 pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Result<(), OpenError> {
     let newest = contents.log.sequence.saturating_sub(1);
     if newest >= noted {
@@ -102,7 +102,7 @@ pub(super) fn check_snapshot(
     Ok(())
 }
 
-/// Bytes as hexadecimal digits, for people.
+/// Bytes as hexadecimal digits.
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,9 +1,9 @@
-//! One generation of the log: a database of the engine with one tree, and a journal ahead of it.
+//! One generation of the log: a sled database with one tree, and the write-ahead log (WAL) in front
+//! of it.
 //!
-//! With the journal begun, a flush is one frame there; the engine gets the same changes when the
-//! turn is over, and has to have them on disk only before the next round writes over them. Without
-//! one (while a generation is made or opened, or where there was no room for the file) changes go
-//! to the engine, and a flush is its own.
+//! With the WAL started, a flush writes one frame; sled gets the changes at the end of the step and
+//! must flush them before the WAL wraps around. Without a WAL (while a generation is created or
+//! opened, or if the disk had no space for it), changes and flushes go to sled directly.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -19,13 +19,12 @@ use crate::store::plan::Plan;
 use crate::store::record_log::{INCARNATION, Keys, Records};
 use crate::store::{Fault, OpenError, Said};
 
-/// How long an engine that was closed in this very process may take to let go of its file.
+/// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// The record that says how far the engine has the journal on disk: incarnation and number of the
-/// frame. A release that knows no journal begins an incarnation and leaves this as it is: what the
-/// journal then holds is from before, and void.
+/// Key of the incarnation and number of the last WAL frame that sled has on disk. A release without
+/// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
 const JOURNALED: &[u8] = b"mjournaled";
 
 /// One generation.
@@ -33,20 +32,20 @@ const JOURNALED: &[u8] = b"mjournaled";
 pub(super) struct Generation {
     dir: PathBuf,
     tree: sled::Tree,
-    /// Keeps the engine alive; dropped after the tree.
+    /// Keeps sled alive; dropped after the tree.
     _database: sled::Db,
     ahead: RefCell<Ahead>,
 }
 
-/// What the engine may not have yet. Each write is there as a whole or not at all.
+/// Writes that sled may not have yet. Each is atomic.
 #[derive(Debug, Default)]
 struct Ahead {
     journal: Option<Journal>,
-    /// Of this incarnation, once the journal has begun.
+    /// Of this incarnation, once the WAL has begun.
     incarnation: Option<u64>,
     /// Waits for a flush.
     unflushed: Vec<Vec<Change>>,
-    /// In the journal, and not passed on.
+    /// In the WAL, and not yet passed to sled.
     journaled: Vec<Vec<Change>>,
 }
 
@@ -73,8 +72,8 @@ impl Generation {
         Ok((generation, records))
     }
 
-    /// Opens the generation in `dir`. If that is a copy, `original` is what it was copied from, and
-    /// what people are told of: the copy is gone by then.
+    /// Opens the generation in `dir`. If that is a copy, errors name `original`, because the copy
+    /// is deleted by then.
     pub(super) fn open(
         dir: &Path,
         original: &Path,
@@ -131,8 +130,8 @@ impl Generation {
         self.read_all().map_err(|error| self.engine_fault(&error))
     }
 
-    /// Gives the engine what only the journal has. `noted` is the write sequence up to which
-    /// everything is known to have been flushed. Says whether there was anything.
+    /// Replays the WAL into sled and returns whether there was anything to replay. `noted` is the
+    /// write sequence in `FLUSHED`.
     pub(super) fn redo(&self, noted: u64) -> Result<bool, Fault> {
         if !self.dir.join(journal::NAME).exists() {
             return Ok(false);
@@ -140,8 +139,8 @@ impl Generation {
         let (incarnation, known) = self.engine_has()?;
         let read = Journal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
         let (frames, mut journal) = read.map_err(Fault::io("read the journal in", &self.dir))?;
-        // One that ends too early is damaged. Then the engine is judged by what it has itself:
-        // half of what came later would only cover that up.
+        // A WAL that ends before the mark is damaged. Ignore it, because a partial replay would
+        // hide whether sled's own records reach the mark.
         let reaches = frames.last().is_some_and(|frame| frame.newest >= noted);
         let is_ours = incarnation == self.incarnation()?;
         journal.go_on_above(frames.last().map_or(known, |frame| frame.number));
@@ -154,8 +153,7 @@ impl Generation {
         Ok(true)
     }
 
-    /// From here on a flush goes to the journal, which is made if there is none and room for it.
-    /// Everything before is flushed.
+    /// Flushes sled and starts the WAL, creating it if there is space.
     pub(super) fn begin_journal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
         let mut ahead = self.ahead.borrow_mut();
         if ahead.journal.is_none() && bytes > 0 {
@@ -172,7 +170,7 @@ impl Generation {
         self.begin_round(&mut ahead)
     }
 
-    /// Has the engine make everything durable that it was given, and says so in it.
+    /// Flushes sled with the number of the last frame, and wraps the WAL around.
     fn begin_round(&self, ahead: &mut Ahead) -> Result<(), Fault> {
         self.pass_on(std::mem::take(&mut ahead.journaled))?;
         let Some((journal, incarnation)) = ahead.journal.as_mut().zip(ahead.incarnation) else {
@@ -187,7 +185,7 @@ impl Generation {
         Ok(())
     }
 
-    /// Incarnation and number of the last frame that the engine has on disk.
+    /// Incarnation and number of the last frame that sled has on disk.
     fn engine_has(&self) -> Result<(u64, u64), Fault> {
         let record = self.get(JOURNALED)?.unwrap_or_default();
         let known = chunk::decode_meta(JOURNALED, &record).unwrap_or_default();
@@ -217,19 +215,19 @@ impl Generation {
         written.map_err(Fault::io("write the journal in", &self.dir))
     }
 
-    /// Makes durable what the engine was given.
+    /// Makes durable what sled was given.
     pub(super) fn flush_engine(&self) -> Result<(), Fault> {
         let flushed = self.tree.flush();
         flushed.map(drop).map_err(|error| self.engine_fault(&error))
     }
 
-    /// Gives the engine what the journal has and nobody waits for.
+    /// Passes the writes in the WAL on to sled.
     pub(super) fn settle(&self) -> Result<(), Fault> {
         let journaled = std::mem::take(&mut self.ahead.borrow_mut().journaled);
         self.pass_on(journaled)
     }
 
-    /// Everything is in the engine, and on disk there: also a release without a journal finds it.
+    /// Flushes everything to sled, so that a release without a WAL can open the store.
     pub(super) fn end_round(&self) -> Result<(), Fault> {
         self.begin_round(&mut self.ahead.borrow_mut())
     }
@@ -269,7 +267,7 @@ impl Generation {
         self.fault(error.to_string())
     }
 
-    /// Makes a new generation's names and settings durable: the engine never syncs them itself.
+    /// Makes a new generation's names and settings durable: sled never syncs them itself.
     pub(super) fn sync_names(&self) -> io::Result<()> {
         for file in ["conf", "db"] {
             File::open(self.dir.join(file))?.sync_all()?;
@@ -279,7 +277,7 @@ impl Generation {
         self.dir.parent().map_or(Ok(()), layout::sync_dir)
     }
 
-    /// Bytes of the engine's file.
+    /// Bytes of sled's file.
     pub(super) fn file_bytes(&self) -> u64 {
         fs::metadata(self.dir.join("db")).map_or(0, |metadata| metadata.len())
     }
@@ -333,7 +331,7 @@ impl Keys for Generation {
             ahead.journaled.extend(writes);
             return Ok(());
         }
-        // More than a whole round holds.
+        // Too large for the WAL.
         self.pass_on(writes)?;
         self.flush_engine()
     }
@@ -346,9 +344,8 @@ impl Keys for Generation {
     }
 }
 
-/// The engine writes a recovery snapshot while it opens, under an unfinished name that it takes for
-/// a finished one at the next start: a crash in between would read as corruption. The name says
-/// that nothing depends on it yet, so it goes.
+/// Deletes an unfinished sled recovery snapshot. After a crash, sled would take it for a finished
+/// one and report corruption.
 fn remove_unfinished(dir: &Path) -> io::Result<()> {
     if !dir.is_dir() {
         return Ok(());
@@ -366,7 +363,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The engine reports its lock as an I/O error with a text of its own.
+/// sled reports its lock as an I/O error with a text of its own.
 fn is_lock_error(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(source) if source.to_string().contains("acquire lock"))
 }

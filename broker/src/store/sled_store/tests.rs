@@ -1,4 +1,4 @@
-//! The real store: the contract on a real disk, rotation, and every refusal as a sentence.
+//! Tests the sled store on a real disk: the contract, rotation and the errors at startup.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -290,7 +290,7 @@ fn what_the_engine_says_of_damage_is_a_detail_below_words_for_readers() {
     let leaked = ["Corruption", "DiskPtr", "panic", "index 0", "backtrace"];
     assert!(!leaked.iter().any(|word| text.contains(word)), "{text}");
 
-    // And one that the engine itself finds.
+    // And one that sled itself finds.
     fs::write(live_generation(dir.path()).join("conf"), "no configuration").expect("room");
     let error = open(dir.path()).expect_err("damage");
     let text = error.to_string();
@@ -329,7 +329,7 @@ fn the_size_on_disk_counts_log_and_snapshots_and_not_the_reserve() {
 fn side_files_refuse_the_start() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     filled(dir.path());
-    // One far above anything real, so that the engine's own cleaning does not take it for its own.
+    // One far above anything real, so that sled's own cleaning does not take it for its own.
     let blob = live_generation(dir.path()).join("blobs/1");
     fs::write(blob, "never synced").expect("room");
 
@@ -458,7 +458,7 @@ fn a_refused_store_stays_exactly_as_it_was_found() {
     assert_eq!(copy_of(dir.path()), before);
 }
 
-/// Whether the engine panics, rather than fails, when it opens this generation.
+/// Whether sled panics, rather than fails, when it opens this generation.
 fn engine_panics(generation: &Path) -> bool {
     let path = generation.to_owned();
     let opened = run_guarded("mete-store-test", move || {
@@ -470,7 +470,7 @@ fn engine_panics(generation: &Path) -> bool {
 #[test]
 fn damage_at_which_the_engine_panics_is_a_sentence_that_names_what_is_on_the_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    // Several of the engine's segments: damage in the last one passes for an unfinished write.
+    // Several of sled's segments: damage in the last one passes for an unfinished write.
     let mut store = open(dir.path()).expect("an empty directory");
     for turn in 0..60 {
         store
@@ -480,7 +480,7 @@ fn damage_at_which_the_engine_panics_is_a_sentence_that_names_what_is_on_the_dis
     store.close().expect("room");
     drop(store);
     let live = live_generation(dir.path());
-    // Without its recovery snapshot the engine reads all of its log when it opens.
+    // Without its recovery snapshot sled reads all of its log when it opens.
     for entry in fs::read_dir(&live).expect("it is there") {
         let path = entry.expect("it is there").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -547,7 +547,7 @@ fn killed(from: &Path, change: impl FnOnce(&Path)) -> tempfile::TempDir {
 fn what_only_the_journal_has_is_there_at_the_next_start_and_damage_in_it_refuses() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut store = open(dir.path()).expect("an empty directory");
-    // Ends in a round of the journal that has just begun, and after one turn too large for any.
+    // Ends in a round of the WAL that has just begun, and after one turn too large for any.
     let mut all = Vec::new();
     for (turn, size) in [900; 40].into_iter().chain([6_000, 20, 20, 20]).enumerate() {
         let next = all.len() as u64 + 1;

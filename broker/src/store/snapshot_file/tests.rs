@@ -1,4 +1,4 @@
-//! A snapshot comes back whole or not at all.
+//! Tests that snapshot files round-trip and that damage is detected.
 
 use proptest::prelude::*;
 
@@ -64,7 +64,7 @@ fn an_unfinished_file_never_has_the_final_name() {
     };
     assert_eq!(names(), ["snap-0000088213.new"]);
 
-    // One that broke off, or that nobody wants any more, takes no room while the process lives.
+    // One that broke off, or that nobody wants any more, takes no space while the process lives.
     drop(writer);
     assert!(names().is_empty(), "{:?}", names());
 }

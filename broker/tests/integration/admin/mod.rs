@@ -1,4 +1,4 @@
-//! What operators read and change, through real gRPC on a port of its own.
+//! Tests of the admin API over real gRPC.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 mod offers;

@@ -1,4 +1,4 @@
-//! Offers after they are over, and nodes that have less than they gave away.
+//! Tests of the offer history and of overcommitted nodes.
 
 use mete_model::OfferId;
 use mete_proto::admin::v1 as admin;

@@ -1,4 +1,4 @@
-//! What a change of roles would come to, and carrying it out.
+//! Tests of planning and applying quota changes.
 
 use mete_proto::admin::v1 as admin;
 use mete_proto::types::v1 as types;

@@ -1,4 +1,4 @@
-//! Rows and reasons of what frameworks want and run.
+//! Tests of claim and task rows and of their waiting reasons.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Watches: nothing missed, nothing repeated.
+//! Tests that watches neither miss nor repeat changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

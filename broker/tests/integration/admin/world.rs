@@ -1,4 +1,4 @@
-//! A master in this process, and those who call it.
+//! The fixture of the admin tests: an in-process master and its clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! A whole state directory of some release: records of the log, the note of what was flushed, a
-//! snapshot's file with its frame and digest.
+//! Tests that a state directory written by an earlier release still opens.
 
 use std::path::{Path, PathBuf};
 

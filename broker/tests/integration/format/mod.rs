@@ -1,4 +1,4 @@
-//! Stored commands and snapshots come back the same, stay small, and damage is an error.
+//! Tests that stored commands and snapshots round-trip, stay small and reject damage.
 //!
 //! `corpus/log/*.bin` and `corpus/snapshot/*.bin` hold bytes that some release has written, with
 //! what they mean beside them. `METE_WRITE_CORPUS=1` adds what is missing, and changes nothing.

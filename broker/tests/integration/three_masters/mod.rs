@@ -1,4 +1,5 @@
-//! Several masters on real directories and ports: they elect, replicate, hand over, grow, shrink.
+//! Tests of several masters on real directories and ports: elections, replication, leadership
+//! transfer and membership changes.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 mod transfer;

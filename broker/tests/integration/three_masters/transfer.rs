@@ -1,4 +1,4 @@
-//! A snapshot on its way to a new master, with somebody in between who cuts, damages and misplaces.
+//! Tests of snapshot transfer through a proxy that cuts, corrupts and misplaces the data.
 
 use std::sync::{Arc, Mutex};
 
