@@ -40,7 +40,7 @@ impl Pauses {
 pub(crate) fn give_way() {
     // On Linux this affects only the calling thread.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(%error, "a thread in the background cannot give way");
+        tracing::debug!(%error, "cannot lower the priority of a background thread");
     }
 }
 

@@ -98,7 +98,7 @@ impl Head {
 #[derive(Debug, Error)]
 pub enum BackupError {
     /// An I/O error.
-    #[error("{action} {path}", path = path.display())]
+    #[error("cannot {action} {path}", path = path.display())]
     Io {
         /// What was tried.
         action: &'static str,
@@ -139,9 +139,11 @@ impl BackupError {
 
     fn next(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "look at the file and its directory",
-            Self::Damaged { .. } => "take another copy of it, or an older backup",
-            Self::Foreign { .. } => "take a file of mete admin snapshot save, or a newer release",
+            Self::Io { .. } => "check the file's path and permissions",
+            Self::Damaged { .. } => "use another copy of this backup, or an older backup",
+            Self::Foreign { .. } => {
+                "use a file written by mete admin snapshot save, or a newer release"
+            }
         }
     }
 }
@@ -282,12 +284,12 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         what,
     };
     if (snapshot.cluster(), at.index, at.term) != (&head.cluster, head.index, head.term) {
-        return Err(damaged("its head speaks of another snapshot".to_owned()));
+        return Err(damaged("its header does not match its snapshot".to_owned()));
     }
     let state = read_state(&mut snapshot, path)?;
     let mut beyond = [0_u8; 1];
     if snapshot.read(&mut beyond).map_err(failed("read"))? != 0 {
-        return Err(damaged("something follows its records".to_owned()));
+        return Err(damaged("it has trailing data after its records".to_owned()));
     }
     let (written, found) = (
         snapshot.digest().unwrap_or_default(),
@@ -297,11 +299,11 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
-            "the digest of the backup has a form that is not known here"
+            "the backup's digest has an unknown version and is not checked"
         );
     } else if written != found {
         let what = format!(
-            "its records have digest {found:016x}, not {written:016x} as when it was written"
+            "its records have digest {found:016x}, but it was written with digest {written:016x}"
         );
         if head.release == RELEASE {
             return Err(damaged(what));
@@ -310,7 +312,7 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         return Err(BackupError::Foreign {
             path: path.to_owned(),
             what: format!(
-                "{what}, by release {}; this is {RELEASE}, take that one",
+                "{what} by release {}; this is {RELEASE}, so restore it with that release",
                 head.release
             ),
         });
@@ -353,7 +355,7 @@ fn from_io(action: &'static str, path: &Path, source: io::Error) -> BackupError 
     if kind == io::ErrorKind::InvalidData {
         BackupError::Damaged { path, what }
     } else if kind == io::ErrorKind::UnexpectedEof {
-        let what = "it ends too early".to_owned();
+        let what = "it is truncated".to_owned();
         BackupError::Damaged { path, what }
     } else if kind == io::ErrorKind::Unsupported {
         BackupError::Foreign { path, what }
@@ -378,12 +380,12 @@ fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
     let mut start = [0_u8; MAGIC.len()];
     match input.read_exact(&mut start) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(foreign("it is shorter than the beginning of one"));
+            return Err(foreign("it is shorter than a backup header"));
         }
         result => result.map_err(|source| from_io("read", path, source))?,
     }
     if start != *MAGIC {
-        return Err(foreign("it does not begin as one"));
+        return Err(foreign("it has no backup header"));
     }
     let mut read = |buffer: &mut [u8]| {
         let result = input.read_exact(buffer);
@@ -394,25 +396,25 @@ fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
     if version != [VERSION] {
         let [version] = version;
         return Err(foreign(&format!(
-            "it has version {version}, and this release knows version {VERSION}"
+            "it has format version {version}, and this release reads version {VERSION}"
         )));
     }
     read(&mut length)?;
     let length = u32::from_le_bytes(length);
     if length > HEAD_LIMIT {
-        return Err(damaged("its head has a wrong length"));
+        return Err(damaged("its header has an invalid length"));
     }
     let mut body = vec![0; length as usize];
     read(&mut body)?;
     read(&mut crc)?;
     if crc32c::crc32c(&body) != u32::from_le_bytes(crc) {
-        return Err(damaged("the checksum of its head does not hold"));
+        return Err(damaged("its header has a checksum mismatch"));
     }
-    let head = Head::from_bytes(&body).ok_or_else(|| damaged("its head makes no sense"))?;
+    let head = Head::from_bytes(&body).ok_or_else(|| damaged("its header is malformed"))?;
     if head.level > LEVEL {
         return Err(foreign(&format!(
-            "its cluster has reached level {}, and this release knows levels up to {LEVEL}; take \
-             release {} or a later one",
+            "its cluster has reached level {}, and this release supports levels up to {LEVEL}; \
+             use release {} or a later one",
             head.level, head.release
         )));
     }
@@ -474,8 +476,8 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         ..
     } = backup;
     let above = highest_member(&membership).map_err(|why| {
-        let detail = format!("read the membership in the backup: {why}");
-        RunError::new(Code::SnapshotDamaged, detail, "take an older backup")
+        let detail = format!("cannot read the Raft membership in the backup: {why}");
+        RunError::new(Code::SnapshotDamaged, detail, "use an older backup")
     })?;
     let state = state.refounded(&Refounding {
         cluster: head.cluster,

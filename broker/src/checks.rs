@@ -115,7 +115,7 @@ impl Checks {
             Encoding::Inline => work(),
             Encoding::Thread => {
                 if let Err(error) = background::spawn("mete-check", work) {
-                    tracing::warn!(%error, "no thread to look through the state");
+                    tracing::warn!(%error, "cannot start the state check thread");
                 }
             }
         }
@@ -127,12 +127,12 @@ impl Checks {
         let (digest, found) = match looked {
             Ok(looked) => looked,
             Err(panic) => {
-                tracing::error!(index, %panic, "the look through the state has failed");
+                tracing::error!(index, %panic, "the state check panicked");
                 return;
             }
         };
         let took = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        tracing::debug!(index, digest, took, "looked through the state");
+        tracing::debug!(index, digest, took, "state check finished");
         if inside.done.len() >= KEPT {
             inside.done.pop_front();
         }
@@ -140,7 +140,7 @@ impl Checks {
         let told: Vec<String> = found.iter().take(TOLD).map(Violation::to_string).collect();
         inside.wrong = (!told.is_empty()).then(|| {
             let (told, count) = (told.join("; "), found.len());
-            tracing::error!(index, count, %told, "the state breaks its own rules");
+            tracing::error!(index, count, %told, "the state violates its invariants");
             format!("{count} at revision {index}: {told}")
         });
     }

@@ -231,7 +231,7 @@ impl Config {
         }
         if timing.silence.0 < timing.beacon.0.saturating_mul(2) {
             let fault = format!(
-                "{} must be at least twice beacon ({}): one may be late",
+                "{} must be at least twice beacon ({}), so that one late heartbeat is tolerated",
                 timing.silence, timing.beacon
             );
             return Err(Refusal::field("silence", fault));
@@ -263,7 +263,7 @@ impl Config {
         if self.founders.len() > 1
             && let Some(founder) = self.founders.iter().find(unnamed)
         {
-            let fault = format!("founder {founder} has no address, and the others must find it");
+            let fault = format!("founding master {founder} has no address");
             return Err(Refusal::field("masters", fault));
         }
         Ok(())

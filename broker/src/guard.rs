@@ -37,7 +37,7 @@ pub fn run_guarded<T: Send + 'static>(
         Ok(handle) => handle
             .join()
             .unwrap_or_else(|panic| Err(panic_text(panic.as_ref()))),
-        Err(error) => Err(format!("start the thread {name}: {error}")),
+        Err(error) => Err(format!("cannot start thread {name}: {error}")),
     }
 }
 

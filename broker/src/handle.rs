@@ -305,15 +305,16 @@ impl Handle {
             Ok(Ok(Leads::Here)) => Ok(()),
             Ok(Ok(Leads::There(leader))) => {
                 let Leader { address, term } = &leader;
-                let detail =
-                    format!("this master does not lead; the leader of term {term} is {address}");
+                let detail = format!(
+                    "this master is not the leader; the leader of term {term} is {address}"
+                );
                 Err(Refusal {
                     leader: Some(leader),
                     ..Refusal::new(Code::NotLeader, detail)
                 })
             }
             Ok(Ok(Leads::Nobody) | Err(_)) | Err(_) => {
-                let detail = format!("no master leads, and none did for {ARRIVAL_WAIT:?}");
+                let detail = format!("no leader was elected within {ARRIVAL_WAIT:?}");
                 Err(Refusal::new(Code::NoLeader, detail))
             }
         }
@@ -343,7 +344,7 @@ impl Handle {
         // A refused agent would retry, which costs more than waiting.
         let sent = tokio::time::timeout(ARRIVAL_WAIT, self.send_patiently(event)).await;
         sent.unwrap_or_else(|_| {
-            let detail = "more agents come back at once than this master takes in; come again";
+            let detail = "too many agents are registering with this master; try again";
             Err(Refusal::busy(detail, BUSY_AGAIN))
         })
     }
@@ -404,7 +405,7 @@ impl Handle {
         };
         let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_patiently(queued)).await;
         sent.unwrap_or_else(|_| {
-            let detail = "more calls wait for this master than it holds; come again";
+            let detail = "this master's request queue is full; try again";
             Err(Refusal::busy(detail, BUSY_AGAIN))
         })
     }
@@ -425,7 +426,7 @@ impl Handle {
 fn ended() -> Refusal {
     Refusal::new(
         Code::NoLeader,
-        "this master is ending; try again, or another master",
+        "this master is shutting down; try again, or use another master",
     )
 }
 

@@ -382,8 +382,8 @@ impl Refusal {
     pub fn unknown() -> Self {
         Self::new(
             Code::Unknown,
-            "this master stopped leading before it knew the outcome; ask the leader again with \
-             the same call number",
+            "this master lost leadership before it knew the outcome; repeat the call on the new \
+             leader with the same call number",
         )
     }
 

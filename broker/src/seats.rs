@@ -375,7 +375,7 @@ pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
     let after = facts.staying(node, 0);
     if after.voters == 0 {
         return Err(format!(
-            "master {node} is the last voter that stays; a cluster without masters decides nothing"
+            "master {node} is the last remaining voter, and a cluster needs at least one"
         ));
     }
     if after.holds() {
@@ -396,8 +396,8 @@ pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
         .map(|(why, nodes)| format!("{why}: {}", list(nodes)))
         .collect();
     Err(format!(
-        "without master {node} there are {} voters of which {} can decide ({}), and {} are \
-         needed; mend the others or remove them first",
+        "without master {node} there are {} voters of which {} can commit ({}), and {} are \
+         needed; repair or remove the others first",
         after.voters,
         after.answering,
         missing.join("; "),
@@ -422,8 +422,8 @@ pub fn same_again(facts: &Facts<'_>, address: &str, replaces: u64) -> Result<Opt
     let held = facts.peer(node).is_some_and(|peer| peer.matched > 0);
     if node == facts.own || facts.members.voters.contains(&node) || held {
         return Err(format!(
-            "{address} is the address of master {node}, which has a part of the log: if its disk \
-             is lost, the new one joins with --replaces m{node}; else remove m{node} first"
+            "{address} is the address of master {node}, which holds part of the log: if its disk \
+             is lost, join with --replaces m{node}; otherwise remove m{node} first"
         ));
     }
     Ok(Some(node))

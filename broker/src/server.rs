@@ -272,7 +272,7 @@ async fn run_until(
     let mut opened = opening.await.map_err(|error| {
         RunError::new(
             Code::Internal,
-            format!("open the store: {error}"),
+            format!("cannot open the store: {error}"),
             "please report this",
         )
     })??;
@@ -313,7 +313,7 @@ async fn run_until(
     end.send_replace(true);
     let farewell = async { while servers.join_next().await.is_some() {} };
     if tokio::time::timeout(FAREWELL, farewell).await.is_err() {
-        tracing::warn!("some calls did not end in time and were cut off");
+        tracing::warn!("aborted the calls that were still open at shutdown");
     }
     how_it_ended(joined.ok().and_then(Result::ok), failed)
 }
@@ -330,18 +330,18 @@ fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunE
     match ended {
         Some(Ended::Stopped) => {}
         Some(Ended::Removed { by }) => {
-            let says = by.map_or_else(String::new, |by| format!(", says master {by}"));
+            let says = by.map_or_else(String::new, |by| format!(", according to master {by}"));
             return Err(RunError::new(
                 Code::MasterRemoved,
-                format!("this master is no member of its cluster any more{says}"),
-                "the log says why; see mete help MASTER_REMOVED",
+                format!("this master is not a member of its cluster any more{says}"),
+                "see the master's log for the reason, and mete help MASTER_REMOVED",
             ));
         }
-        None => return internal("the loop's thread failed".to_owned()),
+        None => return internal("the event loop thread failed".to_owned()),
     }
     match failed {
-        Some(Ok(Err(error))) => internal(format!("serve a listener: {error}")),
-        Some(Ok(Ok(())) | Err(_)) => internal("a listener ended by itself".to_owned()),
+        Some(Ok(Err(error))) => internal(format!("a listener failed: {error}")),
+        Some(Ok(Ok(())) | Err(_)) => internal("a listener stopped unexpectedly".to_owned()),
         None => Ok(()),
     }
 }
@@ -354,15 +354,18 @@ fn check_listeners(
     for listener in &listeners.grpc {
         let address = listener.local_addr().map_err(|error| RunError {
             code: Code::File,
-            detail: "read the address of a listener".to_owned(),
+            detail: "cannot read the address of a listener".to_owned(),
             next: "bind it again".to_owned(),
             source: Some(Box::new(error)),
         })?;
         if !insecure && !address.ip().is_loopback() {
             return Err(RunError::new(
                 Code::NotLoopback,
-                format!("listen on {address}: it is not loopback, and nothing is encrypted yet"),
-                "listen on 127.0.0.1 or ::1, or say --insecure",
+                format!(
+                    "cannot listen on {address}: it is not loopback, and connections are not \
+                     encrypted"
+                ),
+                "listen on 127.0.0.1 or ::1, or pass --insecure",
             ));
         }
         addresses.push(address);
@@ -393,8 +396,8 @@ impl Threads {
             .build();
         let runtime = runtime.map_err(|error| RunError {
             code: Code::Internal,
-            detail: format!("start the threads {name}"),
-            next: "see the limits of this user and machine".to_owned(),
+            detail: format!("cannot start the {name} threads"),
+            next: "check the resource limits of this user and machine".to_owned(),
             source: Some(Box::new(error)),
         })?;
         Ok(Self(Some(runtime)))
@@ -412,8 +415,8 @@ impl Threads {
         let listener = listener.into_std().and_then(TcpListener::from_std);
         let listener = listener.map_err(|error| RunError {
             code: Code::File,
-            detail: "hand a listener to another thread".to_owned(),
-            next: "see the limits of this user and machine".to_owned(),
+            detail: "cannot move a listener to the peer thread".to_owned(),
+            next: "check the resource limits of this user and machine".to_owned(),
             source: Some(Box::new(error)),
         })?;
         Ok(sort(listener))
@@ -474,8 +477,8 @@ pub fn spawn_thread(
 ) -> Result<(JoinHandle<Ended>, oneshot::Receiver<()>), RunError> {
     let failed = |error: std::io::Error| RunError {
         code: Code::Internal,
-        detail: "start the loop's thread".to_owned(),
-        next: "see the limits of this user and machine".to_owned(),
+        detail: "cannot start the event loop thread".to_owned(),
+        next: "check the resource limits of this user and machine".to_owned(),
         source: Some(Box::new(error)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -529,7 +532,7 @@ struct AbortOnPanic;
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(fatal = true, "the loop has panicked; this master ends");
+            tracing::error!(fatal = true, "the event loop panicked; aborting");
             std::process::abort();
         }
     }
@@ -543,7 +546,7 @@ fn end_process(fault: &Fault) -> ! {
         text.push_str(&below.to_string());
         cause = below.source();
     }
-    tracing::error!(fatal = true, fault = %text, "this master cannot go on and ends");
+    tracing::error!(fatal = true, fault = %text, "unrecoverable error; aborting");
     std::process::abort();
 }
 

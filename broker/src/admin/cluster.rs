@@ -92,8 +92,8 @@ pub(crate) fn troubles(master: &Master) -> Vec<String> {
         } = trouble;
         let wait = Span(tick.0.saturating_mul(again_in));
         format!(
-            "master {node} could not {what}, {failures} times in a row ({why}): it goes on, its \
-             log grows meanwhile, and it tries again in {wait}"
+            "master {node} could not {what}, {failures} times in a row ({why}): its log keeps \
+             growing, and it retries in {wait}"
         )
     });
     let others = master.replica().members().voters.iter();
@@ -116,8 +116,8 @@ fn slow_disk(master: &Master) -> Option<String> {
     times.slow.then(|| {
         let (count, median, longest) = (times.count, ms(times.median), ms(times.longest));
         format!(
-            "the disk of this master is slow: half of its last {count} flushes took {median} ms or \
-             more, the longest {longest} ms, and every change waits for one"
+            "the disk of this master is slow: its last {count} flushes took a median of {median} \
+             ms and up to {longest} ms, and every write waits for a flush"
         )
     })
 }
@@ -125,15 +125,15 @@ fn slow_disk(master: &Master) -> Option<String> {
 /// The most serious problem that a peer reports.
 fn trouble_of(health: PeerHealth) -> Option<String> {
     let what = if health.takes_no_entries {
-        "its disk is full: it takes nothing of the log until there is room; free space there"
+        "its disk is full: it accepts no log entries; free space there"
     } else if health.space_low {
-        "its disk is nearly full: it does not lead while another one can; free space there"
+        "its disk is nearly full: it does not lead if another master can; free space there"
     } else if health.upkeep_fails {
-        "a snapshot or other upkeep has failed there and is tried again; see its log"
+        "a snapshot or log compaction failed there and will be retried; see its log"
     } else if health.disk_slow {
         let median = ms(health.flush_us);
         return Some(format!(
-            "its disk is slow: half of its recent flushes took {median} ms or more"
+            "its disk is slow: its recent flushes took a median of {median} ms"
         ));
     } else {
         return None;
@@ -237,7 +237,7 @@ impl Nodes {
             && let Some(why) = agent.outdated()
         {
             self.outdated.push(format!(
-                "node {name} was taken in under older rules and would be refused now: {why}"
+                "node {name} registered under older rules and would be rejected today: {why}"
             ));
         }
     }
@@ -295,31 +295,31 @@ pub async fn status(
 fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) -> Vec<String> {
     let mut list = Vec::new();
     if now.leader == 0 {
-        list.push("no master leads: nothing can change".to_owned());
+        list.push("the cluster has no leader and accepts no changes".to_owned());
     }
     let Quorum { voters, answering } = now.quorum;
     if now.leads && answering < voters {
         let (silent, lose) = (voters - answering, now.quorum.can_lose());
         list.push(format!(
-            "{silent} of {voters} masters do not answer, and {lose} more may be lost: mete admin \
-             raft status"
+            "{silent} of {voters} masters do not answer, and the cluster can lose {lose} more: \
+             mete admin raft status"
         ));
     }
     if now.space_low {
         let what = if now.takes_no_entries {
-            "is full: it takes nothing of the log until there is room"
+            "is full: it accepts no log entries"
         } else if now.leads {
-            "is nearly full: nothing new is logged"
+            "is nearly full: it refuses new writes"
         } else {
-            "is nearly full: it does not lead while another one can"
+            "is nearly full: it does not lead if another master can"
         };
         list.push(format!("the disk of this master {what}"));
     }
     list.extend(now.troubles.iter().cloned());
     if crate::leader::replacements::is_held(lost, agents) {
         list.push(format!(
-            "{lost} of {agents} nodes are unreachable: no task is replaced until more are back, or \
-             were removed for good"
+            "{lost} of {agents} nodes are unreachable: task replacement is suspended until more \
+             nodes return or are removed"
         ));
     }
     for name in unreachable.iter().take(NAMED) {

@@ -93,7 +93,7 @@ pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change
         return Ok(found);
     }
     let detail = format!(
-        "no {} is called '{name}'; if you mean {full}, give its whole name",
+        "no {} is called '{name}'; if you mean {full}, give its full name",
         word(kind)
     );
     Err(Problem::refused(Code::Ambiguous, detail))

@@ -478,19 +478,19 @@ impl Happened {
             What::NodeReturned(id) => (
                 "node_returned",
                 names.node(*id),
-                "came back, or changed".to_owned(),
+                "re-registered after a restart or a change".to_owned(),
                 "",
             ),
             What::NodeReady(id) => (
                 "node_ready",
                 names.node(*id),
-                "heard from again".to_owned(),
+                "is reachable again".to_owned(),
                 "",
             ),
             What::NodeUnreachable(id) => (
                 "node_unreachable",
                 names.node(*id),
-                "not heard from; its tasks may live".to_owned(),
+                "missed its heartbeats; its tasks may still be running".to_owned(),
                 "",
             ),
             What::TasksReplaceable(id, tasks) => (
@@ -504,11 +504,11 @@ impl Happened {
                 ("node_removed", names.node(*id), text, actor)
             }
             What::NodeDeactivated(id, why, actor) => {
-                let text = format!("{why}; it gets no new work, what runs there goes on");
+                let text = format!("{why}; it gets no new tasks, and running tasks continue");
                 ("node_deactivated", names.node(*id), text, actor)
             }
             What::NodeReactivated(id, actor) => {
-                let text = format!("gets new work again{}", by(actor));
+                let text = format!("reactivated{}", by(actor));
                 ("node_reactivated", names.node(*id), text, actor)
             }
             What::FrameworkConnected(id, incarnation) => {
@@ -516,7 +516,7 @@ impl Happened {
                 ("framework_connected", framework(*id), text, "")
             }
             What::FrameworkDisconnected(id) => {
-                let text = "disconnected; its tasks stay".to_owned();
+                let text = "disconnected; its tasks keep running".to_owned();
                 ("framework_disconnected", framework(*id), text, "")
             }
             What::FrameworkChanged(id) => (
@@ -530,15 +530,15 @@ impl Happened {
                 ("framework_torn_down", framework(*id), text, actor)
             }
             What::DemandChanged(id, put, removed) => {
-                let text = format!("{put} claims put, {removed} withdrawn");
+                let text = format!("{put} claims declared or changed, {removed} withdrawn");
                 ("demand_changed", framework(*id), text, "")
             }
             What::RolesSuppressed(id, roles, actor) => {
-                let text = format!("no more offers for {roles}{}", by(actor));
+                let text = format!("offers suppressed for {roles}{}", by(actor));
                 ("roles_suppressed", framework(*id), text, actor)
             }
             What::RolesRevived(id, roles, actor) => {
-                let text = format!("offers again for {roles}{}", by(actor));
+                let text = format!("offers revived for {roles}{}", by(actor));
                 ("roles_revived", framework(*id), text, actor)
             }
             What::RoleSet(path, weight, created, actor) => {
@@ -554,7 +554,7 @@ impl Happened {
                 ("ticket_opened", id.to_string(), text, "")
             }
             What::TicketEvicts(id) => {
-                let text = "its deadline has passed, what is left is evicted".to_owned();
+                let text = "its deadline has passed: the remaining victims are evicted".to_owned();
                 ("ticket_evicts", id.to_string(), text, "")
             }
             What::TicketOver(id, phase, actor) => {
@@ -563,9 +563,9 @@ impl Happened {
             }
             What::NodeDrained(id, begins, actor) => {
                 let what = if *begins {
-                    "is drained"
+                    "drain started"
                 } else {
-                    "is not drained any more"
+                    "drain ended"
                 };
                 (
                     "node_drained",
@@ -590,7 +590,7 @@ impl Happened {
                 } else {
                     format!(": {reason}")
                 };
-                let text = format!("to be ended{}{reason}", by(actor));
+                let text = format!("kill requested{}{reason}", by(actor));
                 ("task_kill_asked", task(names, *id, run), text, actor)
             }
             What::TaskEnded(id, run, phase, reason, exit) => {
@@ -603,7 +603,7 @@ impl Happened {
                 ("master_set", master(*node), text, actor)
             }
             What::MasterRemoved(node, actor) => {
-                let text = format!("has left{}", by(actor));
+                let text = format!("removed from the cluster{}", by(actor));
                 ("master_removed", master(*node), text, actor)
             }
         }
@@ -694,9 +694,9 @@ fn master(node: u64) -> String {
 
 fn seat_text(seat: Seat) -> &'static str {
     match seat {
-        Seat::Learner => "to receive the log without a vote",
-        Seat::Voter => "to have a vote once it has caught up",
-        Seat::Leaving => "on its way out",
+        Seat::Learner => "set to learner",
+        Seat::Voter => "set to voter once it has caught up",
+        Seat::Leaving => "marked for removal",
     }
 }
 

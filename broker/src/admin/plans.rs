@@ -183,8 +183,8 @@ impl Plans {
         let found = plans.find(|plan| plan.id.to_string() == id);
         found.cloned().ok_or_else(|| {
             let detail = format!(
-                "no plan '{id}' is known: the leader that made one remembers it for an hour; plan \
-                 again"
+                "plan '{id}' not found: only the leader that made a plan keeps it, for one hour; \
+                 plan again"
             );
             Problem::refused(Code::NotFound, detail)
         })
@@ -198,7 +198,7 @@ impl Plans {
         views::at_present(&self.handle).await?;
         let turn = tokio::time::timeout(TURN_WITHIN, self.turn.lock());
         let Ok(_turn) = turn.await else {
-            let detail = "others plan at this moment; come again";
+            let detail = "the leader is computing other quota plans; try again";
             return Err(Refusal::busy(detail, AGAIN).into());
         };
         let cast = self.handle.read(|master| {
@@ -206,7 +206,7 @@ impl Plans {
             Some((leader.term(), master.read_state(|state| leader.cast(state))))
         });
         let Some((term, cast)) = cast.await? else {
-            let detail = "the leader has changed meanwhile; ask again";
+            let detail = "the leader changed during the request; try again";
             return Err(Problem::refused(Code::NoLeader, detail));
         };
         let change = ChangeRoles {
@@ -217,7 +217,7 @@ impl Plans {
             actor: String::new(),
         };
         let worked_out = tokio::task::spawn_blocking(move || rehearsed(cast, change));
-        let failed = |_| Refusal::new(Code::Internal, "the plan has failed");
+        let failed = |_| Refusal::new(Code::Internal, "computing the quota plan failed");
         let outlook = worked_out.await.map_err(failed)?;
         Ok((term, outlook.map_err(Refusal::from)?))
     }
@@ -226,8 +226,10 @@ impl Plans {
 /// Runs the dry run under a panic guard, so that a bug fails the plan and not the master.
 fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     run_guarded_here(|| rehearse(cast, change)).unwrap_or_else(|panic| {
-        tracing::error!(%panic, "a plan of the quota made its rehearsal panic");
-        let detail = format!("a defect of mete: planning this failed ({panic}); please report it");
+        tracing::error!(%panic, "the dry run of a quota plan panicked");
+        let detail = format!(
+            "internal error: computing the quota plan panicked ({panic}); please report it"
+        );
         Err(Rejection::new(Code::Internal, detail))
     })
 }
@@ -249,8 +251,8 @@ fn more(planned: &Takes, now: &Takes) -> Result<(), Problem> {
             if amount > was {
                 let (amount, was) = (kind.amount(amount), kind.amount(was));
                 let detail = format!(
-                    "by now {amount} would be taken from role '{role}', and the plan says {was}; \
-                     plan again"
+                    "the plan is outdated: it would preempt {amount} from role '{role}' instead \
+                     of {was}; plan again"
                 );
                 return Err(Problem::refused(Code::Conflict, detail));
             }

@@ -167,7 +167,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
         }))
     });
     known.await?.ok_or_else(|| {
-        let detail = "the leader has changed meanwhile; ask again";
+        let detail = "the leader changed during the request; try again";
         Problem::refused(Code::NoLeader, detail)
     })
 }

@@ -47,21 +47,21 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
     let never = code == Code::Infeasible;
     match short.kind.as_str() {
         "sets" => Some(format!(
-            "{want} sets of its super-gang start together, {have} are declared and find room"
+            "{want} sets of its super-gang start together, but only {have} are declared and fit"
         )),
         "tasks" if never => Some(format!(
-            "{want} tasks start together; {have} would find room if nothing else ran"
+            "{want} tasks start together, but only {have} would fit on an idle cluster"
         )),
         "tasks" if want < 2 => {
-            Some("no place that its constraints permit has room for one more".to_owned())
+            Some("its constraints allow no node that has room for another task".to_owned())
         }
         "tasks" => Some(format!(
-            "{want} tasks start together; {have} find room at this moment"
+            "{want} tasks start together, but only {have} fit in the free capacity"
         )),
         "nodes" if never => {
-            Some("every node that is large enough is ruled out by a constraint".to_owned())
+            Some("its constraints exclude every node that is large enough".to_owned())
         }
-        "nodes" => Some("what is free is on nodes that a constraint rules out".to_owned()),
+        "nodes" => Some("its constraints exclude the nodes that have free capacity".to_owned()),
         counted if counted.starts_with("count/") => {
             let want = amount(counted, want);
             Some(if never {
@@ -88,10 +88,11 @@ pub(super) fn held_back(code: Code, bound: &Bound) -> String {
     let role = &bound.role;
     if code == Code::FairWait && bound.held.saturating_add(bound.want) <= bound.most {
         return format!(
-            "role '{role}' has {held} of {most} that it is due; others still use what is missing"
+            "role '{role}' holds {held} of the {most} that it is entitled to; other roles still \
+             use the rest"
         );
     }
-    format!("role '{role}' has {held}; {want} more would pass {which} of {most}")
+    format!("role '{role}' has {held}; {want} more would exceed {which} of {most}")
 }
 
 /// The sentence for a waiting reason.
@@ -106,7 +107,7 @@ pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) 
     }
     if code == Code::Infeasible {
         return numbers.map_or_else(
-            || "no node could run one task of it, even when empty".to_owned(),
+            || "no node is large enough for one of its tasks, even when empty".to_owned(),
             |(want, have)| {
                 format!("one task wants {want}; the closest node has {have} even when empty")
             },
@@ -114,35 +115,41 @@ pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) 
     }
     if code == Code::NoShape {
         return numbers.map_or_else(
-            || "the sum is free, but no single node has the shape".to_owned(),
+            || "enough is free in total, but no single node fits a task".to_owned(),
             |(want, have)| {
-                format!("the sum is free, but not on one node: wants {want}, at most {have} there")
+                format!(
+                    "enough is free in total, but not on one node: one task wants {want}, and \
+                     the best node has {have}"
+                )
             },
         );
     }
     if code == Code::NoCapacity {
         return numbers.map_or_else(
-            || "not enough is free".to_owned(),
-            |(want, have)| format!("one task wants {want}; {have} are free in all"),
+            || "the cluster has too little free capacity".to_owned(),
+            |(want, have)| format!("one task wants {want}; the cluster has {have} free"),
         );
     }
     if code == Code::Order {
         return behind.map_or_else(
-            || "another claim goes first".to_owned(),
-            |behind| format!("what is free is for {behind}, which goes first"),
+            || "another claim is ahead in the queue".to_owned(),
+            |behind| format!("the free capacity goes to {behind}, which is ahead in the queue"),
         );
     }
     if code == Code::QuotaLimit {
         return numbers.map_or_else(
-            || "it would pass the limit of its role, or of one above it".to_owned(),
+            || "it would exceed the limit of its role or of a parent role".to_owned(),
             |(want, have)| format!("one task wants {want}; {have} are left under its role's limit"),
         );
     }
     if code == Code::LumpBlocked {
         return numbers.map_or_else(
-            || "only more than it gains could be taken from owners".to_owned(),
+            || {
+                "preemption would take more from other roles' guarantees than this claim gains"
+                    .to_owned()
+            },
             |(loss, gain)| {
-                format!("owners would lose {loss} of what they are guaranteed, it gains {gain}")
+                format!("preemption would take {loss} from other roles' guarantees to gain {gain}")
             },
         );
     }
@@ -154,7 +161,7 @@ fn plain(code: Code) -> String {
     let plain = [
         (
             Code::Offered,
-            "an offer is out; its framework has not answered yet",
+            "its framework has not answered an open offer yet",
         ),
         (
             Code::FrameworkAway,
@@ -162,24 +169,27 @@ fn plain(code: Code) -> String {
         ),
         (
             Code::Declined,
-            "everything that fits was declined and stays hidden for a while",
+            "its framework declined every offer that fits, and the declines have not expired",
         ),
         (Code::NoAgents, "no agent is ready"),
         (
             Code::NotDecided,
-            "not looked at yet; the next round comes within a second",
+            "the allocator has not evaluated it yet; the next round is within a second",
         ),
-        (Code::NothingWaits, "nothing of it waits"),
-        (Code::Held, "it waits until its user releases it"),
-        (Code::BeginTime, "it may not begin before its time"),
-        (Code::Dependency, "other jobs go before it"),
+        (Code::NothingWaits, "it has no waiting tasks"),
+        (Code::Held, "it is held until its user releases it"),
+        (Code::BeginTime, "its begin time has not come yet"),
+        (
+            Code::Dependency,
+            "it depends on jobs that have not finished",
+        ),
         (
             Code::FairWait,
-            "its role has what it owns, and the rest is due to others first",
+            "its role has used its guarantee, and other roles are ahead for the idle capacity",
         ),
         (
             Code::QuotaBorrowExhausted,
-            "its role has its target, and nothing more is lent at this moment",
+            "its role has reached its target and cannot borrow more at the moment",
         ),
         (
             Code::Reclaiming,
@@ -187,15 +197,15 @@ fn plain(code: Code) -> String {
         ),
         (
             Code::Earmarked,
-            "room is set aside for it, and the next offer carries it",
+            "capacity is earmarked for it and comes with the next offer",
         ),
         (
             Code::Ending,
-            "tasks that are about to end will make room for it",
+            "tasks that are about to end will free capacity for it",
         ),
         (
             Code::Throttled,
-            "as many of it run as its own throttle permits",
+            "it already runs as many tasks as its throttle allows",
         ),
     ];
     plain
@@ -222,7 +232,7 @@ mod tests {
         };
         assert_eq!(
             held_back(Code::QuotaLimit, &bound),
-            "role 'dept/team' has 7.5 cpu; 1 cpu more would pass its limit of 8 cpu"
+            "role 'dept/team' has 7.5 cpu; 1 cpu more would exceed its limit of 8 cpu"
         );
     }
 

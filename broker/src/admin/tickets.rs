@@ -21,8 +21,8 @@ pub(super) fn row(state: &State, ticket: &Ticket) -> wire::Ticket {
     let answers = ticket.answers.iter().map(|answer| {
         let what = match &answer.said {
             Said::Accept(runs) if runs.is_empty() => "accepts".to_owned(),
-            Said::Accept(runs) => format!("gives {} tasks of its own choice", runs.len()),
-            Said::Counter(_) => "offers room on other nodes".to_owned(),
+            Said::Accept(runs) => format!("chose {} tasks as victims", runs.len()),
+            Said::Counter(_) => "proposed other nodes".to_owned(),
             Said::Decline(reason) => format!("declines: {reason}"),
         };
         format!("{} {what}", framework_name(state, answer.framework))

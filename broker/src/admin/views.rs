@@ -107,7 +107,7 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
     let read = whole(|faults| {
         let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
         if kind == wire::Kind::Unspecified {
-            let fault = format_args!("{} is not a kind of objects: 1 to 8 are", request.kind);
+            let fault = format_args!("{} is not an object kind: expected 1 to 8", request.kind);
             faults.add(At::root("kind"), fault);
         }
         let filter = Filter::read(request.filter, faults)?;
@@ -117,7 +117,7 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
             token::read(kind, &filter.wire, &request.page_token)
         };
         if after.is_none() {
-            let fault = "is not a token of this list; start again without one";
+            let fault = "is not a page token of this list; list again without one";
             faults.add(At::root("page_token"), fault);
         }
         if request.page_size > 10_000 {
@@ -163,7 +163,7 @@ pub async fn wait_for(feed: &Feed, revision: u64) -> Result<(), Problem> {
         return Ok(());
     }
     let detail = format!(
-        "revision {revision} has not come to this master within {} ms, it has {}; try again",
+        "this master did not reach revision {revision} within {} ms and is at {}; try again",
         WAIT.as_millis(),
         feed.revision()
     );

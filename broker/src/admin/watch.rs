@@ -102,7 +102,8 @@ impl Watch {
                 return Ok(message);
             }
             if matches!(waited, Ok(Err(_))) {
-                let detail = "this master is ending; watch another one from the last revision";
+                let detail = "this master is shutting down; resume the watch on another master from the \
+                     last revision";
                 return Err(Problem::refused(mete_model::Code::NoLeader, detail));
             }
             if waited.is_err() {

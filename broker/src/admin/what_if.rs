@@ -158,7 +158,7 @@ impl WhatIf {
         }
         *copied = self.handle.read(Copied::of).await?;
         let Some(Copied { until, .. }) = copied else {
-            let detail = "the leader has changed meanwhile; ask again";
+            let detail = "the leader changed during the request; try again";
             return Err(Problem::refused(Code::NoLeader, detail));
         };
         // The copy may be large, so free it on expiry even if no other request comes.
@@ -180,7 +180,10 @@ impl WhatIf {
         request: wire::PreviewRequest,
     ) -> Result<wire::PreviewResponse, Problem> {
         if request.claims.is_empty() || request.claims.len() > CLAIMS {
-            return Err(Problem::field("claims", format!("1 to {CLAIMS} claims")));
+            return Err(Problem::field(
+                "claims",
+                format!("must hold 1 to {CLAIMS} claims"),
+            ));
         }
         let claims = whole(|faults| read_claims(request.claims, At::root("claims"), faults))?;
         // Only the leader has the allocator's view, so redirect first.
@@ -193,7 +196,7 @@ impl WhatIf {
         };
         let turn = tokio::time::timeout(TURN_WITHIN, Arc::clone(&self.copied).lock_owned());
         let Ok(mut copied) = turn.await else {
-            let detail = "others ask what would happen at this moment; come again";
+            let detail = "the leader is computing other previews; try again";
             return Err(Refusal::busy(detail, AGAIN).into());
         };
         self.renew(&mut copied, framework).await?;
@@ -204,7 +207,7 @@ impl WhatIf {
             let previews = work_out(copied.view.clone(), framework, &wanted, now);
             Some((copied.revision, previews))
         });
-        let failed = || Refusal::new(Code::Internal, "the preview has failed");
+        let failed = || Refusal::new(Code::Internal, "computing the preview failed");
         let previews = previews.await.map_err(|_panicked| failed())?;
         let (revision, previews) = previews.ok_or_else(failed)?;
         let mut waiting = previews.iter().filter_map(|it| it.waiting.as_ref());
@@ -241,7 +244,7 @@ fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), P
     for (at, claim) in claims.iter().enumerate() {
         if !framework.settings.roles.contains(&claim.role) {
             let fault = format!(
-                "framework '{}' does not hold '{}'",
+                "framework '{}' is not subscribed to role '{}'",
                 framework.name, claim.role
             );
             return Err(Problem::field(&format!("claims[{at}].role"), fault));

@@ -73,7 +73,7 @@ fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
         let subject =
             wire::Subject::try_from(request.subject).unwrap_or(wire::Subject::Unspecified);
         if subject == wire::Subject::Unspecified {
-            let fault = format_args!("{} is not a subject: 1 to 6 are", request.subject);
+            let fault = format_args!("{} is not a subject: expected 1 to 6", request.subject);
             faults.add(At::root("subject"), fault);
         }
         if request.name.is_empty() || request.name.len() > LONGEST_NAME {
@@ -145,11 +145,11 @@ fn less(short: &Short) -> String {
         return "relax its constraints, or tolerate the taint".to_owned();
     }
     if short.kind == "tasks" || short.kind == "sets" {
-        return "start fewer tasks together, or relax its constraints".to_owned();
+        return "use a smaller gang, or relax its constraints".to_owned();
     }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
-        return format!("ask for something else: no node has {none}");
+        return format!("change the request: no node has {none}");
     }
     let most = amount(&short.kind, short.have);
     format!("ask for at most {most} per task")
@@ -207,16 +207,28 @@ fn helps_of_quota(
         let holders = format!("mete quota tree --resource count/{name}");
         let is_never = code == Code::Infeasible;
         return Some(vec![if is_never {
-            help("admin", "if there are more by now, say so", more)
+            help(
+                "admin",
+                "raise the cluster's count if more are available",
+                more,
+            )
         } else {
-            help("wait", "tasks that end give theirs back", holders)
+            help(
+                "wait",
+                "running tasks release theirs when they end",
+                holders,
+            )
         }]);
     }
     let (wait, setting, plan) = if code == Code::QuotaLimit {
         let plan = bound.and_then(|bound| quota::raise_limit(state, bound));
-        let wait = "tasks of the role end and make room";
+        let wait = "running tasks of the role free quota when they end";
         let can_fit = bound.is_none_or(|bound| bound.want <= bound.most);
-        let smaller = help("change", "ask for less: it exceeds the limit by itself", "");
+        let smaller = help(
+            "change",
+            "ask for less: the request alone exceeds the limit",
+            "",
+        );
         let wait = if can_fit {
             help("wait", wait, "mete quota tree")
         } else {
@@ -253,7 +265,7 @@ fn helps(
     let free = || {
         help(
             "wait",
-            "tasks that end make room",
+            "running tasks free capacity when they end",
             "mete task list --state running",
         )
     };
@@ -276,7 +288,7 @@ fn helps(
             free(),
             help(
                 "change",
-                "a smaller shape fits into smaller gaps",
+                "a smaller task may fit in the free capacity",
                 "mete node list",
             ),
             help("admin", "add nodes", "mete agent start --help"),
@@ -294,7 +306,7 @@ fn helps(
         return vec![
             help(
                 "wait",
-                "a framework that comes back is served at once",
+                "the framework gets offers as soon as it reconnects",
                 show,
             ),
             help("admin", "revive the role if it was suppressed", revive),
@@ -304,10 +316,10 @@ fn helps(
         return vec![
             help(
                 "wait",
-                "it is offered again when more frees up or the refusal lapses",
+                "offers resume when more capacity is free or the decline expires",
                 show,
             ),
-            help("admin", "clear the refusals now", revive),
+            help("admin", "clear the framework's declines", revive),
         ];
     }
     if code == Code::NoAgents {
@@ -322,8 +334,8 @@ fn helps(
     }
     if code == Code::Reclaiming || code == Code::Earmarked {
         let (latest, shorter) = (
-            "the ticket says until when at the latest",
-            "a shorter grace of the role brings it sooner",
+            "the ticket shows the preemption deadline",
+            "a shorter grace period for the role speeds up preemption",
         );
         return vec![
             help("wait", latest, "mete ticket list"),
@@ -333,7 +345,11 @@ fn helps(
     if code == Code::LumpBlocked {
         let show = format!("mete quota show {role}");
         return vec![
-            help("wait", "one of the large tasks ends", "mete task list"),
+            help(
+                "wait",
+                "one of the large tasks has to end first",
+                "mete task list",
+            ),
             help(
                 "admin",
                 "give the role a reserve, which is never lent",
@@ -342,7 +358,11 @@ fn helps(
         ];
     }
     if code == Code::Ending {
-        return vec![help("wait", "tasks end by themselves", "mete task list")];
+        return vec![help(
+            "wait",
+            "the tasks will end without preemption",
+            "mete task list",
+        )];
     }
     if layer(code) == "framework" {
         let text = "the job's own settings hold it back";
@@ -363,7 +383,7 @@ fn response(
     reasons: Vec<wire::Reason>,
 ) -> wire::ExplainResponse {
     let reasons = if reasons.is_empty() {
-        let detail = "nothing is known about it beyond what its row shows";
+        let detail = "no reason is recorded for it";
         vec![reason(Code::Unknown.as_str(), "admission", detail)]
     } else {
         reasons

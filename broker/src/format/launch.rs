@@ -50,7 +50,7 @@ pub(super) fn read_together(
         });
     }
     if launches.is_empty() || tasks.next().is_some() {
-        faults.add(list, "do not hold all tasks");
+        faults.add(list, "do not cover all tasks");
         return None;
     }
     let others = launches.split_off(1);

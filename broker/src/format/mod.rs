@@ -58,7 +58,7 @@ pub enum FormatError {
         known: u32,
     },
     /// The message decodes, but its fields are invalid.
-    #[error("stored {what} makes no sense: {faults}")]
+    #[error("stored {what} is invalid: {faults}")]
     Meaningless {
         /// What was read.
         what: &'static str,

@@ -19,7 +19,7 @@ fn uuid(bytes: &[u8], at: At<'_>, faults: &mut Faults) -> Option<Uuid> {
         .map_err(|_| {
             faults.add(
                 at,
-                format_args!("{} bytes are not an id of 16", bytes.len()),
+                format_args!("has {} bytes, but an id has 16", bytes.len()),
             )
         })
         .ok()
@@ -111,7 +111,7 @@ pub(super) fn condition(value: i32, at: At<'_>, faults: &mut Faults) -> Option<A
         Stored::Unreachable => Some(AgentCondition::Unreachable),
         Stored::Gone => Some(AgentCondition::Gone),
         Stored::Unspecified => {
-            faults.add(at, format_args!("{value} is not a condition of an agent"));
+            faults.add(at, format_args!("{value} is not an agent condition"));
             None
         }
     }
@@ -134,7 +134,7 @@ pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<Seat> 
         Stored::Voter => Some(Seat::Voter),
         Stored::Leaving => Some(Seat::Leaving),
         Stored::Unspecified => {
-            faults.add(at, format_args!("{value} is not a seat of a master"));
+            faults.add(at, format_args!("{value} is not a membership status"));
             None
         }
     }
@@ -208,10 +208,7 @@ pub(super) fn at_position<'a, T>(
     if item.is_none() {
         faults.add(
             at,
-            format_args!(
-                "position {position} is not among the {} there are",
-                list.len()
-            ),
+            format_args!("index {position} is out of range for {} items", list.len()),
         );
     }
     item

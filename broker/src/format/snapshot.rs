@@ -28,7 +28,7 @@ const WHAT: &str = "snapshot piece";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The source failed, or ended in the middle of a piece.
-    #[error("read piece {piece} of the snapshot")]
+    #[error("cannot read piece {piece} of the snapshot")]
     Read {
         /// Counted from 0.
         piece: u64,
@@ -36,7 +36,9 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// A piece says that it is larger than any piece.
-    #[error("piece {piece} of the snapshot claims {size} bytes, at most {LARGEST_PIECE} can be")]
+    #[error(
+        "piece {piece} of the snapshot declares {size} bytes, above the limit of {LARGEST_PIECE}"
+    )]
     TooLarge {
         /// Counted from 0.
         piece: u64,
@@ -103,7 +105,7 @@ impl Piece {
         self.message.total = total;
         let bytes = self.message.encode_to_vec();
         let size = u32::try_from(bytes.len())
-            .map_err(|_| io::Error::other("a piece of the snapshot passes 4 GiB"))?;
+            .map_err(|_| io::Error::other("a snapshot piece exceeds 4 GiB"))?;
         out.write_all(&size.to_le_bytes())?;
         out.write_all(&bytes)
     }

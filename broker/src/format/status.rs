@@ -78,7 +78,7 @@ fn read_source(source: i32, at: At<'_>, faults: &mut Faults) -> Option<StatusSou
         wire::StatusSource::Framework => Some(StatusSource::Framework),
         wire::StatusSource::Operator => Some(StatusSource::Operator),
         wire::StatusSource::Unspecified => {
-            faults.add(at, format_args!("{source} is not a source of statuses"));
+            faults.add(at, format_args!("{source} is not a status source"));
             None
         }
     }

@@ -58,7 +58,7 @@ impl Timers {
         }
         let least = self.election_ticks.saturating_add(2);
         if self.first_stand_ticks < least {
-            let fault = format!("must be 2 above election_ticks at least ({least})");
+            let fault = format!("must be at least election_ticks + 2 ({least})");
             return Err(("first_stand_ticks", fault));
         }
         Ok(())

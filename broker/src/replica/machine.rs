@@ -60,18 +60,18 @@ pub trait Image: Send + 'static {
 #[derive(Debug, Error)]
 pub enum RestoreError {
     /// Reading the snapshot failed, or its checksum does not match.
-    #[error("read the snapshot's content")]
+    #[error("cannot read the snapshot")]
     Read(#[from] io::Error),
     /// It holds what only a newer release knows.
     #[error(transparent)]
     TooNew(#[from] TooNew),
     /// The bytes are whole but are not a machine of a version that this release knows.
-    #[error("decode the snapshot's content: {0}")]
+    #[error("cannot decode the snapshot: {0}")]
     Content(String),
     /// The machine that came out differs from the one that was written.
     #[error(
-        "the restored machine has digest {found:016x} but the snapshot was written with \
-         {written:016x}; the release that wrote it and this one disagree on its meaning"
+        "the restored state has digest {found:016x}, but the snapshot was written with \
+         {written:016x}; this release decodes it differently from the release that wrote it"
     )]
     Digest {
         /// Digest in the snapshot's footer.

@@ -60,23 +60,25 @@ impl Members {
         let learner = |node: u64| self.learners.contains(&node);
         let refuse = |refused: bool, why: &'static str| if refused { Err(why) } else { Ok(()) };
         if change == Change::Settle {
-            return refuse(!self.changing, "no change is open");
+            return refuse(!self.changing, "no membership change is in progress");
         }
-        refuse(self.changing, "another change is not finished")?;
+        refuse(self.changing, "another membership change is in progress")?;
         match change {
             Change::AddLearner(node) => {
-                refuse(node == 0, "node id 0 is nobody")?;
+                refuse(node == 0, "0 is not a valid node id")?;
                 let member = voter(node) || learner(node);
-                refuse(member, "that node is a member already")
+                refuse(member, "that node is already a member")
             }
-            Change::Promote(node) => refuse(!learner(node), "only a learner can be given a vote"),
+            Change::Promote(node) => {
+                refuse(!learner(node), "only a learner can be promoted to voter")
+            }
             Change::Remove(node) => {
-                refuse(!voter(node) && !learner(node), "that node is no member")?;
+                refuse(!voter(node) && !learner(node), "that node is not a member")?;
                 let last = voter(node) && self.voters.len() == 1;
                 refuse(last, "the last voter cannot be removed")
             }
             Change::Replace { enters, leaves } => {
-                refuse(!learner(enters), "only a learner can be given a vote")?;
+                refuse(!learner(enters), "only a learner can be promoted to voter")?;
                 refuse(!voter(leaves), "only a voter can be replaced")
             }
             Change::Settle => Ok(()),

@@ -57,7 +57,7 @@ const HEARD_BY_ALL: usize = 2;
 
 /// The names of the maintenance tasks in messages.
 const SNAPSHOT: &str = "write a snapshot";
-const TIDY: &str = "move the log to a smaller file";
+const TIDY: &str = "compact the log";
 
 /// A Raft replica with its store and state machine.
 pub struct Replica<M: Machine> {
@@ -197,12 +197,12 @@ impl<M: Machine> Replica<M> {
             }
             // The raft crate would treat this as a lost log and panic.
             Ok(message) if wire::committed_by(&message) > self.last_index() => {
-                "a heartbeat tells of entries that were never received here".to_owned()
+                "a heartbeat commits entries that this master never received".to_owned()
             }
             // Raft treats this as a lost message and resends it. Votes and heartbeats still pass,
             // so the replica resumes as soon as there is space.
             Ok(message) if !self.has_room(wire::entry_bytes(&message)) => {
-                "its entries find no room on the disk".to_owned()
+                "the disk has no space for its entries".to_owned()
             }
             Ok(message) => match self.node.step(message) {
                 Ok(()) => return,
@@ -235,7 +235,7 @@ impl<M: Machine> Replica<M> {
             wire::decode_frame(cluster, node, &message).map_err(|error| error.to_string());
         let fits = |message: wire::RaftMessage| match wire::announced(&message) {
             Some(at) if at == manifest.at => Ok(message),
-            Some(_) | None => Err("a snapshot does not fit its announcement".to_owned()),
+            Some(_) | None => Err("a snapshot does not match its announcement".to_owned()),
         };
         let stepped = decoded
             .and_then(fits)
@@ -637,7 +637,7 @@ impl<M: Machine> Replica<M> {
         let (cluster, node) = (&self.identity.cluster, self.identity.node);
         let decoded = wire::decode_frame(cluster, node, announcement);
         let at = decoded.and_then(|message| {
-            wire::announced(&message).ok_or(FrameError::Kind("something else than a snapshot"))
+            wire::announced(&message).ok_or(FrameError::Kind("a message that is not a snapshot"))
         });
         match at {
             Ok(at) => self.store.snapshot_writer(&at, Origin::Received).map(Ok),

@@ -18,11 +18,12 @@ use crate::store::{Applied, EntryKind, Fault, Loaded, LogStore, TooNew};
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// The store was used up by an earlier start.
-    #[error("start a replica on a store that was already taken; open the store again")]
+    #[error("cannot start a replica on a store that was already used; open the store again")]
     StoreTaken,
     /// This node is not among the founders.
     #[error(
-        "found a cluster as node {node}: the founders are {founders:?}; name this node among them"
+        "cannot bootstrap a cluster as node {node}: the founders are {founders:?}; add this node \
+         to them"
     )]
     NotAFounder {
         /// This node.
@@ -32,11 +33,11 @@ pub enum OpenError {
     },
     /// The snapshot cannot be used.
     #[error(
-        "restore the machine from {file}; this replica's disk cannot be trusted: keep the \
-         directory as it is. One of several masters: with an empty directory, mete master init \
-         --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. A master that is alone: \
-         mete admin snapshot restore with a backup, or start \
-         on a copy of it that was taken while the master was stopped"
+        "cannot restore the state from {file}; this master's disk cannot be trusted, so keep the \
+         directory as it is. With several masters, rejoin from an empty directory: mete master \
+         init --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. With a single master, \
+         run mete admin snapshot restore with a backup, or start on a copy of the directory that \
+         was taken while the master was stopped"
     )]
     Restore {
         /// The file.
@@ -46,16 +47,18 @@ pub enum OpenError {
         source: RestoreError,
     },
     /// A saved membership cannot be read.
-    #[error("read the saved membership: {0}; start on a saved copy of the state directory")]
+    #[error(
+        "cannot read the saved Raft membership: {0}; start on a saved copy of the state directory"
+    )]
     Membership(String),
     /// The settings contradict each other.
-    #[error("start the protocol: {0}; check the timers and limits in the configuration")]
+    #[error("cannot start Raft: {0}; check the timers and limits in the configuration")]
     Settings(String),
     /// The log needs a newer release.
     #[error(transparent)]
     TooNew(#[from] TooNew),
     /// The disk failed at once.
-    #[error("start the replica")]
+    #[error("cannot start the replica")]
     Fault(#[source] Fault),
 }
 

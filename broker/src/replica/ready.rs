@@ -70,7 +70,7 @@ impl<M: Machine> Replica<M> {
         let leading = (raft.state == StateRole::Leader).then_some(raft.term);
         self.proposals.give_up(leading, &mut progress.unknown);
         if let Some((_, term, token)) = self.change.filter(|(_, term, _)| Some(*term) != leading) {
-            tracing::info!(term, "a membership change was overtaken by an election");
+            tracing::info!(term, "an election interrupted a membership change");
             progress.unknown.push(token);
             self.change = None;
         }
@@ -185,7 +185,8 @@ impl<M: Machine> Replica<M> {
             what: format!("the membership change at {index} cannot be applied: {what}"),
         };
         let change = wire::decode_change(entry).map_err(bad)?;
-        let change = change.ok_or_else(|| bad("it has a form this release never writes".into()))?;
+        let change = change
+            .ok_or_else(|| bad("it has an entry type that this release never writes".into()))?;
         let conf = self
             .node
             .apply_conf_change(&change)

@@ -65,7 +65,7 @@ impl Snapshots {
             Encoding::Thread => {
                 if let Err(error) = background::spawn("mete-snapshot", work) {
                     // The closure is gone with the thread, so the channel reads as disconnected.
-                    tracing::warn!(%error, "no thread for a snapshot");
+                    tracing::warn!(%error, "cannot start the snapshot thread");
                 }
             }
         }
@@ -83,7 +83,7 @@ impl Snapshots {
             Err(TryRecvError::Disconnected) => Err(Setback {
                 action: "write",
                 path: CONTENT.into(),
-                source: std::io::Error::other("there was no thread to write it"),
+                source: std::io::Error::other("the snapshot thread did not run"),
             }),
         };
         self.running = None;
@@ -146,7 +146,7 @@ pub(super) fn restore<M: Machine>(
     let mut beyond = [0_u8; 1];
     if source.read(&mut beyond)? != 0 {
         return Err(RestoreError::Content(
-            "something follows the content".to_owned(),
+            "the snapshot has trailing data".to_owned(),
         ));
     }
     let written = manifest.digest;
@@ -154,7 +154,7 @@ pub(super) fn restore<M: Machine>(
         // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
-            "the digest of the snapshot has a form that is not known here"
+            "the snapshot's digest has an unknown version and is not checked"
         );
         return Ok(());
     }

@@ -56,7 +56,7 @@ impl Upkeep {
         let before = self.failed.as_ref().map_or(0, |failed| failed.in_a_row);
         let wait = (FIRST_WAIT << before.min(8)).min(LONGEST_WAIT);
         let why = crate::replica::error_text(setback);
-        tracing::warn!(what, %why, failures = before + 1, "upkeep failed; tried again later");
+        tracing::warn!(what, %why, failures = before + 1, "log maintenance failed and will be retried");
         self.failed = Some(Failed {
             in_a_row: before.saturating_add(1),
             again: tick + wait,
@@ -67,7 +67,7 @@ impl Upkeep {
     /// Records a success.
     pub(super) fn done(&mut self, what: &'static str) {
         if self.failed.take().is_some() {
-            tracing::info!(what, "upkeep that had failed is done");
+            tracing::info!(what, "log maintenance succeeded after earlier failures");
         }
     }
 

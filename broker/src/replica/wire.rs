@@ -33,13 +33,13 @@ const HEAD: usize = 1 + 16;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// Longer than any message.
-    #[error("a frame of {0} bytes is longer than any message")]
+    #[error("a frame of {0} bytes exceeds the size limit")]
     TooLong(usize),
     /// Shorter than its head, or the checksum does not match.
-    #[error("a frame arrived damaged")]
+    #[error("a frame is truncated or corrupt")]
     Damaged,
     /// Of a release that speaks another form.
-    #[error("a frame has version {0}, this release speaks {VERSION}")]
+    #[error("a frame has version {0}, but this release supports version {VERSION}")]
     Version(u8),
     /// From a master of another cluster.
     #[error("a frame of another cluster arrived; check the peer addresses of this master")]
@@ -55,7 +55,7 @@ pub enum FrameError {
         here: u64,
     },
     /// Whole, but not a message that may come over the network.
-    #[error("a frame holds {0}, which does not come over the network")]
+    #[error("a frame holds {0}, which peers must not send")]
     Kind(&'static str),
 }
 
@@ -228,7 +228,7 @@ pub(super) fn decode_frame(
         | pb::MessageType::MsgBeat
         | pb::MessageType::MsgUnreachable
         | pb::MessageType::MsgSnapStatus
-        | pb::MessageType::MsgCheckQuorum => Err(FrameError::Kind("a message to oneself")),
+        | pb::MessageType::MsgCheckQuorum => Err(FrameError::Kind("a local Raft message")),
         // A follower never forwards: the caller is told who leads.
         pb::MessageType::MsgPropose => Err(FrameError::Kind("a forwarded proposal")),
         pb::MessageType::MsgReadIndex | pb::MessageType::MsgReadIndexResp => {

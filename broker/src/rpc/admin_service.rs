@@ -92,7 +92,7 @@ impl Admin {
 fn odd() -> Status {
     status::refuse(
         Code::Internal,
-        "the answer does not fit the call; please report this",
+        "internal error: the reply does not match the request; please report this",
     )
 }
 
@@ -124,7 +124,7 @@ fn read_change(roles: Vec<RoleChange>, root: Option<RootQuota>) -> Result<plans:
                 continue;
             };
             if read.contains_key(&change.path) {
-                faults.add(at.field("path"), "each role once");
+                faults.add(at.field("path"), "is listed more than once");
             }
             read.insert(change.path, change.patch);
         }
@@ -142,7 +142,7 @@ fn too_many(count: usize, field: &str, faults: &mut Faults) -> bool {
     if count == 0 || count > ITEMS {
         faults.add(
             At::root(field),
-            format_args!("{count} items are not within 1 to {ITEMS}"),
+            format_args!("has {count} items, but must have 1 to {ITEMS}"),
         );
         return true;
     }
@@ -184,7 +184,7 @@ impl AdminService for Admin {
         let kind = whole(|faults| {
             let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
             if kind == wire::Kind::Unspecified {
-                let fault = format_args!("{} is not a kind of objects: 1 to 7 are", request.kind);
+                let fault = format_args!("{} is not an object kind: expected 1 to 7", request.kind);
                 faults.add(At::root("kind"), fault);
             }
             if request.name.is_empty() {
@@ -217,11 +217,12 @@ impl AdminService for Admin {
             for (index, kind) in request.kinds.iter().enumerate() {
                 match wire::Kind::try_from(*kind) {
                     Ok(wire::Kind::Unspecified) | Err(_) => {
-                        let fault = format_args!("{kind} is not a kind of objects: 1 to 5 are");
+                        let fault = format_args!("{kind} is not an object kind: expected 1 to 5");
                         faults.add(At::root("kinds").index(index), fault);
                     }
                     Ok(wire::Kind::Offer | wire::Kind::EndedOffer) => {
-                        let fault = "offers are not in the log and cannot be watched; list them";
+                        let fault =
+                            "offers are not replicated and cannot be watched; list them instead";
                         faults.add(At::root("kinds").index(index), fault);
                     }
                     Ok(_) => {
@@ -670,7 +671,7 @@ async fn feed_roles(
             Ok(()) => {}
             Err(NotTaken::Gone) => return Ok(()),
             Err(NotTaken::Slow) => {
-                let detail = "this watch did not keep up and is closed; watch again";
+                let detail = "this watch fell behind and was closed; watch again";
                 return Err(status::refuse(Code::Busy, detail));
             }
         }

@@ -99,7 +99,7 @@ async fn first_words(incoming: &mut Streaming<wire::AgentMessage>) -> Result<wir
     let mut runs: Vec<wire::HeldRun> = Vec::new();
     loop {
         let Some(message) = incoming.message().await? else {
-            let fault = "the stream ended without one";
+            let fault = "the stream ended before the hello";
             return Err(status::invalid_field("hello", fault));
         };
         match message.message {
@@ -110,7 +110,7 @@ async fn first_words(incoming: &mut Streaming<wire::AgentMessage>) -> Result<wir
             Some(Message::HeldRuns(mut page)) => {
                 runs.append(&mut page.runs);
                 if runs.len() > MOST_RUNS {
-                    let fault = format!("there are more than the {MOST_RUNS} permitted");
+                    let fault = format!("exceeds the limit of {MOST_RUNS} runs");
                     return Err(status::invalid_field("held_runs", fault));
                 }
             }
@@ -150,13 +150,13 @@ fn read_message(link: LinkId, message: wire::agent_message::Message) -> Result<E
         Message::Hello(_) => {
             return Err(status::invalid_field(
                 "hello",
-                "a second one; open a new stream instead",
+                "was sent twice; open a new stream instead",
             ));
         }
         Message::HeldRuns(_) => {
             return Err(status::invalid_field(
                 "held_runs",
-                "a page after the hello; open a new stream instead",
+                "must come before the hello; open a new stream instead",
             ));
         }
         Message::Statuses(statuses) => Event::AgentStatuses {
@@ -183,7 +183,7 @@ fn read_statuses(statuses: wire::Statuses) -> Result<Vec<(FrameworkId, RunStatus
         let list = At::root("statuses");
         let count = statuses.statuses.len();
         if count > MOST_STATUSES {
-            let fault = format_args!("{count} are more than the {MOST_STATUSES} permitted");
+            let fault = format_args!("has {count} items, above the limit of {MOST_STATUSES}");
             faults.add(list, fault);
             return None;
         }
@@ -219,7 +219,7 @@ fn read_hello(hello: wire::Hello) -> Result<AdmitAgent, Faults> {
 fn read_held(runs: Vec<wire::HeldRun>, faults: &mut Faults) -> Option<Vec<HeldRun>> {
     let list = At::root("runs");
     if runs.len() > MOST_RUNS {
-        let fault = format_args!("{} are more than the {MOST_RUNS} permitted", runs.len());
+        let fault = format_args!("has {} items, above the limit of {MOST_RUNS}", runs.len());
         faults.add(list, fault);
         return None;
     }
@@ -237,7 +237,7 @@ fn read_held(runs: Vec<wire::HeldRun>, faults: &mut Faults) -> Option<Vec<HeldRu
                 last_sequence,
             };
             if held.insert((framework, id), run).is_some() {
-                faults.add(at.field("run"), "stands twice");
+                faults.add(at.field("run"), "is listed more than once");
             }
         }
     }

@@ -40,7 +40,7 @@ impl Events {
             if let Some(ago) = request.since_ms_ago {
                 read_amount(ago, At::root("since_ms_ago"), faults)?;
                 if request.from_revision.is_some() {
-                    let fault = "a revision is given already: one of the two only";
+                    let fault = "cannot be combined with from_revision";
                     faults.add(At::root("since_ms_ago"), fault);
                 }
             }
@@ -137,7 +137,8 @@ impl Reading {
                 changed = latest.changed() => if changed.is_err() {
                     return Err(status::refuse(
                         mete_model::Code::NoLeader,
-                        "this master is ending; watch another one from the last revision",
+                        "this master is shutting down; resume the watch on another master from \
+                         the last revision",
                     ));
                 },
                 () = sink.closed() => return Ok(()),

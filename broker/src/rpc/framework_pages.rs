@@ -41,7 +41,7 @@ pub(super) fn point<T: std::str::FromStr>(
     }
     let read = text.parse().ok();
     if read.is_none() {
-        faults.add(At::root(field), "is not one that was given out");
+        faults.add(At::root(field), "is not a token from an earlier response");
     }
     read.map(Some)
 }
@@ -147,8 +147,11 @@ fn miss(state: &State, framework: FrameworkId, id: &RunId) -> wire::ReconcileMis
         .map(|run| run.phase)
         .or_else(|| state.ended_run(framework, id).map(|run| run.phase));
     let (code, detail) = match ended {
-        Some(phase) => (Code::AlreadyTerminal, format!("run {id} is over: {phase}")),
-        None => (Code::NotFound, format!("no run {id} is known")),
+        Some(phase) => (
+            Code::AlreadyTerminal,
+            format!("run {id} has ended: {phase}"),
+        ),
+        None => (Code::NotFound, format!("run {id} not found")),
     };
     let facts = ended.map(|phase| ("phase".to_owned(), phase.to_string()));
     wire::ReconcileMiss {

@@ -39,7 +39,7 @@ pub(super) fn header(header: Option<wire::CallHeader>, faults: &mut Faults) -> O
     if header.incarnation == 0 {
         faults.add(
             at.field("incarnation"),
-            "0 is not one: take it from Subscribed",
+            "must not be 0: use the value from Subscribed",
         );
     }
     Some(Caller {
@@ -58,7 +58,8 @@ pub(super) fn subscribe(
         let failover_timeout = match (request.ephemeral, request.failover_timeout_ms) {
             (true, None | Some(0)) => Some(Span::ZERO),
             (true, Some(_)) => {
-                let fault = "an ephemeral framework ends with its last stream; leave it out";
+                let fault =
+                    "must not be set for an ephemeral framework, which ends with its last stream";
                 faults.add(At::root("failover_timeout_ms"), fault);
                 None
             }
@@ -90,7 +91,7 @@ pub(super) fn subscribe(
 /// A zero timeout would tear the framework down at its first disconnect, so it needs `ephemeral`.
 fn read_timeout(timeout: u64, faults: &mut Faults) -> Option<Span> {
     if timeout == 0 {
-        let fault = "0 is refused: set ephemeral if tasks shall end with the last stream";
+        let fault = "must not be 0: set ephemeral to end the tasks with the last stream";
         faults.add(At::root("failover_timeout_ms"), fault);
         return None;
     }
@@ -191,7 +192,7 @@ pub(super) fn accept(request: wire::AcceptRequest, faults: &mut Faults) -> Optio
 
 fn mode(mode: i32, faults: &mut Faults) -> wire::AcceptMode {
     wire::AcceptMode::try_from(mode).unwrap_or_else(|_| {
-        let fault = format_args!("{mode} is not a mode: 1 and 2 are");
+        let fault = format_args!("{mode} is not an accept mode: expected 1 or 2");
         faults.add(At::root("mode"), fault);
         wire::AcceptMode::Unspecified
     })
@@ -208,14 +209,14 @@ pub(super) fn grant(request: wire::GrantRequest, faults: &mut Faults) -> Option<
     let mut agents = BTreeSet::new();
     for (index, launch) in launches.iter().flatten().enumerate() {
         if launch.agent.is_none() {
-            let fault = "must be given: a direct grant says where each task runs";
+            let fault = "must be given: a direct grant names the agent of each task";
             faults.add(list.index(index).field("agent_id"), fault);
         }
         agents.extend(launch.agent);
     }
     if each_alone && agents.len() > 1 {
-        let fault = "tasks on several agents stand or fall together; leave it out, or send a grant \
-                     for each agent";
+        let fault = "a grant on several agents is all or nothing; leave the mode out, or send one grant \
+             per agent";
         faults.add(At::root("mode"), fault);
     }
     let list = At::root("topology_epochs");
@@ -285,7 +286,7 @@ fn launch(
     let spec = position.and_then(|at| specs.get(at));
     if spec.is_none() {
         let (position, specs) = (launch.spec, specs.len());
-        let fault = format_args!("{position} is no position in the {specs} specs");
+        let fault = format_args!("index {position} is out of range for {specs} specs");
         faults.add(at.field("spec"), fault);
     }
     let environment = read_labels(launch.environment, at.field("environment"), faults);
@@ -308,7 +309,10 @@ fn launch(
 
 fn offers(offers: &[types::OfferId], faults: &mut Faults) -> Option<Vec<mete_model::OfferId>> {
     if offers.is_empty() || offers.len() > OFFERS_OF_AN_ACCEPT {
-        let fault = format_args!("{} are not within 1 to {OFFERS_OF_AN_ACCEPT}", offers.len());
+        let fault = format_args!(
+            "has {} items, but must have 1 to {OFFERS_OF_AN_ACCEPT}",
+            offers.len()
+        );
         faults.add(At::root("offers"), fault);
         return None;
     }
@@ -481,6 +485,6 @@ pub(super) fn store_write(request: wire::StoreWriteRequest) -> FrameworkAction {
 fn too_many(field: &str, given: usize, most: usize, faults: &mut Faults) {
     faults.add(
         At::root(field),
-        format_args!("{given} are more than the {most} permitted"),
+        format_args!("has {given} items, above the limit of {most}"),
     );
 }

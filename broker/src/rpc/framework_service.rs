@@ -97,7 +97,7 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
 fn odd() -> Status {
     status::refuse(
         Code::Internal,
-        "the answer does not fit the call; please report this",
+        "internal error: the reply does not match the request; please report this",
     )
 }
 
@@ -336,7 +336,8 @@ impl FrameworkService for Frameworks {
             Some((caller?, runs?))
         });
         let (caller, runs) = asked.map_err(|faults| status::invalid(&faults))?;
-        let bad_token = || status::invalid_field("page_token", "is not one that was given out");
+        let bad_token =
+            || status::invalid_field("page_token", "is not a token from an earlier response");
         let after: Option<RunId> = match token.as_str() {
             "" => None,
             token if runs.is_empty() => Some(token.parse().map_err(|_| bad_token())?),
@@ -370,7 +371,7 @@ impl FrameworkService for Frameworks {
         let asked = whole(|faults| {
             let count = request.keys.len();
             if count == 0 || count > KEYS_OF_A_GET {
-                let fault = format_args!("{count} are not within 1 to {KEYS_OF_A_GET}");
+                let fault = format_args!("has {count} items, but must have 1 to {KEYS_OF_A_GET}");
                 faults.add(At::root("keys"), fault);
             }
             read::header(request.header, faults)
@@ -396,7 +397,10 @@ impl FrameworkService for Frameworks {
                 token => {
                     let key = pages::key_of(token);
                     if key.is_none() {
-                        faults.add(At::root("page_token"), "is not one that was given out");
+                        faults.add(
+                            At::root("page_token"),
+                            "is not a token from an earlier response",
+                        );
                     }
                     key.map(Some)
                 }
@@ -468,7 +472,7 @@ impl Frameworks {
         let seen = self.handle.read(look).await;
         let seen = seen.map_err(|refusal| to_status(&refusal))?;
         seen.ok_or_else(|| {
-            let detail = "this master stopped leading meanwhile; ask the leader";
+            let detail = "this master lost leadership during the request; ask the new leader";
             to_status(&Refusal::new(Code::NoLeader, detail))
         })
     }
@@ -486,7 +490,7 @@ fn store_response(revision: u64, written: StoreVerdict) -> wire::StoreWriteRespo
             verdict: Some(verdict(
                 Code::Conflict,
                 format!(
-                    "{} keys have another revision than expected; read them again",
+                    "{} keys are not at the expected revision; read them again",
                     keys.len()
                 ),
             )),
@@ -509,8 +513,8 @@ fn store_response(revision: u64, written: StoreVerdict) -> wire::StoreWriteRespo
             verdict: Some(verdict(
                 Code::StoreFull,
                 format!(
-                    "{used} bytes are in use, {wanted} would be, {limit} are permitted; \
-                     delete records first"
+                    "the framework store holds {used} bytes, this write would make it {wanted}, \
+                     and the limit is {limit}; delete records first"
                 ),
             )),
             conflicts: Vec::new(),

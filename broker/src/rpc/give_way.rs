@@ -59,7 +59,7 @@ where
         // Dropping the `JoinSet` cancels the read if the caller goes away.
         Box::pin(async move {
             let read = reading.join_next().await.and_then(Result::ok);
-            Ok(read.unwrap_or_else(|| refuse(Code::Internal, "the reading has ended").into_http()))
+            Ok(read.unwrap_or_else(|| refuse(Code::Internal, "the read was aborted").into_http()))
         })
     }
 }

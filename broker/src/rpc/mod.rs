@@ -87,7 +87,7 @@ pub fn routes(handle: &Handle, feed: &Arc<Feed>, readers: tokio::runtime::Handle
         .add_service(events);
     // Built with the program: tests see to it that the descriptors can be read.
     if let Err(error) = mete_proto::standard::add(&mut routes, SERVICES) {
-        tracing::error!(%error, "no reflection: the descriptors cannot be read");
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
     routes.routes()
 }

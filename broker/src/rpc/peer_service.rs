@@ -46,8 +46,8 @@ impl Peers {
             return Err(status::refuse(
                 Code::Denied,
                 format!(
-                    "master {from} is of cluster {other}, this one is of cluster {own}; check \
-                     the addresses of the masters"
+                    "master {from} belongs to cluster {other}, but this master belongs to \
+                     cluster {own}; check the addresses of the masters"
                 ),
             ));
         }
@@ -56,7 +56,7 @@ impl Peers {
             return Err(status::refuse(
                 Code::Denied,
                 format!(
-                    "master {from} means master {to}, but this is master {node}; check the \
+                    "master {from} dialled master {to}, but this is master {node}; check the \
                      addresses of the masters"
                 ),
             ));
@@ -81,8 +81,8 @@ impl Peers {
             return Err(status::refuse(
                 Code::MasterRemoved,
                 format!(
-                    "this cluster was restored from a backup of the one that master {from} \
-                     belongs to, which must not go on beside it"
+                    "this cluster was restored from a backup of the cluster that master {from} \
+                     belongs to; the old cluster must stay stopped"
                 ),
             ));
         }
@@ -94,7 +94,7 @@ impl Peers {
         if self.handle.has_left(from) {
             return Err(status::refuse(
                 Code::MasterRemoved,
-                format!("master {from} was removed from this cluster; it must not go on"),
+                format!("master {from} was removed from this cluster and must stop"),
             ));
         }
         Ok(())
@@ -108,10 +108,10 @@ impl Peers {
             return Err(status::refuse(
                 Code::MasterRemoved,
                 format!(
-                    "master {from} was founded with another state directory than this one; one \
-                     whose directory is lost could vote twice under its old number. It joins anew: \
-                     with an empty directory, mete master init --state-dir DIR --join ANOTHER \
-                     --advertise OWN --replaces m{from}"
+                    "master {from} was initialized with another state directory; a master that \
+                     lost its directory could vote twice under its old id. Rejoin from an empty \
+                     directory: mete master init --state-dir DIR --join ANOTHER --advertise OWN \
+                     --replaces m{from}"
                 ),
             ));
         }
@@ -135,12 +135,15 @@ impl Peers {
                 broken => {
                     self.arrivals.keep(Some(arriving));
                     broken?;
-                    let detail = "the stream ended before the snapshot was whole; send the rest";
+                    let detail = "the stream ended before the snapshot was complete; send the rest";
                     return Err(status::refuse(Code::Busy, detail));
                 }
             };
             let Some(wire::snapshot_message::Message::Bytes(piece)) = message else {
-                return Err(status::invalid_field("message", "only pieces may follow"));
+                return Err(status::invalid_field(
+                    "message",
+                    "only snapshot pieces may follow the offer",
+                ));
             };
             let content = piece.content.to_vec();
             let written = self.arrivals.write(arriving, content, piece.checksum).await;
@@ -219,7 +222,7 @@ impl PeerService for Peers {
                         .await?;
                 }
                 Some(Message::Hello(_)) => {
-                    return Err(status::invalid_field("hello", "a second one"));
+                    return Err(status::invalid_field("hello", "was sent twice"));
                 }
                 // Of a newer master; this release does not know it.
                 None => {}

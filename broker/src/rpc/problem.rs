@@ -15,21 +15,21 @@ pub fn from_problem(problem: &Problem) -> Status {
         Problem::Compacted { asked, oldest } => status::with_facts(
             Code::Compacted,
             format!(
-                "changes after revision {asked} are no longer held, the oldest that can be watched \
+                "changes after revision {asked} were compacted, and the oldest revision to watch \
                  from is {oldest}; list again and watch from the list's revision"
             ),
             &[("oldest_revision", oldest.to_string())],
         ),
         Problem::Slow { resume } => status::with_facts(
             Code::Busy,
-            format!("this watch did not keep up and is closed; go on from revision {resume}"),
+            format!("this watch fell behind and was closed; resume from revision {resume}"),
             &[("resume_revision", resume.to_string())],
         ),
         Problem::Ambiguous { name, candidates } => {
             let list = candidates.join(", ");
             status::with_facts(
                 Code::Ambiguous,
-                format!("'{name}' may mean {list}; give more of the name"),
+                format!("'{name}' matches {list}; give more of the name"),
                 &[("candidates", list.clone())],
             )
         }

@@ -20,7 +20,7 @@ pub const LEADER_TERM: &str = "leader-term";
 pub fn not_leader(leader_address: &str, term: u64) -> Status {
     let mut status = status::with_facts(
         Code::NotLeader,
-        format!("this master does not lead; the leader of term {term} is {leader_address}"),
+        format!("this master is not the leader; the leader of term {term} is {leader_address}"),
         &[
             ("leader_address", leader_address.to_owned()),
             ("leader_term", term.to_string()),
@@ -36,7 +36,7 @@ pub fn no_leader(held: Duration, term: u64) -> Status {
     status::with_facts(
         Code::NoLeader,
         format!(
-            "no master leads (term {term}), the call was held for {} ms; try again",
+            "no leader was elected (term {term}) within {} ms; try again",
             held.as_millis()
         ),
         &[("leader_term", term.to_string())],

@@ -51,7 +51,7 @@ impl Saves {
         local: bool,
     ) -> Result<Answers<wire::SaveSnapshotResponse>, Status> {
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
-            let detail = format!("{AT_ONCE} backups are read from this master now; come again");
+            let detail = format!("this master is already sending {AT_ONCE} backups; try again");
             status::refuse(Code::Busy, detail)
         })?;
         if !local {
@@ -61,7 +61,8 @@ impl Saves {
         let taken = self.handle.read(Taken::of).await;
         let taken = taken.map_err(|refusal| to_status(&refusal))?;
         if taken.is_empty() {
-            let detail = "this master has received nothing of the cluster's state yet; ask another";
+            let detail =
+                "this master has received nothing of the cluster's state yet; ask another master";
             return Err(status::refuse(Code::NotFound, detail));
         }
         Ok(stream(move |sink| send(taken, sink, place)))
@@ -113,12 +114,12 @@ async fn send(
         // Whoever has gone away asks for no reason.
         Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(status::refuse(
             Code::Busy,
-            "the reader of this backup does not keep up; begin again",
+            "the client read the backup too slowly; start again",
         )),
         Ok(Ok(()) | Err(_)) => Ok(()),
         Err(error) => Err(status::refuse(
             Code::Internal,
-            format!("the backup's thread failed: {error}"),
+            format!("the backup thread failed: {error}"),
         )),
     }
 }

@@ -351,8 +351,8 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     assert_eq!(
         may_leave(&facts, 2),
         Err(
-            "without master 2 there are 2 voters of which 1 can decide (silent: 3), and 2 are \
-             needed; mend the others or remove them first"
+            "without master 2 there are 2 voters of which 1 can commit (silent: 3), and 2 are \
+             needed; repair or remove the others first"
                 .to_owned()
         )
     );
@@ -361,7 +361,7 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     let peers = &full;
     let refused = may_leave(&Facts { peers, ..facts }, 2);
     let why = refused.expect_err("the other one can log nothing");
-    assert!(why.contains("1 can decide (disk full: 3)"), "{why}");
+    assert!(why.contains("1 can commit (disk full: 3)"), "{why}");
     // Who is on the way out already does not count as staying.
     let leaving = [
         master(1, Seat::Leaving, 0),
@@ -379,10 +379,7 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     );
     assert_eq!(
         last,
-        Err(
-            "master 2 is the last voter that stays; a cluster without masters decides nothing"
-                .to_owned()
-        )
+        Err("master 2 is the last remaining voter, and a cluster needs at least one".to_owned())
     );
     let present = facts.present().to_string();
     assert_eq!(present, "2 of 3 voters answer, 2 are needed, can lose 0");

@@ -109,13 +109,13 @@ pub enum Bad {
     #[error("format {0} is newer than this release")]
     Format(u8),
     /// The checksum does not match.
-    #[error("checksum does not hold")]
+    #[error("checksum mismatch")]
     Checksum,
     /// It belongs to another cluster.
     #[error("another cluster wrote it")]
     Cluster,
     /// Lengths or tags make no sense although the checksum holds.
-    #[error("form does not hold")]
+    #[error("malformed record")]
     Form,
 }
 

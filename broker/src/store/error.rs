@@ -14,8 +14,8 @@ use crate::store::mark;
 pub enum OpenError {
     /// The directory does not exist and was not to be made.
     #[error(
-        "open the store in {dir}: there is none; found a cluster there first, or name the \
-         directory that holds it"
+        "cannot open the store in {dir}: there is none; run mete master init first, or name the \
+         directory that holds the store"
     )]
     Missing {
         /// The store's directory.
@@ -23,7 +23,7 @@ pub enum OpenError {
     },
     /// The directory holds something else.
     #[error(
-        "open the store in {dir}: it is not a mete store (found {found:?}); name another \
+        "cannot open the store in {dir}: it is not a mete store (found {found:?}); name another \
          directory, or move that file away if it does not belong there"
     )]
     Foreign {
@@ -34,8 +34,8 @@ pub enum OpenError {
     },
     /// A store is there already, but the caller wanted a new one.
     #[error(
-        "found a new cluster in {dir}: a store of cluster {cluster}, node {node} is there already; \
-         start it without founding, or name an empty directory"
+        "cannot create a cluster in {dir}: a store of cluster {cluster}, node {node} is there \
+         already; start the master on it without init, or name an empty directory"
     )]
     Exists {
         /// The store's directory.
@@ -47,8 +47,8 @@ pub enum OpenError {
     },
     /// Another process has it open.
     #[error(
-        "open the store in {dir}: another master holds it; stop that one first, or give this \
-         master a directory of its own"
+        "cannot open the store in {dir}: another master holds it; stop that master first, or \
+         give this one its own directory"
     )]
     Locked {
         /// The store's directory.
@@ -56,8 +56,8 @@ pub enum OpenError {
     },
     /// The store belongs to another cluster or node than expected.
     #[error(
-        "open the store in {dir}: it belongs to {found} but {expected} was expected; check the \
-         directory and the configuration of this master"
+        "cannot open the store in {dir}: it belongs to {found} but {expected} was expected; \
+         check the directory and the configuration of this master"
     )]
     Identity {
         /// The store's directory.
@@ -69,8 +69,8 @@ pub enum OpenError {
     },
     /// A release after this one wrote it.
     #[error(
-        "open the store in {dir}: its format is version {found}, this release knows up to {known}; \
-         start the release that wrote it, or a later one"
+        "cannot open the store in {dir}: its format is version {found}, and this release reads \
+         up to {known}; start the release that wrote it, or a later one"
     )]
     Format {
         /// The store's directory.
@@ -82,11 +82,11 @@ pub enum OpenError {
     },
     /// Flushed data cannot be read.
     #[error(
-        "open the store in {dir}: it is damaged: {what} ({}); keep the directory as it is, nothing \
-         in it was changed. One of several masters: with an empty directory, mete master init \
-         --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. A master that is alone: \
-         mete admin snapshot restore with a backup, or start \
-         on a copy of the directory that was taken while the master was stopped",
+        "cannot open the store in {dir}: it is damaged: {what} ({}); keep the directory as it \
+         is, nothing in it was changed. With several masters, rejoin from an empty directory: \
+         mete master init --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. With a \
+         single master, run mete admin snapshot restore with a backup, or start on a copy of the \
+         directory that was taken while the master was stopped",
         reach(*last_good)
     )]
     Damaged {
@@ -102,11 +102,11 @@ pub enum OpenError {
     },
     /// The `FLUSHED` file is missing or unreadable.
     #[error(
-        "open the store in {dir}: {what}, so nobody can tell whether the end of the log is still \
-         there (it can be read up to index {last}); put the file back, or decide: one of several \
-         masters is replaced by a new one, with mete master init --replaces; of the only one, and \
-         only if the disk is sound and nobody has lost anything else there, accept the log as it \
-         is with: echo '{accept}' > {dir}/FLUSHED",
+        "cannot open the store in {dir}: {what}, so the master cannot verify that its log is \
+         complete (it is readable up to index {last}); put the file back, or with several masters \
+         replace this one using mete master init --replaces. With a single master, and only if \
+         the disk is healthy and has lost no other data, accept the log as it is with: echo \
+         '{accept}' > {dir}/FLUSHED",
         accept = mark::ACCEPT
     )]
     NoMark {
@@ -119,8 +119,8 @@ pub enum OpenError {
     },
     /// Writes do not reach the disk on this build or system.
     #[error(
-        "open the store in {dir}: a flushed write did not call for a sync of the disk, so nothing \
-         stored here would survive a power cut; this build is broken, use an official one"
+        "cannot open the store in {dir}: a flush did not call fdatasync, so the log would not \
+         survive a power cut; this build is broken, use an official one"
     )]
     NotDurable {
         /// The store's directory.
@@ -128,8 +128,8 @@ pub enum OpenError {
     },
     /// The file system is full, even after the reserve was given up.
     #[error(
-        "open the store in {dir}: the disk has {free_bytes} bytes free, {wanted_bytes} are needed \
-         to start and compact; free some space there"
+        "cannot open the store in {dir}: the disk has {free_bytes} bytes free, {wanted_bytes} \
+         are needed to start and compact; free some space there"
     )]
     DiskFull {
         /// The store's directory.
@@ -140,7 +140,7 @@ pub enum OpenError {
         wanted_bytes: u64,
     },
     /// An I/O error.
-    #[error("{action} {path}; check that this user may read and write there")]
+    #[error("cannot {action} {path}; check that this user may read and write there")]
     Io {
         /// What was tried.
         action: &'static str,
@@ -156,9 +156,9 @@ pub enum OpenError {
 /// this master diverge.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
-    "apply the cluster's log: its commands behave by level {level}, this release knows up to level \
-     {known}, and nothing from there on was applied; start the release that this master or the \
-     others ran before, or a later one"
+    "cannot apply the cluster's log: it requires level {level}, this release knows up to level \
+     {known}, so it stopped applying there; start the release that this master or the others ran \
+     before, or a later one"
 )]
 pub struct TooNew {
     /// The level found.
@@ -169,13 +169,13 @@ pub struct TooNew {
 
 /// An error message from sled.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("the storage engine said: {0}")]
+#[error("sled reported: {0}")]
 pub struct Said(pub String);
 
 fn reach(last_good: Option<u64>) -> String {
     match last_good {
-        Some(index) => format!("the log is good up to index {index}"),
-        None => "how far the log is good is not known".to_owned(),
+        Some(index) => format!("the log is intact up to index {index}"),
+        None => "the last intact index is unknown".to_owned(),
     }
 }
 
@@ -203,7 +203,7 @@ impl OpenError {
 
 /// A failed snapshot or compaction. The attempt was undone and nothing was lost, so retry later.
 #[derive(Debug, Error)]
-#[error("{action} {path}")]
+#[error("cannot {action} {path}")]
 pub struct Setback {
     /// What was tried.
     pub action: &'static str,
@@ -234,7 +234,7 @@ impl Setback {
 /// The error for a write that would use the space reserved for the log.
 pub(super) fn no_room(free: u64, wanted: u64) -> io::Error {
     let what = format!(
-        "{free} bytes are free there and {wanted} are needed, with what is kept for the log; free \
+        "{free} bytes are free there and {wanted} are needed, including the log's reserve; free \
          space there"
     );
     io::Error::new(io::ErrorKind::StorageFull, what)
@@ -261,7 +261,10 @@ impl From<Setback> for Fault {
 #[derive(Debug, Error)]
 pub enum Fault {
     /// Writing or reading failed.
-    #[error("{action} {path}; this master ends now and checks its store at the next start")]
+    #[error(
+        "cannot {action} {path}; this master is stopping and will check its store at the next \
+         start"
+    )]
     Io {
         /// What was tried.
         action: &'static str,
@@ -273,8 +276,8 @@ pub enum Fault {
     },
     /// The log's storage failed.
     #[error(
-        "write the log in {dir}: {what}; this master ends now and checks its store at the next \
-         start (free space there if the disk is full)"
+        "cannot write the log in {dir}: {what}; this master is stopping and will check its store \
+         at the next start (free space there if the disk is full)"
     )]
     Log {
         /// The generation's directory.
@@ -284,8 +287,8 @@ pub enum Fault {
     },
     /// A snapshot does not hold what its manifest says.
     #[error(
-        "read the snapshot {file}: {what}; this replica's disk cannot be trusted, restore it from \
-         a saved snapshot or rejoin under a new node id"
+        "cannot read the snapshot {file}: {what}; this master's disk cannot be trusted, so \
+         restore it from a backup or rejoin under a new node id"
     )]
     Snapshot {
         /// The file's name.

@@ -71,7 +71,7 @@ pub fn drop_parts(dir: &Path, index: u64) {
         if part_of(&name).is_some_and(|of| of <= index)
             && let Err(error) = fs::remove_file(&path)
         {
-            tracing::warn!(path = %path.display(), %error, "a part of a snapshot stays");
+            tracing::warn!(path = %path.display(), %error, "cannot delete a partial snapshot");
         }
     }
 }
@@ -104,7 +104,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         Ok(text) => {
             let number = parse_current(dir, &String::from_utf8_lossy(&text))?;
             if !generation_path(dir, number).is_dir() {
-                let what = format!("CURRENT names generation {number}, which is not there");
+                let what = format!("CURRENT names generation {number}, which is missing");
                 return Err(OpenError::damaged(dir, what));
             }
             Ok(Found::Generation(number))
@@ -114,7 +114,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         }
         Err(_) if generations == 0 || dir.join(FOUNDING).exists() => Ok(Found::Nothing),
         Err(_) => {
-            let what = "CURRENT is missing though generations are there";
+            let what = "CURRENT is missing, but generation directories exist";
             Err(OpenError::damaged(dir, what))
         }
     }
@@ -160,7 +160,7 @@ fn parse_current(dir: &Path, text: &str) -> Result<u64, OpenError> {
         .strip_prefix(GENERATION)
         .and_then(|digits| digits.parse().ok());
     number.ok_or_else(|| {
-        let what = format!("CURRENT says {text:?}, which is no generation");
+        let what = format!("CURRENT contains {text:?}, which is not a generation name");
         OpenError::damaged(dir, what)
     })
 }
@@ -244,7 +244,7 @@ pub fn clean(dir: &Path, live: u64, snapshot: Option<&str>) -> Result<(), OpenEr
         let stale_snapshot =
             name.starts_with(SNAPSHOT) && Some(name.as_str()) != snapshot && !arrives;
         if stale_generation {
-            tracing::info!(path = %path.display(), "removing a generation that is not live");
+            tracing::info!(path = %path.display(), "removing a stale generation");
             fs::remove_dir_all(&path).map_err(OpenError::io("remove the old", &path))?;
         } else if stale_snapshot || name == CURRENT_NEW || name == FOUNDING {
             fs::remove_file(&path).map_err(OpenError::io("remove the old", &path))?;
@@ -350,17 +350,17 @@ impl Reserve {
     /// # Errors
     /// [`OpenError::DiskFull`] if even then there is not a quarter of it, [`OpenError::Io`].
     pub fn settle(&mut self, dir: &Path) -> Result<(), OpenError> {
-        let free = free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+        let free = free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
         if free >= self.bytes.saturating_mul(2) {
             self.replenish(dir);
             return Ok(());
         }
         if free < self.bytes && self.path.exists() {
             self.give_up(free)
-                .map_err(OpenError::io("give up", &self.path))?;
+                .map_err(OpenError::io("delete the disk reserve", &self.path))?;
         }
         self.missing = !self.path.exists();
-        let free_bytes = free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+        let free_bytes = free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
         let wanted_bytes = self.bytes / 4;
         if free_bytes < wanted_bytes {
             return Err(OpenError::DiskFull {
@@ -374,7 +374,7 @@ impl Reserve {
 
     fn give_up(&mut self, free: u64) -> io::Result<()> {
         let path = self.path.display();
-        tracing::warn!(%path, free, "disk nearly full: the reserve is given up");
+        tracing::warn!(%path, free, "disk nearly full: releasing the disk reserve");
         fs::remove_file(&self.path)?;
         (self.given_up, self.missing) = (true, true);
         Ok(())
@@ -397,7 +397,7 @@ impl Reserve {
         }
         if free < wanted.max(self.floor_bytes()) && self.path.exists() {
             if let Err(error) = self.give_up(free) {
-                tracing::warn!(%error, "the reserve cannot be given up");
+                tracing::warn!(%error, "cannot release the disk reserve");
             }
             return free_bytes(&dir).map_or(true, |free| free >= wanted);
         }

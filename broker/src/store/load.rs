@@ -105,7 +105,7 @@ fn decode_all<'a>(
         }
         if key == HEAD_KEY && !matches!(record, Ok(Record::Head(..))) {
             return Err(Damage::new(
-                "the hard state's record does not hold".to_owned(),
+                "the hard state record is corrupt".to_owned(),
                 0,
             ));
         }
@@ -231,9 +231,7 @@ impl Walk {
             ),
             Some(open) if open.0.index == index && open.1 == number => open,
             None => {
-                return Err(format!(
-                    "piece {number} of the entry at {index} comes first"
-                ));
+                return Err(format!("the entry at {index} starts with piece {number}"));
             }
             Some(open) => {
                 let what = format!("the entry at {} lacks piece {}", open.0.index, open.1);
@@ -263,15 +261,15 @@ impl Walk {
         let index = entry.index;
         if entry.term > stamp.hard.term {
             return Err(format!(
-                "the entry at {index} is of a term that was not begun yet"
+                "the entry at {index} has a term above the stored term"
             ));
         }
         match self.entries.last() {
             Some(last) if last.index + 1 != index => {
-                return Err(format!("after {} comes {index}", last.index));
+                return Err(format!("index {} is followed by index {index}", last.index));
             }
             Some(last) if last.term > entry.term => {
-                return Err(format!("the term falls at {index}"));
+                return Err(format!("the term decreases at index {index}"));
             }
             None if self.base.is_some_and(|base| index > base + 1) => {
                 return Err(format!(
@@ -337,7 +335,7 @@ fn check_ends(log: &mut Log, flushed: u64, manifest: Option<&Manifest>) -> Resul
     }
     let applied = log.applied.as_ref().map_or(0, |applied| applied.index);
     if applied > last {
-        let what = format!("it was applied up to {applied} but ends at {last}");
+        let what = format!("the log was applied up to {applied} but ends at {last}");
         return Err(Damage::new(what, last));
     }
     // A saved commit index may be behind what was applied, and beyond what a cut left.

@@ -291,7 +291,7 @@ fn manifest_record(manifest: &Manifest) -> Vec<u8> {
 
 fn read_chunk(keys: &impl Keys, cluster: &ClusterId, key: &Key) -> Result<Record, Fault> {
     let value = keys.get(key)?.unwrap_or_default();
-    let damaged = |bad: Bad| keys.fault(format!("a chunk written before reads back wrong: {bad}"));
+    let damaged = |bad: Bad| keys.fault(format!("a stored log record is corrupt: {bad}"));
     chunk::decode(key, &value, cluster).map_err(damaged)
 }
 
@@ -319,7 +319,7 @@ impl Contents {
         };
         let number = |name: &[u8]| -> Result<Option<u64>, OpenError> {
             let body = meta(name)?;
-            let wrong = |_| damaged(format!("{} is no number", String::from_utf8_lossy(name)));
+            let wrong = |_| damaged(format!("{} is not a number", String::from_utf8_lossy(name)));
             body.map(<[u8; 8]>::try_from)
                 .transpose()
                 .map_err(wrong)

@@ -209,7 +209,7 @@ impl SledStore {
             && error.kind() != io::ErrorKind::NotFound
         {
             let path = path.display();
-            tracing::warn!(%path, %error, "an old snapshot stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an old snapshot; the next start removes it");
         }
     }
 
@@ -226,7 +226,8 @@ impl SledStore {
         let dir = self.settings.dir.clone();
         let old = &self.log.keys;
         let contents = Contents::read(&dir, &old.records()?);
-        let contents = contents.map_err(|error| old.fault(format!("copy it: {error}")))?;
+        let contents = contents
+            .map_err(|error| old.fault(format!("cannot read it for compaction: {error}")))?;
         let number = self.number + 1;
         let copy = match self.copy(contents, number) {
             Ok(copy) => copy,
@@ -234,7 +235,7 @@ impl SledStore {
                 let path = layout::generation_path(&dir, number);
                 if let Err(error) = remove_if_there(&path) {
                     let path = path.display();
-                    tracing::warn!(%path, %error, "half a copy of the log stays for now");
+                    tracing::warn!(%path, %error, "cannot delete an unfinished copy of the log");
                 }
                 return Ok(Some(setback));
             }
@@ -252,7 +253,7 @@ impl SledStore {
         let replaced = layout::generation_path(&dir, replaced);
         if let Err(error) = remove_if_there(&replaced) {
             let path = replaced.display();
-            tracing::warn!(%path, %error, "an old generation stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an old generation; the next start removes it");
         }
         // A start on a full disk gave the reserve up; now there may be room for it again.
         self.reserve.replenish(&dir);
@@ -265,7 +266,7 @@ impl SledStore {
         let dir = &self.settings.dir;
         let path = layout::generation_path(dir, number);
         let failed = |what: String| Setback::io("copy the log to", &path)(io::Error::other(what));
-        let free = layout::free_bytes(dir).map_err(Setback::io("ask for free space in", dir))?;
+        let free = layout::free_bytes(dir).map_err(Setback::io("read the free space of", dir))?;
         // Fresh and packed it takes little more than what lives in it; sled rounds up.
         let wanted = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
         if free < wanted {
@@ -358,16 +359,16 @@ fn copy_for_start(settings: &Settings, live: u64) -> Result<Option<u64>, OpenErr
     if has_side_files(&from).map_err(OpenError::io("list", &from))? {
         return Err(OpenError::damaged(
             dir,
-            "it has side files, which are never synced",
+            "sled has written side files (blobs), which it never syncs",
         ));
     }
     let bytes = start_copy::bytes(&from).map_err(OpenError::io("list", &from))?;
-    let free = layout::free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+    let free = layout::free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
     if free < bytes.saturating_add(settings.reserve_bytes / 4) {
         tracing::warn!(
             bytes,
             free,
-            "no room for a copy: opening the live generation itself"
+            "no disk space for a copy: opening the live generation in place"
         );
         return Ok(None);
     }
@@ -445,7 +446,7 @@ impl LogStore for SledStore {
     ) -> Result<Box<dyn SnapshotWriter>, Setback> {
         let dir = &self.settings.dir;
         let action = "write a snapshot in";
-        let free = layout::free_bytes(dir).map_err(Setback::io("ask for free space in", dir))?;
+        let free = layout::free_bytes(dir).map_err(Setback::io("read the free space of", dir))?;
         // The next one is as large as the last, more or less; the writer looks again as it goes.
         let last = self.log.manifest.as_ref();
         let floor = self.reserve.floor_bytes();
@@ -497,9 +498,7 @@ impl LogStore for SledStore {
         let reader = SnapshotReader::open(&self.path(&manifest.file))
             .map_err(|error| wrong(error.to_string()))?;
         if *reader.cluster() != self.log.identity.cluster || *reader.at() != manifest.at {
-            return Err(wrong(
-                "it is not the one that the manifest means".to_owned(),
-            ));
+            return Err(wrong("it does not match the manifest".to_owned()));
         }
         Ok(Box::new(reader))
     }

@@ -127,7 +127,7 @@ impl Drop for FileWriter {
         };
         if let Err(error) = fs::remove_file(left) {
             let path = left.display();
-            tracing::warn!(%path, %error, "an unfinished snapshot stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an unfinished snapshot; the next start removes it");
         }
     }
 }
@@ -248,7 +248,7 @@ impl Write for FileWriter {
 impl SnapshotWriter for FileWriter {
     fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, Setback> {
         self.go_on(bytes, digest)
-            .map_err(Setback::io("go on with the snapshot", &self.unfinished))
+            .map_err(Setback::io("resume the snapshot", &self.unfinished))
     }
 
     fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, Setback> {
@@ -342,7 +342,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let body = read_checked(&mut input, length, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its header does not hold");
+        let form = |_: Bad| invalid("its header is malformed");
         let cluster = read.array().map_err(form)?;
         let at = read.applied().map_err(form)?;
         let piece = Vec::new();
@@ -386,7 +386,7 @@ impl<R: Read> SnapshotReader<R> {
                 let crc = u32::from_le_bytes(read_array(&mut self.input)?);
                 if length == 0 || length as usize > PIECE_BYTES {
                     return Err(invalid(&format!(
-                        "piece {} has a wrong length",
+                        "piece {} has an invalid length",
                         self.pieces
                     )));
                 }
@@ -401,7 +401,7 @@ impl<R: Read> SnapshotReader<R> {
                 Ok(false)
             }
             _ => Err(invalid(&format!(
-                "after piece {} comes rubbish",
+                "an unknown tag follows piece {}",
                 self.pieces
             ))),
         }
@@ -410,19 +410,20 @@ impl<R: Read> SnapshotReader<R> {
     fn end(&mut self) -> io::Result<()> {
         let body = read_checked(&mut self.input, 24, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its footer does not hold");
+        let form = |_: Bad| invalid("its footer is malformed");
         let pieces = read.u64().map_err(form)?;
         let bytes = read.u64().map_err(form)?;
         let digest = read.u64().map_err(form)?;
         if (pieces, bytes) != (self.pieces, self.bytes) {
             return Err(invalid(&format!(
-                "its footer counts {pieces} pieces of {bytes} bytes, there are {} of {}",
+                "its footer counts {pieces} pieces and {bytes} bytes, but it has {} pieces and \
+                 {} bytes",
                 self.pieces, self.bytes
             )));
         }
         let mut beyond = [0_u8; 1];
         if self.input.read(&mut beyond)? != 0 {
-            return Err(invalid("something follows its footer"));
+            return Err(invalid("it has trailing data after its footer"));
         }
         self.digest = Some(digest);
         Ok(())
@@ -485,7 +486,7 @@ fn read_checked(input: &mut impl Read, length: u32, crc: Option<u32>) -> io::Res
         None => u32::from_le_bytes(read_array(input)?),
     };
     if crc32c::crc32c(&body) != crc {
-        return Err(invalid("a checksum does not hold"));
+        return Err(invalid("it has a checksum mismatch"));
     }
     Ok(body)
 }
@@ -493,7 +494,7 @@ fn read_checked(input: &mut impl Read, length: u32, crc: Option<u32>) -> io::Res
 /// A file that ends too early is damaged content, not a broken disk.
 fn short(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        return invalid("it ends too early");
+        return invalid("it is truncated");
     }
     error
 }

@@ -8,8 +8,7 @@
 
 #![expect(
     unsafe_code,
-    reason = "a C symbol has to be defined and a raw descriptor borrowed; nothing else can make \
-              the engine's flush reach the disk (the design's engineering notes, 3.1)"
+    reason = "making sled's flush durable requires defining a C symbol and borrowing a raw descriptor"
 )]
 
 use std::ffi::{c_int, c_uint};

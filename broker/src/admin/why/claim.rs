@@ -230,7 +230,7 @@ fn told(
         let command = format!("mete why claim {claim_name} --nodes");
         answer
             .helps
-            .push(help("change", "see what each node lacks", command));
+            .push(help("change", "see why each node does not fit", command));
     }
     answer.decided_ms_ago = known
         .record
@@ -246,10 +246,15 @@ fn told(
 fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
     let text = match shadow.start {
         Some(start) => format!(
-            "room is kept: expected start in {} (an estimate, by the time limits of others)",
+            "capacity is reserved for it: expected start in {} (estimated from the time limits \
+             of running tasks)",
             start.since(now).rough()
         ),
-        None => "room is kept: no estimate of its start, what runs has no time limit".to_owned(),
+        None => {
+            "capacity is reserved for it: no start estimate, because running tasks have no time \
+             limit"
+                .to_owned()
+        }
     };
     help("wait", &text, String::new())
 }
@@ -283,12 +288,12 @@ fn others(
     } else {
         (
             Code::FrameworkAway.as_str(),
-            format!("{name} has no open stream"),
+            format!("{name} is not connected"),
         )
     };
     list.push(reason(code, "framework", text));
     if known.offered > 0 {
-        let text = format!("{} tasks of it are offered at this moment", known.offered);
+        let text = format!("{} of its tasks are covered by open offers", known.offered);
         list.push(reason(Code::Offered.as_str(), "offer", text));
     }
     if record.launched > 0 {
@@ -345,15 +350,15 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
 
 fn node_word(code: Code) -> &'static str {
     if code == Code::NotReady {
-        "unreachable, deactivated, not back yet, or gone"
+        "unreachable, deactivated, recovering or removed"
     } else if code == Code::NodeDeclined {
-        "its framework declined what is free there"
+        "the framework declined this node's free resources"
     } else if code == Code::NoDevice {
         "has no such device"
     } else if code == Code::TooSmall {
         "too small even when empty"
     } else {
-        "too little is free"
+        "not enough free resources"
     }
 }
 
@@ -421,12 +426,12 @@ async fn job_claims(
     let waiting = match again {
         0 if is_once => format!("{waiting} of {all} waiting"),
         0 => format!("{waiting} waiting"),
-        again => format!("{waiting} waiting, {again} begun again so far"),
+        again => format!("{waiting} waiting, {again} restarted so far"),
     };
     answer.title = format!("{name}  {waiting}  {age}  role {role}");
     if claims.len() > 1 {
         let text = format!(
-            "{} claims carry this job's label; this is the oldest that waits",
+            "{} claims carry this job's label; this is the oldest waiting one",
             claims.len()
         );
         answer.reasons.push(reason("OK", "admission", text));

@@ -41,7 +41,7 @@ fn reasons_of(weighed: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
         .iter()
         .map(|(weight, record)| {
             let text = format!(
-                "{weight} tasks wait, for example of {}/{}: {}",
+                "{weight} tasks are waiting, for example in {}/{}: {}",
                 framework_name(state, record.framework),
                 record.claim,
                 detail_of(record)
@@ -118,7 +118,7 @@ pub(super) async fn framework(
     let here = offers.as_ref().is_some_and(|offers| offers.here);
     let mut reasons = Vec::new();
     if !here {
-        let text = format!("{name} has no open stream; offers go only to frameworks that listen");
+        let text = format!("{name} is not connected, so it gets no offers");
         let mut told = reason(Code::FrameworkAway.as_str(), "framework", text);
         told.since_ms = known.away.map_or(0, |at| at.0);
         reasons.push(told);
@@ -130,11 +130,14 @@ pub(super) async fn framework(
     let weighed = weighed(records);
     reasons.extend(reasons_of(&weighed, &state));
     if claims.is_empty() && !settings.plain_offers {
-        let text =
-            "no claim of it waits, and it does not ask for plain offers: no demand, no offers";
+        let text = "the framework has no waiting claims and does not ask for plain offers, so it gets \
+             no offers";
         reasons.push(reason(Code::NothingWaits.as_str(), "framework", text));
     } else if weighed.is_empty() && reasons.is_empty() {
-        let text = format!("{} claims wait and were not looked at yet", claims.len());
+        let text = format!(
+            "{} claims are waiting and have not been evaluated yet",
+            claims.len()
+        );
         reasons.push(reason(Code::NotDecided.as_str(), "offer", text));
     }
     let open = offers.as_ref().map_or(0, |offers| offers.open);
@@ -171,7 +174,7 @@ pub(super) async fn framework(
 fn offer_reasons(offers: &Offers, state: &State) -> Vec<wire::Reason> {
     let mut list = Vec::new();
     if offers.open > 0 {
-        let text = format!("{} offers are out to it", offers.open);
+        let text = format!("the framework has {} open offers", offers.open);
         list.push(reason(Code::Offered.as_str(), "offer", text));
     }
     if let Some((agent, why)) = offers.hidden.first() {
@@ -179,13 +182,13 @@ fn offer_reasons(offers: &Offers, state: &State) -> Vec<wire::Reason> {
             .agent(*agent)
             .map_or_else(|| agent.to_string(), |agent| agent.node_name.clone());
         let text = format!(
-            "{} refusals hide what is free, for example on {node}: \"{why}\"",
+            "{} declines hide free resources from it, for example on {node}: \"{why}\"",
             offers.hidden.len()
         );
         list.push(reason(Code::Declined.as_str(), "framework", text));
     }
     if let Some((what, ago)) = &offers.last {
-        let text = format!("last: {what} {} ago", mete_model::Span(*ago).rough());
+        let text = format!("last offer: {what} {} ago", mete_model::Span(*ago).rough());
         list.push(reason("OK", "offer", text));
     }
     list
@@ -225,10 +228,13 @@ pub(super) async fn role(
     let weighed = weighed(records);
     let mut reasons = reasons_of(&weighed, &state);
     if claims.is_empty() {
-        let text = "no claim of the role waits";
+        let text = "the role has no waiting claims";
         reasons.push(reason(Code::NothingWaits.as_str(), "role", text));
     } else if weighed.is_empty() {
-        let text = format!("{} claims wait and were not looked at yet", claims.len());
+        let text = format!(
+            "{} claims are waiting and have not been evaluated yet",
+            claims.len()
+        );
         reasons.push(reason(Code::NotDecided.as_str(), "offer", text));
     }
     reasons.extend(quota::of_role(&path, &numbers));
@@ -329,15 +335,15 @@ pub(super) async fn node(
     answer
         .helps
         .push(if agent.condition == AgentCondition::Unreachable {
-            let text = "start its agent again, or say that it never comes back";
+            let text = "restart its agent, or remove the node permanently";
             help("admin", text, format!("mete node rm {name}"))
         } else if agent.deactivation().is_some() {
-            let text = "give it new work again";
+            let text = "allow new tasks on the node";
             help("admin", text, format!("mete node reactivate {name}"))
         } else {
             help(
                 "wait",
-                "see what runs there",
+                "list the node's tasks",
                 format!("mete task list --node {name}"),
             )
         });
@@ -354,7 +360,7 @@ fn sick_devices(agent: &Agent) -> Option<wire::Reason> {
 /// Why nothing is offered from a node that is not ready.
 fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Reason> {
     if recovering {
-        let text = "known, but not back since this leader took over: it is waited for";
+        let text = "its agent has not reconnected since this leader was elected";
         return Some(reason(Code::NotReady.as_str(), "node", text));
     }
     if agent.condition == AgentCondition::Ready {
@@ -363,7 +369,7 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
     }
     let away = now.since(agent.since).rough();
     let word = condition(agent.condition);
-    let text = format!("{word} for {away}: nothing is offered from it");
+    let text = format!("{word} for {away}: its resources are not offered");
     let mut told = reason(Code::NotReady.as_str(), "node", text);
     told.since_ms = agent.since.0;
     Some(told)
@@ -371,7 +377,7 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
 
 fn drained(drain: &Drain, now: Timestamp) -> wire::Reason {
     let text = format!(
-        "drained by {}: nothing new starts there, and what still runs in {} is evicted",
+        "drained by {}: no new tasks start there, and the remaining tasks are evicted in {}",
         drain.actor,
         drain.deadline.since(now).rough()
     );
@@ -385,7 +391,7 @@ fn deactivated(why: &Deactivation, now: Timestamp) -> wire::Reason {
         Some(until) => format!("for another {}", until.since(now).rough()),
         None => "until it is reactivated".to_owned(),
     };
-    let text = format!("{why}. Nothing new starts there {until}, what runs there goes on");
+    let text = format!("{why}. No new tasks start there {until}; running tasks continue");
     let mut told = reason(Code::NotReady.as_str(), "node", text);
     told.since_ms = why.since.0;
     told
@@ -415,8 +421,8 @@ fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
     ];
     let amounts: Vec<String> = amounts.into_iter().flatten().chain(devices).collect();
     let text = format!(
-        "its tasks hold {} more than it has since it shrank: nothing of that is offered until \
-         enough of them have ended",
+        "the node shrank, and its tasks hold {} more than it has: these resources are not \
+         offered until enough tasks end",
         amounts.join(", ")
     );
     Some(reason(code.as_str(), "node", text))
@@ -426,7 +432,7 @@ fn placement(free: &Resources, offered: &Resources, waiting: usize) -> wire::Rea
     let mut left = free.clone();
     left.saturating_subtract(offered);
     if left.is_zero() && !offered.is_zero() {
-        let text = format!("all that is free is offered: {} cpu", offered.cpu);
+        let text = format!("all free resources are in open offers: {} cpu", offered.cpu);
         return reason(Code::Offered.as_str(), "offer", text);
     }
     if left.cpu.is_zero() {
@@ -434,13 +440,13 @@ fn placement(free: &Resources, offered: &Resources, waiting: usize) -> wire::Rea
     }
     if waiting == 0 {
         let text = format!(
-            "{} cpu and {} memory are free, and nothing waits",
+            "{} cpu and {} memory are free, and no claim is waiting",
             left.cpu, left.memory
         );
         return reason(Code::NothingWaits.as_str(), "placement", text);
     }
     let text = format!(
-        "{} cpu and {} memory are free; {waiting} claims wait and do not fit, or were declined",
+        "{} cpu and {} memory are free; {waiting} waiting claims do not fit or declined them",
         left.cpu, left.memory
     );
     reason(Code::NoShape.as_str(), "placement", text)

@@ -36,7 +36,7 @@ pub(super) async fn run(
         live((&state, now), run, agent, recovering)
     }];
     if run.phase.is_terminal() && run.sequence > run.acknowledged {
-        let text = format!("{name} has not acknowledged its end yet");
+        let text = format!("{name} has not acknowledged the final status yet");
         reasons.push(reason("OK", "framework", text));
     }
     if !run.phase.is_terminal() {
@@ -61,9 +61,9 @@ pub(super) async fn run(
         answer.helps.push(help("wait", "see the preemption", show));
     }
     let logs = format!("mete task logs {name}/{id}");
-    answer.helps.push(help("wait", "see what it printed", logs));
+    answer.helps.push(help("wait", "see its output", logs));
     if agent.is_some_and(|agent| agent.condition == AgentCondition::Unreachable) {
-        let text = "if the machine never comes back, say so: its tasks end lost";
+        let text = "if the node will not return, remove it: its tasks become lost";
         answer
             .helps
             .push(help("admin", text, format!("mete node rm {node}")));
@@ -116,7 +116,7 @@ fn live(
     let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready) || recovering;
     let since = |span: Span| format!("for {}", span.rough());
     if away {
-        let text = "its node is not heard from: it may run, nobody can tell";
+        let text = "its node is not responding, so the task may or may not be running";
         return reason(Code::AgentUnavailable.as_str(), "node", text);
     }
     if let Some(kill) = &run.kill {
@@ -137,13 +137,15 @@ fn live(
     }
     let waited = since(now.since(run.launched));
     let text = match run.phase {
-        TaskPhase::Staging => format!("committed {waited}, its agent has not said that it began"),
-        TaskPhase::Starting => format!("being prepared on its node {waited}"),
+        TaskPhase::Staging => format!("staging {waited}: its agent has not reported the start"),
+        TaskPhase::Starting => format!("starting on its node {waited}"),
         TaskPhase::Running => {
             let started = run.started.unwrap_or(run.launched);
-            format!("its command runs {}", since(now.since(started)))
+            format!("its command has been running {}", since(now.since(started)))
         }
-        TaskPhase::Finishing => format!("was told to stop and has not ended yet {waited}"),
+        TaskPhase::Finishing => {
+            format!("has existed {waited}; it was asked to stop and has not ended yet")
+        }
         TaskPhase::Finished
         | TaskPhase::Failed
         | TaskPhase::Killed
@@ -155,8 +157,8 @@ fn live(
 
 fn on_node(agent: Option<&Agent>, node: &str, recovering: bool) -> String {
     match agent {
-        None => format!("node {node} is not known any more"),
-        Some(_) if recovering => format!("node {node} has not come back to this leader yet"),
+        None => format!("node {node} was removed"),
+        Some(_) if recovering => format!("node {node} has not reconnected to this leader yet"),
         Some(agent) => format!("node {node} is {}", condition(agent.condition)),
     }
 }

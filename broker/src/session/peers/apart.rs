@@ -97,7 +97,7 @@ pub fn sort(listener: TcpListener) -> Sorted {
             let stream = match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "a connection cannot be accepted");
+                    tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
@@ -137,7 +137,7 @@ async fn sort_one(
     if matches!(read, Ok(Ok(_))) && greeting == GREETING {
         let _ = peers.send(Ok(stream)).await;
     } else {
-        tracing::debug!("a connection that is neither a master's nor any other is closed");
+        tracing::debug!("closing a connection with an invalid greeting");
     }
 }
 

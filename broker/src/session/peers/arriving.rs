@@ -88,7 +88,7 @@ impl Arrivals {
     fn hold(&self) -> Result<Taken, Refusal> {
         let before = self.taken.swap(true, Ordering::Acquire);
         if before {
-            let detail = "another snapshot is arriving here";
+            let detail = "this master is already receiving a snapshot";
             return Err(Refusal::busy(detail, Span::seconds(1)));
         }
         Ok(Taken(Arc::clone(&self.taken)))
@@ -116,7 +116,10 @@ impl Arrivals {
         let taken = self.hold()?;
         let mut arriving = self.open(&offer).await?;
         if arriving.bytes != offer.offset {
-            let fault = format!("is {}, but {} bytes are here", offer.offset, arriving.bytes);
+            let fault = format!(
+                "is {}, but this master has received {} bytes",
+                offer.offset, arriving.bytes
+            );
             self.keep(Some(arriving));
             return Err(Refusal::field("offset", fault));
         }
@@ -141,7 +144,7 @@ impl Arrivals {
         });
         resumed
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "reading the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "reading the partial snapshot panicked"))?
             .map_err(|setback| no_room(&setback))
     }
 
@@ -181,7 +184,7 @@ impl Arrivals {
         });
         written
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "writing the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "writing the snapshot panicked"))?
             .map_err(|error| Refusal::new(Code::DiskFull, error.to_string()))
     }
 
@@ -212,7 +215,7 @@ impl Arrivals {
         let finished = tokio::task::spawn_blocking(move || writer.finish(offer.digest));
         let manifest = finished
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "completing the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "finishing the snapshot panicked"))?
             .map_err(|setback| no_room(&setback))?;
         let (taken, done) = oneshot::channel();
         let received = Box::new(Received {
@@ -221,7 +224,7 @@ impl Arrivals {
         });
         let event = Event::Peer(PeerEvent::SnapshotReceived { received, taken });
         self.handle.send_patiently(event).await?;
-        let ending = |_| Refusal::new(Code::NoLeader, "this master is ending");
+        let ending = |_| Refusal::new(Code::NoLeader, "this master is shutting down");
         done.await.map_err(ending)
     }
 }

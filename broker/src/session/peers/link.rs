@@ -99,19 +99,19 @@ pub(super) async fn keep(way: Way, other: Other) {
         greets = matches!(ended, Ended::Gone) || stood >= UNDERSTOOD || !greets;
         let event = match ended {
             Ended::Removed(why) => {
-                tracing::error!(by = to, address = %dialled, why, "refused for good by a master");
+                tracing::error!(by = to, address = %dialled, why, "a peer reports that this master was removed from the cluster");
                 PeerEvent::Removed { by: to }
             }
             Ended::Refused(why) => {
                 // Said once for each reason: it is tried again and again.
                 if refused.as_deref() != Some(&*why) {
-                    tracing::warn!(to, address = %dialled, why, "a master refuses this one");
+                    tracing::warn!(to, address = %dialled, why, "a peer rejected this master's connection");
                     refused = Some(why);
                 }
                 PeerEvent::Unreachable { node: to }
             }
             Ended::Gone => {
-                tracing::debug!(to, address = %dialled, "nobody listens where a master was");
+                tracing::debug!(to, address = %dialled, "a peer is not listening");
                 PeerEvent::Gone { node: to }
             }
             Ended::Lost(why) => {
@@ -167,7 +167,7 @@ async fn talk(way: &Way, to: u64, frames: &Frames, channel: Channel) -> Ended {
     let hello = wire::peer_message::Message::Hello(way.hello(to));
     let first = batches.send(message(hello)).await;
     if first.is_err() {
-        return Ended::Lost("a new channel takes nothing".to_owned());
+        return Ended::Lost("cannot send the hello".to_owned());
     }
     // Whatever was put before is as good as new: the protocol sends its state, not its history.
     let pump = async {
@@ -180,12 +180,12 @@ async fn talk(way: &Way, to: u64, frames: &Frames, channel: Channel) -> Ended {
                 return Ended::Lost("the stream has ended".to_owned());
             }
         }
-        Ended::Lost("more waited for this master than is kept".to_owned())
+        Ended::Lost("the send queue for this peer overflowed".to_owned())
     };
     let answered = client.exchange(ReceiverStream::new(stream));
     tokio::select! {
         answer = answered => match answer {
-            Ok(_) => Ended::Lost("the master has ended the stream".to_owned()),
+            Ok(_) => Ended::Lost("the peer closed the stream".to_owned()),
             Err(status) => status.into(),
         },
         ended = pump => ended,

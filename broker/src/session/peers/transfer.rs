@@ -42,7 +42,7 @@ pub(super) async fn send(way: Way, snapshot: Snapshot) {
     let sent = attempt(way, snapshot).await;
     match &sent {
         Ok(()) => tracing::info!(to, %file, "snapshot sent"),
-        Err(why) => tracing::warn!(to, %file, why, "snapshot not sent"),
+        Err(why) => tracing::warn!(to, %file, why, "cannot send the snapshot"),
     }
     let finished = sent.is_ok();
     if !finished {
@@ -63,7 +63,7 @@ pub(super) async fn send(way: Way, snapshot: Snapshot) {
 }
 
 async fn attempt(way: Way, snapshot: Snapshot) -> Result<(), String> {
-    let address = snapshot.address.ok_or("its address is not known")?;
+    let address = snapshot.address.ok_or("the peer's address is unknown")?;
     let manifest = snapshot.manifest.clone();
     let opened = way
         .handle

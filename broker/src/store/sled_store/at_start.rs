@@ -30,14 +30,12 @@ pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<Mark, OpenErr
                 dir = %dir.display(),
                 newest,
                 last_index = last_index(contents),
-                "the end of the log is accepted as it is, by the word in FLUSHED"
+                "accepting the end of the log unverified, as requested in FLUSHED"
             );
             return Mark::create(dir, newest);
         }
-        mark::Found::Missing => "the file FLUSHED is missing, which says how far the log reaches",
-        mark::Found::Damaged => {
-            "the file FLUSHED cannot be read, which says how far the log reaches"
-        }
+        mark::Found::Missing => "the file FLUSHED is missing",
+        mark::Found::Damaged => "the file FLUSHED cannot be read",
     };
     Err(OpenError::NoMark {
         dir: dir.to_owned(),
@@ -68,7 +66,7 @@ pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Resu
     let last_good = last_index(contents);
     Err(OpenError::Damaged {
         dir: dir.to_owned(),
-        what: format!("{noted} writes reached the disk once, only {newest} can be read now"),
+        what: format!("{noted} writes were flushed, but only {newest} can be read"),
         last_good: (last_good > 0).then_some(last_good),
         detail: None,
     })
@@ -76,7 +74,7 @@ pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Resu
 
 /// Makes the directory and syncs the names on the way to it.
 pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
-    fs::create_dir_all(dir).map_err(OpenError::io("make the directory", dir))?;
+    fs::create_dir_all(dir).map_err(OpenError::io("create the directory", dir))?;
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     parent.map_or(Ok(()), |parent| {
         layout::sync_dir(parent).map_err(OpenError::io("sync", parent))
@@ -96,7 +94,7 @@ pub(super) fn check_snapshot(
         .map_err(|error| damaged(format!("the snapshot {file}: {error}")))?;
     if reader.cluster() != cluster || *reader.at() != manifest.at {
         return Err(damaged(format!(
-            "the snapshot {file} is not the one the log means"
+            "the snapshot {file} does not match the manifest"
         )));
     }
     Ok(())

@@ -84,10 +84,7 @@ impl Generation {
             let name = original.file_name().unwrap_or_default().to_string_lossy();
             OpenError::Damaged {
                 dir: dir.parent().unwrap_or(dir).to_owned(),
-                what: format!(
-                    "the files of its log, in {name}, do not hold what was written there, or some \
-                     of it is missing"
-                ),
+                what: format!("the log files in {name} are corrupt or incomplete"),
                 last_good: None,
                 detail: Some(Said(detail)),
             }
@@ -138,7 +135,8 @@ impl Generation {
         }
         let (incarnation, known) = self.engine_has()?;
         let read = Journal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
-        let (frames, mut journal) = read.map_err(Fault::io("read the journal in", &self.dir))?;
+        let (frames, mut journal) =
+            read.map_err(Fault::io("read the write-ahead log in", &self.dir))?;
         // A WAL that ends before the mark is damaged. Ignore it, because a partial replay would
         // hide whether sled's own records reach the mark.
         let reaches = frames.last().is_some_and(|frame| frame.newest >= noted);
@@ -160,7 +158,8 @@ impl Generation {
             match Journal::open(&self.dir, bytes) {
                 Ok(journal) => ahead.journal = Some(journal),
                 Err(error) => {
-                    tracing::warn!(%error, "no journal: the engine flushes itself, more slowly");
+                    tracing::warn!(%error, "cannot create the write-ahead log: flushing sled directly, which is \
+                         slower");
                     // Half of one is worse than none.
                     let _ = fs::remove_file(self.dir.join(journal::NAME));
                 }
@@ -212,7 +211,7 @@ impl Generation {
             return Ok(false);
         };
         let written = journal.write(newest, writes);
-        written.map_err(Fault::io("write the journal in", &self.dir))
+        written.map_err(Fault::io("write the write-ahead log in", &self.dir))
     }
 
     /// Makes durable what sled was given.

@@ -294,14 +294,11 @@ fn what_the_engine_says_of_damage_is_a_detail_below_words_for_readers() {
     fs::write(live_generation(dir.path()).join("conf"), "no configuration").expect("room");
     let error = open(dir.path()).expect_err("damage");
     let text = error.to_string();
-    assert!(
-        text.contains("how far the log is good is not known"),
-        "{text}"
-    );
+    assert!(text.contains("the last intact index is unknown"), "{text}");
     assert!(!leaked.iter().any(|word| text.contains(word)), "{text}");
     let below = std::error::Error::source(&error).map(ToString::to_string);
     let below = below.expect("the detail is kept");
-    assert!(below.starts_with("the storage engine said: "), "{below}");
+    assert!(below.starts_with("sled reported: "), "{below}");
 }
 
 #[test]

@@ -133,7 +133,7 @@ async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
     assert_eq!(codes.collect::<Vec<_>>(), ["OK", "OK"]);
     let why = master.why(explain::Subject::Job, "train-41", false).await;
     let title = why.unwrap().title;
-    let expected = "train-41  1 waiting, 1 begun again so far  ";
+    let expected = "train-41  1 waiting, 1 restarted so far  ";
     assert!(title.starts_with(expected), "{title}");
 }
 

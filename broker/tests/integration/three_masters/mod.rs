@@ -514,7 +514,7 @@ async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_
     disk.take_all_but(4 << 20, "snap-second");
     world.set_role("eng/without-the-first").await;
     until("it takes no entries", || {
-        warned(&admin, "takes nothing of the log")
+        warned(&admin, "accepts no log entries")
     })
     .await;
     world.see_full(leader, &[1]).await;

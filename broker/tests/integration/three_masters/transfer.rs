@@ -245,7 +245,7 @@ async fn a_snapshot_that_breaks_off_goes_on_where_it_was_and_damage_is_not_kept(
     );
     let why = misplaced.refused.clone().unwrap();
     assert!(
-        why.contains("offset") && why.contains("bytes are here"),
+        why.contains("offset") && why.contains("but this master has received"),
         "{why}"
     );
     assert_eq!((whole.offset, &whole.refused), (3 * MEBIBYTE, &None));
