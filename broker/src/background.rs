@@ -9,27 +9,27 @@ use std::time::{Duration, Instant};
 const NICE: i32 = 10;
 
 /// How long a reader works without a pause.
-const AT_A_STRETCH: Duration = Duration::from_micros(400);
+const SLEEP_INTERVAL: Duration = Duration::from_micros(400);
 
 /// Any sleep lets a waiting thread take the core.
-const PAUSE: Duration = Duration::from_micros(1);
+const SLEEP: Duration = Duration::from_micros(1);
 
 /// Yield points for a long read. The kernel may preempt the reader only at its next tick,
 /// milliseconds later, and often reschedules a thread that merely yields, so this sleeps.
 #[derive(Debug)]
-pub(crate) struct Pauses(Instant);
+pub(crate) struct YieldPoints(Instant);
 
-impl Default for Pauses {
+impl Default for YieldPoints {
     fn default() -> Self {
         Self(Instant::now())
     }
 }
 
-impl Pauses {
+impl YieldPoints {
     /// Yields to other tasks, and periodically to other threads. Call it about every 100 µs.
-    pub(crate) async fn give_way(&mut self) {
-        if self.0.elapsed() >= AT_A_STRETCH {
-            std::thread::sleep(PAUSE);
+    pub(crate) async fn yield_now(&mut self) {
+        if self.0.elapsed() >= SLEEP_INTERVAL {
+            std::thread::sleep(SLEEP);
             self.0 = Instant::now();
         }
         tokio::task::yield_now().await;
@@ -37,7 +37,7 @@ impl Pauses {
 }
 
 /// Lowers the calling thread's priority, if permitted.
-pub(crate) fn give_way() {
+pub(crate) fn lower_priority() {
     // On Linux this affects only the calling thread.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         tracing::debug!(%error, "cannot lower the priority of a background thread");
@@ -51,7 +51,7 @@ pub(crate) fn give_way() {
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = std::thread::Builder::new().name(name.to_owned());
     let begun = thread.spawn(|| {
-        give_way();
+        lower_priority();
         work();
     });
     begun.map(drop)

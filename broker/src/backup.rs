@@ -26,9 +26,9 @@ use uuid::Uuid;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
 use crate::format::{self, FormatError, PartsReader, SnapshotError};
+use crate::ids::{IdSource, RandomIds};
 use crate::machine::{StateImage, StateMachine};
 use crate::master::Master;
-use crate::mint::{Mint, Random};
 use crate::replica::{Image, highest_member, refound};
 use crate::store::{Applied, ClusterId, Framed, Settings, SledStore, SnapshotReader};
 
@@ -166,7 +166,7 @@ impl From<BackupError> for RunError {
 
 /// A point-in-time copy of the state, written out while the master keeps running.
 #[derive(Debug)]
-pub struct Taken {
+pub struct StateCopy {
     /// The backup's header.
     pub head: Head,
     /// Entries that this master knows to be committed and has not applied.
@@ -177,7 +177,7 @@ pub struct Taken {
     at: Applied,
 }
 
-impl Taken {
+impl StateCopy {
     /// Takes the copy. Cheap enough for the event loop.
     #[must_use]
     pub fn of(master: &Master) -> Self {
@@ -271,7 +271,7 @@ pub struct Backup {
 pub fn read(path: &Path) -> Result<Backup, BackupError> {
     let failed = |action| move |source| from_io(action, path, source);
     let file = File::open(path).map_err(failed("open"))?;
-    let mut input = Summed {
+    let mut input = ChecksumReader {
         input: BufReader::with_capacity(1 << 16, file),
         bytes: 0,
         checksum: 0,
@@ -295,7 +295,7 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         snapshot.digest().unwrap_or_default(),
         format::digest(state.to_parts()),
     );
-    if !format::knows_form(written) {
+    if !format::knows_digest_version(written) {
         // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
@@ -334,13 +334,13 @@ pub fn checksum(before: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Counts and sums what is read through it.
-struct Summed<R> {
+struct ChecksumReader<R> {
     input: R,
     bytes: u64,
     checksum: u32,
 }
 
-impl<R: Read> Read for Summed<R> {
+impl<R: Read> Read for ChecksumReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let taken = self.input.read(buffer)?;
         self.bytes = self.bytes.saturating_add(taken as u64);
@@ -485,7 +485,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         above,
     });
     let founded = Founded {
-        cluster: Random.uuid(),
+        cluster: RandomIds.uuid(),
         node: state.last_master().saturating_add(1),
         index: head
             .index
@@ -504,7 +504,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     });
     config.founders = Vec::new();
     let store = Box::new(SledStore::open(settings())?);
-    let opened = crate::server::open_on(&config, store, Box::new(Random))?;
+    let opened = crate::server::open_on(&config, store, Box::new(RandomIds))?;
     opened.close()?;
     Ok(founded)
 }

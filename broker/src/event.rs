@@ -10,12 +10,12 @@ use mete_model::{FrameworkId, Inventory, Status, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings};
 use tokio::sync::oneshot;
 
-use crate::checks::Checked;
 use crate::master::Master;
 use crate::replica::Received;
 use crate::request::{Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
+use crate::state_checks::StateDigest;
 
 /// Identifies one stream of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -143,7 +143,7 @@ pub enum Event {
 /// An event on the connections to another master.
 pub enum PeerEvent {
     /// A peer connected and identified itself.
-    Hello(PeerFacts),
+    Hello(PeerIdentity),
     /// Raft messages from a peer, in order, with their length checked.
     Frames {
         /// Who sent them.
@@ -193,7 +193,7 @@ pub enum PeerEvent {
 
 /// The identity that a master sends in its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerFacts {
+pub struct PeerIdentity {
     /// Its node id.
     pub node: u64,
     /// Where it is dialled, `host:port`.
@@ -222,7 +222,7 @@ pub struct PeerHealth {
     /// Its last state check found a violated invariant.
     pub state_broken: bool,
     /// The result of that check, for comparison at the same log index.
-    pub checked: Option<Checked>,
+    pub checked: Option<StateDigest>,
 }
 
 impl PeerHealth {

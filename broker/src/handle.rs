@@ -12,19 +12,19 @@ use mete_model::{Code, FrameworkId, Span};
 use mete_state::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
-use crate::copies::Copies;
 use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
 use crate::master::Master;
 use crate::request::{FrameworkAction, Leader, Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
 use crate::session::outbox::Listener;
+use crate::state_cache::StateCache;
 
 /// How long a full queue is waited for.
 const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
 /// The retry delay suggested with `BUSY`.
-const BUSY_AGAIN: Span = Span(500);
+const BUSY_RETRY_DELAY: Span = Span(500);
 
 /// The state, shared between the loop and readers.
 pub type SharedState = Arc<RwLock<State>>;
@@ -34,17 +34,17 @@ const QUEUE_KIBIBYTES: u32 = 256 << 10;
 
 /// Agent registrations per loop iteration. Thousands arrive at once after a failover, each costs
 /// some ten microseconds, and heartbeats must not wait for all of them.
-pub(crate) const ARRIVALS_OF_A_TURN: usize = 256;
+pub(crate) const MAX_REGISTRATIONS_PER_TURN: usize = 256;
 
 /// How long a registering agent waits for an election, and then for space in the queue.
-const ARRIVAL_WAIT: Duration = Duration::from_secs(5);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
-const READ_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_HELLOS: usize = 256;
 
 /// The current leader, as the event loop last published it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Leads {
+pub enum KnownLeader {
     /// No leader is known.
     #[default]
     Nobody,
@@ -77,20 +77,20 @@ struct Inside {
     /// do not wake the loop, which collects them at the latest on its next tick.
     notes: Mutex<Vec<Event>>,
     state: SharedState,
-    copies: Copies,
+    copies: StateCache,
     /// Limits concurrent long reads.
     readers: Semaphore,
     last_stream: AtomicU64,
     stopped: AtomicBool,
     advertised: Mutex<String>,
-    leads: watch::Sender<Leads>,
+    leads: watch::Sender<KnownLeader>,
     /// Limits the agent hellos that are read concurrently.
     arriving: Semaphore,
 }
 
 /// The event loop's end of a [`Handle`].
 #[derive(Debug)]
-pub struct Inlet {
+pub struct Inbox {
     events: mpsc::Receiver<Queued>,
     peers: mpsc::Receiver<Queued>,
     arrivals: mpsc::Receiver<Queued>,
@@ -99,21 +99,21 @@ pub struct Inlet {
 }
 
 /// Long reads may use half of the cores.
-pub(crate) fn readers_at_once() -> usize {
+pub(crate) fn max_readers() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).max(1)
 }
 
 /// Creates a handle whose queue holds `size` events, and its receiving end.
 #[must_use]
-pub fn door(size: usize, state: SharedState) -> (Handle, Inlet) {
-    door_for(size, QUEUE_KIBIBYTES, state)
+pub fn channel(size: usize, state: SharedState) -> (Handle, Inbox) {
+    channel_with_budget(size, QUEUE_KIBIBYTES, state)
 }
 
-fn door_for(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, Inlet) {
+fn channel_with_budget(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, Inbox) {
     let (sender, receiver) = mpsc::channel(size);
     let (peers, from_peers) = mpsc::channel(size);
-    let (arrivals, arriving) = mpsc::channel(ARRIVALS_OF_A_TURN);
+    let (arrivals, arriving) = mpsc::channel(MAX_REGISTRATIONS_PER_TURN);
     let handle = Handle {
         inside: Arc::new(Inside {
             events: sender,
@@ -123,16 +123,16 @@ fn door_for(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, In
             most_kibibytes,
             notes: Mutex::new(Vec::new()),
             state,
-            copies: Copies::default(),
-            readers: Semaphore::new(readers_at_once()),
+            copies: StateCache::default(),
+            readers: Semaphore::new(max_readers()),
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             advertised: Mutex::new(String::new()),
             leads: watch::Sender::default(),
-            arriving: Semaphore::new(READ_AT_ONCE),
+            arriving: Semaphore::new(MAX_CONCURRENT_HELLOS),
         }),
     };
-    let inlet = Inlet {
+    let inlet = Inbox {
         events: receiver,
         peers: from_peers,
         arrivals: arriving,
@@ -204,14 +204,14 @@ impl Handle {
     ///
     /// # Errors
     /// `BUSY` when the loop does not get to it.
-    pub async fn present_copy(&self) -> Result<Arc<State>, Refusal> {
+    pub async fn current_copy(&self) -> Result<Arc<State>, Refusal> {
         // Ask the loop: a low-priority thread must not hold the lock even briefly.
         let present = self.read(|master| master.read_state(State::revision));
         self.copy(present.await?).await
     }
 
     /// Waits for a permit for a long read. Release it before sending the response.
-    pub async fn turn_to_read(&self) -> Option<SemaphorePermit<'_>> {
+    pub async fn read_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.readers.acquire().await.ok()
     }
@@ -245,7 +245,7 @@ impl Handle {
     #[must_use]
     pub fn new_link(&self) -> (LinkId, Arc<dyn Listener>) {
         let link = LinkId(self.next_stream());
-        let listener = Notes {
+        let listener = StreamListener {
             inside: Arc::clone(&self.inside),
             drained: move || Event::AgentDrained { link },
             closed: move || Event::AgentClosed { link },
@@ -257,7 +257,7 @@ impl Handle {
     #[must_use]
     pub fn new_stream(&self) -> (StreamId, Arc<dyn Listener>) {
         let stream = StreamId(self.next_stream());
-        let listener = Notes {
+        let listener = StreamListener {
             inside: Arc::clone(&self.inside),
             drained: move || Event::StreamDrained { stream },
             closed: move || Event::StreamClosed { stream },
@@ -287,7 +287,7 @@ impl Handle {
     }
 
     /// Publishes the current leader. Called by the event loop.
-    pub fn tell_leader(&self, leads: Leads) {
+    pub fn publish_leader(&self, leads: KnownLeader) {
         self.inside.leads.send_replace(leads);
     }
 
@@ -298,12 +298,12 @@ impl Handle {
     /// `NOT_LEADER` with who leads, `NO_LEADER` when nobody does for long.
     pub async fn wait_to_lead(&self) -> Result<(), Refusal> {
         let mut leads = self.inside.leads.subscribe();
-        let known = leads.wait_for(|leads| *leads != Leads::Nobody);
-        let known = tokio::time::timeout(ARRIVAL_WAIT, known).await;
+        let known = leads.wait_for(|leads| *leads != KnownLeader::Nobody);
+        let known = tokio::time::timeout(REGISTRATION_TIMEOUT, known).await;
         let known = known.map(|known| known.map(|leads| leads.clone()));
         match known {
-            Ok(Ok(Leads::Here)) => Ok(()),
-            Ok(Ok(Leads::There(leader))) => {
+            Ok(Ok(KnownLeader::Here)) => Ok(()),
+            Ok(Ok(KnownLeader::There(leader))) => {
                 let Leader { address, term } = &leader;
                 let detail = format!(
                     "this master is not the leader; the leader of term {term} is {address}"
@@ -313,15 +313,15 @@ impl Handle {
                     ..Refusal::new(Code::NotLeader, detail)
                 })
             }
-            Ok(Ok(Leads::Nobody) | Err(_)) | Err(_) => {
-                let detail = format!("no leader was elected within {ARRIVAL_WAIT:?}");
+            Ok(Ok(KnownLeader::Nobody) | Err(_)) | Err(_) => {
+                let detail = format!("no leader was elected within {REGISTRATION_TIMEOUT:?}");
                 Err(Refusal::new(Code::NoLeader, detail))
             }
         }
     }
 
     /// Waits for a permit to read an agent's hello. Hold it until the agent is attached.
-    pub async fn turn_to_arrive(&self) -> Option<SemaphorePermit<'_>> {
+    pub async fn registration_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.arriving.acquire().await.ok()
     }
@@ -342,10 +342,10 @@ impl Handle {
             outbox,
         };
         // A refused agent would retry, which costs more than waiting.
-        let sent = tokio::time::timeout(ARRIVAL_WAIT, self.send_patiently(event)).await;
+        let sent = tokio::time::timeout(REGISTRATION_TIMEOUT, self.send_patiently(event)).await;
         sent.unwrap_or_else(|_| {
             let detail = "too many agents are registering with this master; try again";
-            Err(Refusal::busy(detail, BUSY_AGAIN))
+            Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
         })
     }
 
@@ -406,7 +406,7 @@ impl Handle {
         let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_patiently(queued)).await;
         sent.unwrap_or_else(|_| {
             let detail = "this master's request queue is full; try again";
-            Err(Refusal::busy(detail, BUSY_AGAIN))
+            Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
         })
     }
 
@@ -430,7 +430,7 @@ fn ended() -> Refusal {
     )
 }
 
-impl Inlet {
+impl Inbox {
     /// Waits until something is there, then takes what waits, at most `most` events.
     pub async fn receive(&mut self, into: &mut Vec<Event>, most: usize) -> usize {
         tokio::select! {
@@ -446,7 +446,7 @@ impl Inlet {
     }
 
     fn take_arrivals(&mut self, into: &mut Vec<Event>) {
-        for _ in 0..ARRIVALS_OF_A_TURN {
+        for _ in 0..MAX_REGISTRATIONS_PER_TURN {
             let Ok((event, _)) = self.arrivals.try_recv() else {
                 break;
             };
@@ -487,20 +487,20 @@ impl Inlet {
     }
 }
 
-struct Notes<D, C> {
+struct StreamListener<D, C> {
     inside: Arc<Inside>,
     drained: D,
     closed: C,
 }
 
-impl<D, C> Notes<D, C> {
+impl<D, C> StreamListener<D, C> {
     fn note(&self, event: Event) {
         let notes = self.inside.notes.lock();
         notes.unwrap_or_else(PoisonError::into_inner).push(event);
     }
 }
 
-impl<D, C> Listener for Notes<D, C>
+impl<D, C> Listener for StreamListener<D, C>
 where
     D: Fn() -> Event + Send + Sync,
     C: Fn() -> Event + Send + Sync,
@@ -541,7 +541,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_calls_wait_within_bytes_and_small_ones_pass() {
-        let (handle, mut inlet) = door_for(1000, 64, SharedState::default());
+        let (handle, mut inlet) = channel_with_budget(1000, 64, SharedState::default());
         let call = |bytes| {
             let handle = handle.clone();
             tokio::spawn(async move { handle.call(write(bytes)).await })
@@ -569,7 +569,7 @@ mod tests {
 
     #[tokio::test]
     async fn agents_that_come_back_by_the_thousand_hold_up_nobody_else() {
-        let (handle, mut inlet) = door_for(2000, 64, SharedState::default());
+        let (handle, mut inlet) = channel_with_budget(2000, 64, SharedState::default());
         for number in 0..1000_u128 {
             let hello = mete_state::command::AdmitAgent {
                 agent: mete_model::AgentId(uuid::Uuid::nil()),
@@ -586,7 +586,7 @@ mod tests {
             let handle = handle.clone();
             tokio::spawn(async move { handle.attach_agent(link, hello, outbox).await });
         }
-        while inlet.arrivals.len() < ARRIVALS_OF_A_TURN {
+        while inlet.arrivals.len() < MAX_REGISTRATIONS_PER_TURN {
             tokio::task::yield_now().await;
         }
         handle.send(Event::Stop).await.expect("room");
@@ -595,11 +595,11 @@ mod tests {
         inlet.receive(&mut events, 4096).await;
 
         assert!(matches!(events.first(), Some(Event::Stop)));
-        assert_eq!(events.len(), 1 + ARRIVALS_OF_A_TURN);
+        assert_eq!(events.len(), 1 + MAX_REGISTRATIONS_PER_TURN);
         while events.len() < 1001 {
             let before = events.len();
             inlet.receive(&mut events, 4096).await;
-            assert!(events.len() - before <= 1 + ARRIVALS_OF_A_TURN);
+            assert!(events.len() - before <= 1 + MAX_REGISTRATIONS_PER_TURN);
         }
     }
 }

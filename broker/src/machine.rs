@@ -11,15 +11,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 use mete_model::Timestamp;
 use mete_state::{Command, LEVEL, Outcome, Part, Rejection, State};
 
-use crate::checks::Checks;
 use crate::format;
 use crate::handle::SharedState;
 use crate::replica::{Encoding, Image, Machine, RestoreError};
+use crate::state_checks::StateChecks;
 use crate::store::TooNew;
 
 /// An applied command and its outcome.
 #[derive(Clone, Debug)]
-pub struct Done {
+pub struct AppliedCommand {
     /// Its log index.
     pub revision: u64,
     /// The state's clock after it.
@@ -36,7 +36,7 @@ pub struct StateMachine {
     state: SharedState,
     /// The highest level of commands that it applies.
     knows: u32,
-    checks: Checks,
+    checks: StateChecks,
     /// Whether state checks run on a thread or inline.
     encoding: Encoding,
 }
@@ -61,7 +61,7 @@ impl StateMachine {
         Self {
             state: Arc::new(RwLock::new(state)),
             knows: LEVEL,
-            checks: Checks::default(),
+            checks: StateChecks::default(),
             encoding: Encoding::Thread,
         }
     }
@@ -83,7 +83,7 @@ impl StateMachine {
 
     /// The results of the state checks.
     #[must_use]
-    pub fn checks(&self) -> Checks {
+    pub fn checks(&self) -> StateChecks {
         self.checks.clone()
     }
 
@@ -102,10 +102,15 @@ impl Default for StateMachine {
 
 impl Machine for StateMachine {
     /// Boxed, because it is large and moved often.
-    type Outcome = Box<Done>;
+    type Outcome = Box<AppliedCommand>;
     type Image = StateImage;
 
-    fn apply(&mut self, index: u64, _term: u64, command: &[u8]) -> Result<Box<Done>, TooNew> {
+    fn apply(
+        &mut self,
+        index: u64,
+        _term: u64,
+        command: &[u8],
+    ) -> Result<Box<AppliedCommand>, TooNew> {
         let stamped = match format::decode_command(command) {
             Ok(stamped) => stamped,
             Err(error) => panic!("entry {index} of the log cannot be applied: {error}"),
@@ -122,7 +127,7 @@ impl Machine for StateMachine {
             drop(state);
             self.checks.look(index, copy, self.encoding);
         }
-        Ok(Box::new(Done {
+        Ok(Box::new(AppliedCommand {
             revision: index,
             at,
             command: stamped.command,
@@ -147,8 +152,8 @@ impl Machine for StateMachine {
         format::digest(state.to_parts())
     }
 
-    fn knows_form(&self, digest: u64) -> bool {
-        format::knows_form(digest)
+    fn knows_digest_version(&self, digest: u64) -> bool {
+        format::knows_digest_version(digest)
     }
 }
 

@@ -27,28 +27,28 @@ use tonic::transport::server::Connected;
 use uuid::Uuid;
 
 use crate::admin::Feed;
-use crate::background::give_way;
+use crate::background::lower_priority;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
-use crate::event::{Event, Monotonic, PeerFacts, Turn};
-use crate::handle::{Handle, Inlet, door, readers_at_once};
+use crate::event::{Event, Monotonic, PeerIdentity, Turn};
+use crate::handle::{Handle, Inbox, channel, max_readers};
+use crate::ids::{IdSource, RandomIds};
 use crate::machine::StateMachine;
 use crate::master::Master;
-use crate::mint::{Mint, Random};
 use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
-use crate::session::peers::{Links, PeerDial, Sorted, Way, sort};
+use crate::session::peers::{Links, PeerContext, PeerDial, Sorted, sort};
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 
 /// Events that one turn takes in: all of them share one flush.
-const EVENTS_OF_A_TURN: usize = 4_096;
+const MAX_EVENTS_PER_TURN: usize = 4_096;
 
 /// How long a connection to another master may take to open.
-const PEER_CONNECT: Duration = Duration::from_millis(500);
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long open calls may take to end when the process ends.
-const FAREWELL: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The largest message that is taken or sent.
 pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
@@ -89,7 +89,7 @@ fn milliseconds(duration: Duration) -> u64 {
 #[derive(Debug)]
 pub struct Opened {
     master: Master,
-    inlet: Inlet,
+    inlet: Inbox,
     handle: Handle,
     feed: Arc<Feed>,
 }
@@ -121,9 +121,9 @@ impl Opened {
     /// Outside of a runtime.
     pub fn connect(&mut self, runtime: tokio::runtime::Handle) {
         // Between masters a dead address must not hold up the dialling of the right one.
-        let connect_timeout = PEER_CONNECT;
+        let connect_timeout = PEER_CONNECT_TIMEOUT;
         let identity = self.master.replica().identity();
-        let way = Way {
+        let context = PeerContext {
             handle: self.handle.clone(),
             dial: Arc::new(PeerDial { connect_timeout }),
             bulk: Arc::new(TcpDial {
@@ -131,7 +131,7 @@ impl Opened {
                 ..TcpDial::default()
             }),
             cluster: identity.cluster,
-            own: PeerFacts {
+            own: PeerIdentity {
                 node: identity.node,
                 address: self.master.advertised().to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -140,7 +140,7 @@ impl Opened {
             },
             health: Arc::default(),
         };
-        let links = Links::new(way, runtime, tokio::runtime::Handle::current());
+        let links = Links::new(context, runtime, tokio::runtime::Handle::current());
         self.master.connect(Box::new(links));
     }
 
@@ -156,7 +156,7 @@ impl Opened {
 ///
 /// # Errors
 /// [`RunError`] with a code and what to do.
-pub fn open(config: &Config, mint: Box<dyn Mint>) -> Result<Opened, RunError> {
+pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError> {
     config.check()?;
     let store = open_store(config)?;
     open_on(config, store, mint)
@@ -169,13 +169,13 @@ pub fn open(config: &Config, mint: Box<dyn Mint>) -> Result<Opened, RunError> {
 pub fn open_on(
     config: &Config,
     store: Box<dyn LogStore>,
-    mint: Box<dyn Mint>,
+    mint: Box<dyn IdSource>,
 ) -> Result<Opened, RunError> {
     config.check()?;
     let mut master = Master::open(config, store, mint, config.advertise.clone())?;
     let (feed, follower) = Feed::new(config.changes);
     master.follow_with_log(Box::new(follower));
-    let (handle, inlet) = door(config.queue, master.shared_state());
+    let (handle, inlet) = channel(config.queue, master.shared_state());
     handle.set_advertised(&config.advertise);
     Ok(Opened {
         master,
@@ -192,11 +192,11 @@ pub fn open_on(
 /// [`RunError`]: `STATE_DIRECTORY` when something is there already.
 pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     config.check()?;
-    let cluster = cluster.unwrap_or_else(|| Random.uuid());
+    let cluster = cluster.unwrap_or_else(|| RandomIds.uuid());
     if let Storage::Directory { path, .. } = &config.storage {
         let store = SledStore::found(Settings::new(path), cluster.into_bytes(), config.node)?;
         // Opening writes the first snapshot, which records the membership.
-        let opened = open_on(config, Box::new(store), Box::new(Random))?;
+        let opened = open_on(config, Box::new(store), Box::new(RandomIds))?;
         opened.close()?;
         drop(SledStore::open(Settings::new(path))?);
     }
@@ -216,7 +216,7 @@ pub fn join(path: &Path, cluster: Uuid, node: u64) -> Result<(), RunError> {
 }
 
 fn open_store(config: &Config) -> Result<Box<dyn LogStore>, RunError> {
-    let cluster = Random.uuid().into_bytes();
+    let cluster = RandomIds.uuid().into_bytes();
     match &config.storage {
         Storage::Memory => {
             let disk = MemoryDisk::new();
@@ -268,7 +268,7 @@ async fn run_until(
     {
         config.advertise = first.to_string();
     }
-    let opening = tokio::task::spawn_blocking(move || open(&config, Box::new(Random)));
+    let opening = tokio::task::spawn_blocking(move || open(&config, Box::new(RandomIds)));
     let mut opened = opening.await.map_err(|error| {
         RunError::new(
             Code::Internal,
@@ -312,7 +312,10 @@ async fn run_until(
     let joined = tokio::task::spawn_blocking(move || thread.join()).await;
     end.send_replace(true);
     let farewell = async { while servers.join_next().await.is_some() {} };
-    if tokio::time::timeout(FAREWELL, farewell).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, farewell)
+        .await
+        .is_err()
+    {
         tracing::warn!("aborted the calls that were still open at shutdown");
     }
     how_it_ended(joined.ok().and_then(Result::ok), failed)
@@ -384,7 +387,7 @@ impl Threads {
 
     /// Low-priority threads for long reads.
     fn for_readers() -> Result<Self, RunError> {
-        Self::start("mete-readers", readers_at_once(), give_way)
+        Self::start("mete-readers", max_readers(), lower_priority)
     }
 
     fn start(name: &str, count: usize, begins: fn()) -> Result<Self, RunError> {
@@ -557,7 +560,7 @@ fn end_process(fault: &Fault) -> ! {
 /// [`Fault`] when the disk fails. Final.
 pub async fn run_loop(
     mut master: Master,
-    mut inlet: Inlet,
+    mut inlet: Inbox,
     clocks: Clocks,
 ) -> Result<Ended, Fault> {
     let start = Instant::now();
@@ -567,17 +570,17 @@ pub async fn run_loop(
     loop {
         let led_by = master.led_by();
         if led_by != told {
-            inlet.handle().tell_leader(master.leads());
+            inlet.handle().publish_leader(master.leads());
             told = led_by;
         }
         let mut events: Vec<Event> = Vec::new();
         let tick = tokio::select! {
             biased;
             _ = ticks.tick() => {
-                inlet.take(&mut events, EVENTS_OF_A_TURN);
+                inlet.take(&mut events, MAX_EVENTS_PER_TURN);
                 true
             }
-            _ = inlet.receive(&mut events, EVENTS_OF_A_TURN) => false,
+            _ = inlet.receive(&mut events, MAX_EVENTS_PER_TURN) => false,
         };
         inlet.take_notes(&mut events);
         let since_start = start.elapsed();

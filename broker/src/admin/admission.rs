@@ -7,7 +7,7 @@ use mete_proto::convert::{At, read_claim, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 
-use super::{Problem, views};
+use super::{ReadError, list};
 use crate::handle::Handle;
 
 /// Returns warnings for the user who submits the claim.
@@ -17,13 +17,13 @@ use crate::handle::Handle;
 pub async fn check(
     handle: &Handle,
     request: wire::CheckClaimRequest,
-) -> Result<wire::CheckClaimResponse, Problem> {
+) -> Result<wire::CheckClaimResponse, ReadError> {
     let claim = request
         .claim
-        .ok_or_else(|| Problem::field("claim", "must be given"))?;
+        .ok_or_else(|| ReadError::field("claim", "must be given"))?;
     let names_band = claim.terms.as_ref().is_some_and(|terms| terms.band != 0);
     let claim = whole(|faults| read_claim(claim, At::root("claim"), faults))?;
-    views::at_present(handle).await?;
+    list::read_barrier(handle).await?;
     if names_band {
         check_band(&handle.state(), &claim.role, claim.terms.band)?;
     }
@@ -37,7 +37,7 @@ pub async fn check(
 }
 
 /// Refuses a band above the role's maximum.
-pub(super) fn check_band(state: &State, role: &RolePath, band: Band) -> Result<(), Problem> {
+pub(super) fn check_band(state: &State, role: &RolePath, band: Band) -> Result<(), ReadError> {
     let max = state
         .role(role)
         .map_or_else(Band::default, |it| it.quota.max_band);
@@ -46,7 +46,7 @@ pub(super) fn check_band(state: &State, role: &RolePath, band: Band) -> Result<(
     }
     let (band, max) = (band.as_str(), max.as_str());
     let detail = format!("role '{role}' may not use band {band}: its max_band is {max}");
-    Err(Problem::refused(Code::Invalid, detail))
+    Err(ReadError::refused(Code::Invalid, detail))
 }
 
 /// The tasks that must start together exceed the limit of the role or of an ancestor.

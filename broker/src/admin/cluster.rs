@@ -10,22 +10,22 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{Agent, AgentCondition, Seat, State};
 
 use super::rows::{add_amounts, amounts, standing};
-use super::{Feed, Problem, freshness, soft, views};
+use super::{Feed, ReadError, freshness, leader_state, list};
 use crate::event::PeerHealth;
-use crate::handle::{Handle, Leads};
+use crate::handle::{Handle, KnownLeader};
 use crate::master::Master;
-use crate::replica::{Role, Trouble};
+use crate::reconfiguration::Quorum;
+use crate::replica::{MaintenanceFailure, Role};
 use crate::request::Refusal;
-use crate::seats::Quorum;
 
 /// Maximum number of nodes named in warnings.
-const NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 /// Nodes per query to the event loop.
-const NODES_AT_ONCE: usize = 500;
+const NODES_PER_QUERY: usize = 500;
 
 /// The values that only the event loop knows.
-struct Loop {
+struct LoopStatus {
     cluster: String,
     leader: u64,
     leads: bool,
@@ -44,7 +44,7 @@ struct Loop {
     counters: BTreeMap<String, u64>,
 }
 
-impl Loop {
+impl LoopStatus {
     fn of(master: &Master) -> Self {
         let standing = master.replica().standing();
         let mut offered = Charge::default();
@@ -62,9 +62,9 @@ impl Loop {
             term: standing.term,
             quorum: master.read_seats(|facts| facts.present()),
             leader_address: match master.leads() {
-                Leads::There(leader) => leader.address,
-                Leads::Here => master.advertised().to_owned(),
-                Leads::Nobody => String::new(),
+                KnownLeader::There(leader) => leader.address,
+                KnownLeader::Here => master.advertised().to_owned(),
+                KnownLeader::Nobody => String::new(),
             },
             since: leader.map_or(0, |leader| leader.began().at.0),
             offers: leader.map_or(0, |leader| leader.book().len()),
@@ -84,7 +84,7 @@ pub(crate) fn troubles(master: &Master) -> Vec<String> {
     let (node, tick) = (master.replica().identity().node, master.timing().tick);
     let troubles = master.replica().troubles().into_iter();
     let said = troubles.map(|trouble| {
-        let Trouble {
+        let MaintenanceFailure {
             what,
             why,
             failures,
@@ -204,12 +204,12 @@ impl Nodes {
         let mut nodes = Self::default();
         let mut from = Bound::Unbounded;
         loop {
-            let agents = state.agents_from(from).take(NODES_AT_ONCE);
+            let agents = state.agents_from(from).take(NODES_PER_QUERY);
             let page: Vec<AgentId> = agents.map(|agent| agent.id).collect();
             let Some(last) = page.last().copied() else {
                 return Ok(nodes);
             };
-            let recovering = soft::recovering(handle, page.clone()).await?;
+            let recovering = leader_state::recovering(handle, page.clone()).await?;
             for agent in page.iter().filter_map(|id| state.agent(*id)) {
                 nodes.see(state, agent, recovering.contains(&agent.id));
             }
@@ -233,7 +233,7 @@ impl Nodes {
             self.unreachable.push(name.clone());
         }
         if is_ready
-            && self.outdated.len() < NAMED
+            && self.outdated.len() < MAX_NAMED
             && let Some(why) = agent.outdated()
         {
             self.outdated.push(format!(
@@ -251,16 +251,16 @@ pub async fn status(
     handle: &Handle,
     feed: &Feed,
     local: bool,
-) -> Result<wire::GetStatusResponse, Problem> {
+) -> Result<wire::GetStatusResponse, ReadError> {
     if !local {
-        views::at_present(handle).await?;
+        list::read_barrier(handle).await?;
     }
-    let now = handle.read(Loop::of).await?;
+    let now = handle.read(LoopStatus::of).await?;
     let told = feed.revision();
-    let state = &*handle.present_copy().await?;
-    let _turn = handle.turn_to_read().await;
+    let state = &*handle.current_copy().await?;
+    let _turn = handle.read_permit().await;
     let mut nodes = Nodes::of(handle, state).await?;
-    let tasks = views::tasks_by_phase(state).await;
+    let tasks = list::tasks_by_phase(state).await;
     let connected = state
         .frameworks()
         .filter(|framework| framework.away.is_none())
@@ -292,7 +292,11 @@ pub async fn status(
     })
 }
 
-fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) -> Vec<String> {
+fn warnings(
+    unreachable: &[String],
+    (lost, agents): (usize, usize),
+    now: &LoopStatus,
+) -> Vec<String> {
     let mut list = Vec::new();
     if now.leader == 0 {
         list.push("the cluster has no leader and accepts no changes".to_owned());
@@ -322,11 +326,11 @@ fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) 
              nodes return or are removed"
         ));
     }
-    for name in unreachable.iter().take(NAMED) {
+    for name in unreachable.iter().take(MAX_NAMED) {
         list.push(format!("node {name} is unreachable: mete why node {name}"));
     }
-    if unreachable.len() > NAMED {
-        let more = unreachable.len() - NAMED;
+    if unreachable.len() > MAX_NAMED {
+        let more = unreachable.len() - MAX_NAMED;
         list.push(format!("{more} more nodes are unreachable: mete node list"));
     }
     list
@@ -336,7 +340,7 @@ fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) 
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
-pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, Problem> {
+pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, ReadError> {
     Ok(handle.read(masters).await?)
 }
 

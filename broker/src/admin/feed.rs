@@ -2,8 +2,8 @@
 //!
 //! The event loop appends each applied command through [`FeedFollower`] right after its batch, so
 //! the state may briefly be ahead of the feed but never behind it. Entries name objects and do not
-//! copy them. [`Changes`] bounds their age and number; the newest [`LEAST`] are kept regardless of
-//! age.
+//! copy them. [`Changes`] bounds their age and number; the newest [`MIN_ENTRIES`] are kept
+//! regardless of age.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,13 +13,13 @@ use mete_state::{Change, Command, State};
 use tokio::sync::watch;
 
 use crate::config::Changes;
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 use crate::master::Follower;
 
-use super::happened::{Happened, happened};
+use super::events::{ClusterEvent, events};
 
 /// Minimum number of entries kept, regardless of age.
-pub const LEAST: usize = 10_000;
+pub const MIN_ENTRIES: usize = 10_000;
 
 /// The retained changes and events since this process started.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Feed {
 #[derive(Debug, Default)]
 struct Inside {
     changes: Ring<Change>,
-    happened: Ring<Happened>,
+    events: Ring<ClusterEvent>,
     /// The revision of each object's last change. Runs are left out: they store their own.
     last: BTreeMap<Change, u64>,
     /// Names of agents, for rows that are gone.
@@ -65,7 +65,7 @@ impl<T> Default for Ring<T> {
 
 /// A reader's position in the feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place(u64);
+pub struct Cursor(u64);
 
 /// The requested entries were dropped. Holds the oldest revision that a read can start after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub struct Batch<T> {
     /// Each entry with its revision.
     pub entries: Vec<(u64, T)>,
     /// Where the next read starts.
-    pub next: Place,
+    pub next: Cursor,
     /// All entries up to this revision have been given, in this batch or before.
     pub complete: u64,
     /// The batch reaches the end of the feed.
@@ -100,7 +100,7 @@ impl<T: Clone> Ring<T> {
 
     /// Drops expired and surplus entries and passes each to `dropped`.
     fn trim(&mut self, held: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
-        while self.entries.len() > LEAST {
+        while self.entries.len() > MIN_ENTRIES {
             let old = self
                 .entries
                 .front()
@@ -116,12 +116,12 @@ impl<T: Clone> Ring<T> {
         }
     }
 
-    fn place_after(&self, revision: u64) -> Result<Place, Compacted> {
+    fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         if revision < self.floor {
             return Err(Compacted(self.floor));
         }
         let index = self.entries.partition_point(|(at, _, _)| *at <= revision);
-        Ok(Place(self.place_of(index)))
+        Ok(Cursor(self.place_of(index)))
     }
 
     fn place_of(&self, index: usize) -> u64 {
@@ -129,7 +129,7 @@ impl<T: Clone> Ring<T> {
             .saturating_add(u64::try_from(index).unwrap_or(u64::MAX))
     }
 
-    fn take(&self, place: Place, most: usize, latest: u64) -> Result<Batch<T>, Compacted> {
+    fn take(&self, place: Cursor, most: usize, latest: u64) -> Result<Batch<T>, Compacted> {
         let index = place
             .0
             .checked_sub(self.dropped)
@@ -149,7 +149,7 @@ impl<T: Clone> Ring<T> {
         };
         Ok(Batch {
             entries,
-            next: Place(self.place_of(end)),
+            next: Cursor(self.place_of(end)),
             complete,
             at_end: end == self.entries.len(),
         })
@@ -178,7 +178,7 @@ impl Feed {
             revision,
             clock: state.clock(),
             changes: inside.changes.anew(floor),
-            happened: inside.happened.anew(floor),
+            events: inside.events.anew(floor),
             ..Inside::default()
         };
         inside.names = state
@@ -190,7 +190,7 @@ impl Feed {
     }
 
     /// Notes what an applied command did; `state` is that after the whole batch.
-    fn applied(&self, state: &State, done: &Done) {
+    fn applied(&self, state: &State, done: &AppliedCommand) {
         let Ok(outcome) = &done.result else {
             return;
         };
@@ -204,8 +204,8 @@ impl Feed {
         for change in tasks_of_agents(state, done, &outcome.changes) {
             inside.changes.push(revision, at, change);
         }
-        for what in happened(done, outcome, state) {
-            inside.happened.push(revision, at, what);
+        for what in events(done, outcome, state) {
+            inside.events.push(revision, at, what);
         }
         let last = &mut inside.last;
         inside.changes.trim(self.held, at, |revision, change| {
@@ -213,7 +213,7 @@ impl Feed {
                 last.remove(change);
             }
         });
-        inside.happened.trim(self.held, at, |_, _| {});
+        inside.events.trim(self.held, at, |_, _| {});
         inside.forget_names(state);
     }
 
@@ -238,7 +238,7 @@ impl Feed {
     ///
     /// # Errors
     /// [`Compacted`] with the oldest revision that a watch may begin after.
-    pub fn place_after(&self, revision: u64) -> Result<Place, Compacted> {
+    pub fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         self.inside().changes.place_after(revision)
     }
 
@@ -247,7 +247,7 @@ impl Feed {
     ///
     /// # Errors
     /// [`Compacted`] when the place is no longer held.
-    pub fn changes(&self, place: Place, most: usize) -> Result<Batch<Change>, Compacted> {
+    pub fn changes(&self, place: Cursor, most: usize) -> Result<Batch<Change>, Compacted> {
         let inside = self.inside();
         let mut batch = inside.changes.take(place, most, inside.revision)?;
         batch.entries.retain(|(revision, change)| {
@@ -260,28 +260,28 @@ impl Feed {
     ///
     /// # Errors
     /// [`Compacted`] with the oldest revision that a watch may begin after.
-    pub fn events_after(&self, revision: u64) -> Result<Place, Compacted> {
-        self.inside().happened.place_after(revision)
+    pub fn events_after(&self, revision: u64) -> Result<Cursor, Compacted> {
+        self.inside().events.place_after(revision)
     }
 
     /// Where events not older than `span` begin; as far back as they are held.
     #[must_use]
-    pub fn events_since(&self, span: Span, now: Timestamp) -> Place {
+    pub fn events_since(&self, span: Span, now: Timestamp) -> Cursor {
         let inside = self.inside();
-        let ring = &inside.happened;
+        let ring = &inside.events;
         let index = ring
             .entries
             .partition_point(|(_, at, _)| now.since(*at) > span);
-        Place(ring.place_of(index))
+        Cursor(ring.place_of(index))
     }
 
     /// Events from `place` on, at most `most` of them.
     ///
     /// # Errors
     /// [`Compacted`] when the place is no longer held.
-    pub fn events(&self, place: Place, most: usize) -> Result<Batch<Happened>, Compacted> {
+    pub fn events(&self, place: Cursor, most: usize) -> Result<Batch<ClusterEvent>, Compacted> {
         let inside = self.inside();
-        inside.happened.take(place, most, inside.revision)
+        inside.events.take(place, most, inside.revision)
     }
 
     /// The revision of an object's last change, as far as it is held; else 0.
@@ -302,7 +302,7 @@ impl Feed {
 }
 
 /// The live runs of changed agents. Task rows show their agent's state, so they change too.
-fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change> {
+fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> Vec<Change> {
     let is_about_agents = matches!(
         done.command,
         Command::AdmitAgent(_)
@@ -328,7 +328,7 @@ fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change
 pub struct FeedFollower(Arc<Feed>);
 
 impl Follower for FeedFollower {
-    fn applied(&mut self, state: &State, done: &Done) {
+    fn applied(&mut self, state: &State, done: &AppliedCommand) {
         self.0.applied(state, done);
     }
 
@@ -363,7 +363,7 @@ impl Inside {
 
     /// Drops the names of removed agents that no entry refers to.
     fn forget_names(&mut self, state: &State) {
-        let oldest = self.changes.floor.min(self.happened.floor);
+        let oldest = self.changes.floor.min(self.events.floor);
         while let Some((revision, agent)) = self.gone.front().copied()
             && revision <= oldest
         {
@@ -398,7 +398,7 @@ mod tests {
             command,
         };
         let result = state.apply(revision, &stamped);
-        let done = Done {
+        let done = AppliedCommand {
             revision,
             at: state.clock(),
             command: stamped.command,
@@ -413,7 +413,7 @@ mod tests {
         let mut state = State::new();
         let (feed, mut follower) = Feed::new(Changes::default());
         follower.restored(&state, 0);
-        for number in 0..LEAST {
+        for number in 0..MIN_ENTRIES {
             set_role(&mut state, &mut follower, &format!("r{number}"), 1);
         }
         let start = feed.place_after(0).expect("nothing is too old yet");
@@ -485,13 +485,13 @@ mod tests {
         ring.trim(Changes::default(), Timestamp(HELD), |_, _| {});
         assert_eq!(ring.entries.len(), 20_000, "not older than they may be");
         ring.trim(Changes::default(), Timestamp(HELD + 1), |_, _| {});
-        assert_eq!(ring.entries.len(), LEAST);
+        assert_eq!(ring.entries.len(), MIN_ENTRIES);
         assert_eq!(ring.place_after(9_999), Err(Compacted(10_000)));
         let place = ring.place_after(10_000).expect("the floor itself is fine");
         assert_eq!(
             ring.take(place, 1, 20_000).expect("held").entries[0].0,
             10_001
         );
-        assert_eq!(ring.take(Place(17), 1, 20_000), Err(Compacted(10_000)));
+        assert_eq!(ring.take(Cursor(17), 1, 20_000), Err(Compacted(10_000)));
     }
 }

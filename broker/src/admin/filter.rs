@@ -11,7 +11,7 @@ use mete_state::{Run, State};
 use super::rows::framework_name;
 
 /// Maximum number of states in a filter.
-const MOST_STATES: usize = 32;
+const MAX_STATES: usize = 32;
 
 /// A checked filter.
 #[derive(Clone, Debug, Default)]
@@ -51,8 +51,8 @@ impl Filter {
                 );
             }
         }
-        if filter.states.len() > MOST_STATES {
-            let fault = format_args!("more than {MOST_STATES} states");
+        if filter.states.len() > MAX_STATES {
+            let fault = format_args!("more than {MAX_STATES} states");
             faults.add(at.field("states"), fault);
         }
         let labels = read_labels(filter.labels.clone(), at.field("labels"), faults)?;

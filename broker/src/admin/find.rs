@@ -10,7 +10,7 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, RunId, TaskId};
 use mete_proto::admin::v1 as wire;
 use mete_state::{Change, Edited, State};
 
-use super::Problem;
+use super::ReadError;
 use super::rows::{claim_key, framework_name};
 
 /// Candidates named in an `AMBIGUOUS`.
@@ -38,7 +38,7 @@ pub fn word(kind: wire::Kind) -> &'static str {
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Problem> {
+pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, ReadError> {
     match kind {
         wire::Kind::Node => node(state, name).map(Change::Agent),
         wire::Kind::Framework => framework(state, name).map(Change::Framework),
@@ -50,10 +50,10 @@ pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Probl
             let known = id.filter(|id| state.ticket(*id).is_some());
             known
                 .map(Change::Ticket)
-                .ok_or_else(|| Problem::not_found(word(kind), name))
+                .ok_or_else(|| ReadError::not_found(word(kind), name))
         }
         wire::Kind::Offer | wire::Kind::EndedOffer | wire::Kind::Unspecified => {
-            Err(Problem::not_found(word(kind), name))
+            Err(ReadError::not_found(word(kind), name))
         }
     }
 }
@@ -63,7 +63,7 @@ pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Probl
 ///
 /// # Errors
 /// As [`find`]; `AMBIGUOUS` for such a prefix.
-pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change, Problem> {
+pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change, ReadError> {
     let found = find(state, kind, name)?;
     let names_id = |id: String| name.len() >= MIN_STRICT_ID_PREFIX && id.starts_with(name);
     // The second reading is that of `FRAMEWORK/NAME`.
@@ -96,7 +96,7 @@ pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change
         "no {} is called '{name}'; if you mean {full}, give its full name",
         word(kind)
     );
-    Err(Problem::refused(Code::Ambiguous, detail))
+    Err(ReadError::refused(Code::Ambiguous, detail))
 }
 
 /// Whether `given` is `full`, or a prefix that ends inside a word or after a separator. `etl` does
@@ -113,9 +113,9 @@ pub fn abbreviates(given: &str, full: &str) -> bool {
     })
 }
 
-fn removed(kind: wire::Kind, name: &str) -> Problem {
+fn removed(kind: wire::Kind, name: &str) -> ReadError {
     let detail = format!("{} '{name}' was removed", word(kind));
-    Problem::refused(Code::NotFound, detail)
+    ReadError::refused(Code::NotFound, detail)
 }
 
 /// The single exact match, or else the single prefix match.
@@ -124,16 +124,16 @@ fn only<T: Clone>(
     name: &str,
     exact: Vec<(String, T)>,
     prefixed: impl FnOnce() -> Vec<(String, T)>,
-) -> Result<T, Problem> {
+) -> Result<T, ReadError> {
     let found = if exact.is_empty() && !name.is_empty() {
         prefixed()
     } else {
         exact
     };
     match found.as_slice() {
-        [] => Err(Problem::not_found(word(kind), name)),
+        [] => Err(ReadError::not_found(word(kind), name)),
         [(_, one)] => Ok(one.clone()),
-        many => Err(Problem::Ambiguous {
+        many => Err(ReadError::Ambiguous {
             name: name.to_owned(),
             candidates: many
                 .iter()
@@ -148,7 +148,7 @@ fn only<T: Clone>(
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn node(state: &State, name: &str) -> Result<AgentId, Problem> {
+pub fn node(state: &State, name: &str) -> Result<AgentId, ReadError> {
     let gone = || state.agents().filter(|agent| agent.node_name == name);
     let exact = (name.parse().ok().and_then(|id| state.agent(id)))
         .or_else(|| state.agent_of_node(name))
@@ -170,7 +170,7 @@ pub fn node(state: &State, name: &str) -> Result<AgentId, Problem> {
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn framework(state: &State, name: &str) -> Result<FrameworkId, Problem> {
+pub fn framework(state: &State, name: &str) -> Result<FrameworkId, ReadError> {
     let by = |wanted: &dyn Fn(&str, &str) -> bool| -> Vec<(String, FrameworkId)> {
         state
             .frameworks()
@@ -198,7 +198,7 @@ pub fn framework(state: &State, name: &str) -> Result<FrameworkId, Problem> {
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn role(state: &State, name: &str) -> Result<RolePath, Problem> {
+pub fn role(state: &State, name: &str) -> Result<RolePath, ReadError> {
     let exact = RolePath::new(name)
         .ok()
         .and_then(|path| state.role(&path).map(|role| role.path.clone()))
@@ -237,7 +237,7 @@ fn readings<'a>(state: &State, name: &'a str) -> Vec<(FrameworkId, &'a str)> {
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn claim(state: &State, name: &str) -> Result<(FrameworkId, ClaimId), Problem> {
+pub fn claim(state: &State, name: &str) -> Result<(FrameworkId, ClaimId), ReadError> {
     let readings = readings(state, name);
     let exact = readings.iter().filter_map(|(framework, rest)| {
         let record = state.claim(*framework, &ClaimId::new(rest).ok()?)?;
@@ -270,7 +270,7 @@ fn shown(state: &State, framework: FrameworkId, rest: &str) -> String {
 ///
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
-pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), Problem> {
+pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), ReadError> {
     let readings = readings(state, name);
     let exact = readings.iter().filter_map(|(framework, rest)| {
         let run = match rest.parse::<RunId>() {

@@ -4,30 +4,30 @@
 //! computed on demand. Lists read a copy of the state, so they hold no lock that the event loop
 //! needs. Watches follow the [`feed::Feed`], which records every applied command. Offers, presence
 //! and waiting reasons exist only in the leader's memory and are fetched from the event loop one
-//! page at a time ([`soft`]).
+//! page at a time ([`leader_state`]).
 
 pub mod admission;
 pub mod cluster;
-pub mod edits;
+pub mod error;
+pub mod events;
 pub mod feed;
 pub mod filter;
 pub mod find;
 mod freshness;
-pub mod happened;
+pub mod leader_state;
+pub mod list;
 mod numbers;
-pub mod one;
+pub mod object;
+pub mod page_token;
 pub mod plans;
-pub mod problem;
-pub mod roles;
+mod reason_text;
+pub mod role_history;
+pub mod role_watch;
 pub mod rows;
-mod sentences;
-pub mod soft;
 mod tickets;
-pub mod token;
-pub mod views;
 pub mod watch;
 pub mod what_if;
 pub mod why;
 
+pub use error::ReadError;
 pub use feed::Feed;
-pub use problem::Problem;

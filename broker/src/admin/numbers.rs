@@ -7,7 +7,7 @@ use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::RoleNumbers;
 use mete_state::State;
 
-use super::edits::ROOT;
+use super::role_history::ROOT;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::{Numbers, numbers_by};
 

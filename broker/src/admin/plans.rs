@@ -4,7 +4,7 @@
 //! state has changed when a plan is applied, the plan is computed again and refused if it would
 //! preempt more from any role than it announced.
 
-mod told;
+mod render;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -17,23 +17,23 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{ChangeRoles, Rejection};
 use tokio::time::Instant;
 
-use super::{Problem, views};
+use super::{ReadError, list};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
 use crate::leader::rehearsal::{Cast, Leaving, Outlook, rehearse};
 use crate::request::{OperatorAction, Refusal};
 
 /// Maximum number of stored plans.
-const MOST: usize = 100;
+const MAX_PLANS: usize = 100;
 
 /// How long a plan is stored.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
 /// How long a request waits for other plans to finish.
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retry delay suggested after that.
-const AGAIN: Span = Span(1_000);
+const RETRY_DELAY: Span = Span(1_000);
 
 /// A change of the role tree.
 #[derive(Clone, Debug, Default)]
@@ -67,14 +67,14 @@ struct Plan {
     revision: u64,
     change: Change,
     edits: Vec<wire::RoleEdit>,
-    takes: Takes,
+    takes: PreemptedByRole,
 }
 
 /// The resources preempted from each role.
-type Takes = BTreeMap<RolePath, Charge>;
+type PreemptedByRole = BTreeMap<RolePath, Charge>;
 
 #[derive(Debug, Default)]
-struct Kept {
+struct StoredPlans {
     last: u64,
     plans: VecDeque<Plan>,
 }
@@ -85,7 +85,7 @@ pub struct Plans {
     handle: Handle,
     /// Held while a plan is computed.
     turn: Arc<tokio::sync::Mutex<()>>,
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<StoredPlans>>,
 }
 
 impl Plans {
@@ -99,7 +99,7 @@ impl Plans {
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, StoredPlans> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -111,9 +111,9 @@ impl Plans {
         &self,
         change: Change,
         basis: Option<u64>,
-    ) -> Result<wire::RolePlan, Problem> {
+    ) -> Result<wire::RolePlan, ReadError> {
         let (term, outlook) = self.work_out(change.clone(), basis).await?;
-        let mut told = told::plan(&self.handle.state(), &outlook);
+        let mut told = render::plan(&self.handle.state(), &outlook);
         let mut kept = self.kept();
         kept.last = kept.last.saturating_add(1);
         let plan = Plan {
@@ -129,7 +129,7 @@ impl Plans {
         };
         told.id = plan.id.to_string();
         kept.plans.push_back(plan);
-        if kept.plans.len() > MOST {
+        if kept.plans.len() > MAX_PLANS {
             kept.plans.pop_front();
         }
         Ok(told)
@@ -139,7 +139,7 @@ impl Plans {
     ///
     /// # Errors
     /// `NOT_FOUND`, or as [`Plans::plan`].
-    pub async fn again(&self, id: &str) -> Result<wire::RolePlan, Problem> {
+    pub async fn again(&self, id: &str) -> Result<wire::RolePlan, ReadError> {
         let change = self.find(id)?.change;
         self.plan(change, None).await
     }
@@ -151,9 +151,9 @@ impl Plans {
     pub async fn to_apply(
         &self,
         id: &str,
-    ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), Problem> {
+    ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), ReadError> {
         // Only the leader stores plans, so redirect first.
-        views::at_present(&self.handle).await?;
+        list::read_barrier(&self.handle).await?;
         let plan = self.find(id)?;
         let is_as_it_was = self.handle.state().revision() == plan.revision;
         if !is_as_it_was {
@@ -176,7 +176,7 @@ impl Plans {
         Ok((action, plan.edits))
     }
 
-    fn find(&self, id: &str) -> Result<Plan, Problem> {
+    fn find(&self, id: &str) -> Result<Plan, ReadError> {
         let mut kept = self.kept();
         kept.plans.retain(|plan| plan.made.elapsed() < LIFETIME);
         let mut plans = kept.plans.iter();
@@ -186,7 +186,7 @@ impl Plans {
                 "plan '{id}' not found: only the leader that made a plan keeps it, for one hour; \
                  plan again"
             );
-            Problem::refused(Code::NotFound, detail)
+            ReadError::refused(Code::NotFound, detail)
         })
     }
 
@@ -194,12 +194,12 @@ impl Plans {
         &self,
         change: Change,
         basis: Option<u64>,
-    ) -> Result<(u64, Outlook), Problem> {
-        views::at_present(&self.handle).await?;
-        let turn = tokio::time::timeout(TURN_WITHIN, self.turn.lock());
+    ) -> Result<(u64, Outlook), ReadError> {
+        list::read_barrier(&self.handle).await?;
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, self.turn.lock());
         let Ok(_turn) = turn.await else {
             let detail = "the leader is computing other quota plans; try again";
-            return Err(Refusal::busy(detail, AGAIN).into());
+            return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         let cast = self.handle.read(|master| {
             let leader = master.leader()?;
@@ -207,7 +207,7 @@ impl Plans {
         });
         let Some((term, cast)) = cast.await? else {
             let detail = "the leader changed during the request; try again";
-            return Err(Problem::refused(Code::NoLeader, detail));
+            return Err(ReadError::refused(Code::NoLeader, detail));
         };
         let change = ChangeRoles {
             roles: change.roles,
@@ -234,8 +234,8 @@ fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     })
 }
 
-fn takes(leaves: &[Leaving]) -> Takes {
-    let mut takes = Takes::new();
+fn takes(leaves: &[Leaving]) -> PreemptedByRole {
+    let mut takes = PreemptedByRole::new();
     for leaving in leaves {
         let role = takes.entry(leaving.role.clone()).or_default();
         role.add(&Charge::of(&leaving.resources));
@@ -244,7 +244,7 @@ fn takes(leaves: &[Leaving]) -> Takes {
 }
 
 /// Refuses if any role would lose more than planned.
-fn more(planned: &Takes, now: &Takes) -> Result<(), Problem> {
+fn more(planned: &PreemptedByRole, now: &PreemptedByRole) -> Result<(), ReadError> {
     for (role, charge) in now {
         for (kind, amount) in charge.iter() {
             let was = planned.get(role).map_or(0, |planned| planned.get(kind));
@@ -254,7 +254,7 @@ fn more(planned: &Takes, now: &Takes) -> Result<(), Problem> {
                     "the plan is outdated: it would preempt {amount} from role '{role}' instead \
                      of {was}; plan again"
                 );
-                return Err(Problem::refused(Code::Conflict, detail));
+                return Err(ReadError::refused(Code::Conflict, detail));
             }
         }
     }
@@ -267,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    fn takes_of(role: &str, cpu: u64) -> Takes {
+    fn takes_of(role: &str, cpu: u64) -> PreemptedByRole {
         let charge: Charge = [(Kind::Cpu, cpu)].into_iter().collect();
         [(RolePath::new(role).expect("a role"), charge)].into()
     }
@@ -277,10 +277,10 @@ mod tests {
         let planned = takes_of("a", 3000);
         assert_eq!(more(&planned, &takes_of("a", 3000)), Ok(()));
         assert_eq!(more(&planned, &takes_of("a", 1000)), Ok(()));
-        assert_eq!(more(&planned, &Takes::new()), Ok(()));
+        assert_eq!(more(&planned, &PreemptedByRole::new()), Ok(()));
         for (role, cpu) in [("a", 4000), ("b", 1000)] {
             let refused = more(&planned, &takes_of(role, cpu)).expect_err(role);
-            let Problem::Refused(refusal) = refused else {
+            let ReadError::Refused(refusal) = refused else {
                 panic!("another problem");
             };
             assert_eq!(refusal.code(), Code::Conflict);

@@ -11,23 +11,23 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{Change, State};
 use prost::Message;
 
-use super::feed::{Batch, Place};
+use super::feed::{Batch, Cursor};
 use super::filter::{Filter, Match};
 use super::rows::{self, RoleSums};
-use super::{Feed, Problem};
+use super::{Feed, ReadError};
 use crate::handle::Handle;
 
 /// Changes resolved under one lock.
-const CHANGES: usize = 500;
+const BATCH_SIZE: usize = 500;
 
 /// Size at which a response is split.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// How many times a watch waits for the feed to catch up with the state.
-const PATIENCE: usize = 20;
+const MAX_FEED_WAITS: usize = 20;
 
 /// Interval of empty responses, which tell an idle reader that its revision is current.
-pub const PROGRESS: Duration = Duration::from_secs(10);
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One watch.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct Watch {
     filter: Filter,
     /// Nothing up to here is sent.
     from: u64,
-    place: Place,
+    place: Cursor,
     /// Everything up to here has been sent.
     sent: u64,
 }
@@ -45,21 +45,21 @@ impl Watch {
     /// Begins a watch of `kinds` (empty = all) after `from`, or from now.
     ///
     /// # Errors
-    /// [`Problem::Compacted`].
+    /// [`ReadError::Compacted`].
     pub fn begin(
         handle: &Handle,
         feed: &Feed,
         kinds: BTreeSet<i32>,
         filter: Filter,
         from: Option<u64>,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, ReadError> {
         let from = match from {
             Some(revision) => revision,
             None => handle.state().revision(),
         };
         let place = feed
             .place_after(from)
-            .map_err(|compacted| Problem::compacted(from, compacted))?;
+            .map_err(|compacted| ReadError::compacted(from, compacted))?;
         Ok(Self {
             kinds,
             filter,
@@ -78,12 +78,12 @@ impl Watch {
     /// Waits for the next message.
     ///
     /// # Errors
-    /// [`Problem::Compacted`] when the reader was too slow for the feed.
+    /// [`ReadError::Compacted`] when the reader was too slow for the feed.
     pub async fn next(
         &mut self,
         handle: &Handle,
         feed: &Feed,
-    ) -> Result<wire::WatchResponse, Problem> {
+    ) -> Result<wire::WatchResponse, ReadError> {
         let mut latest = feed.latest();
         loop {
             latest.mark_unchanged();
@@ -97,14 +97,14 @@ impl Watch {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let waited = tokio::time::timeout(PROGRESS, latest.changed()).await;
+            let waited = tokio::time::timeout(PROGRESS_INTERVAL, latest.changed()).await;
             if progressed && waited.is_err() {
                 return Ok(message);
             }
             if matches!(waited, Ok(Err(_))) {
                 let detail = "this master is shutting down; resume the watch on another master from the \
                      last revision";
-                return Err(Problem::refused(mete_model::Code::NoLeader, detail));
+                return Err(ReadError::refused(mete_model::Code::NoLeader, detail));
             }
             if waited.is_err() {
                 return Ok(wire::WatchResponse {
@@ -121,8 +121,8 @@ impl Watch {
         handle: &Handle,
         feed: &Feed,
         latest: &mut tokio::sync::watch::Receiver<u64>,
-    ) -> Result<(wire::WatchResponse, bool), Problem> {
-        for _ in 0..PATIENCE {
+    ) -> Result<(wire::WatchResponse, bool), ReadError> {
+        for _ in 0..MAX_FEED_WAITS {
             {
                 let state = handle.state();
                 // Otherwise the feed lacks an applied batch, whose objects would be sent twice.
@@ -141,12 +141,12 @@ impl Watch {
     /// must be up to date with `state`.
     ///
     /// # Errors
-    /// [`Problem::Compacted`] when the reader was too slow for the feed.
+    /// [`ReadError::Compacted`] when the reader was too slow for the feed.
     pub fn take(
         &mut self,
         state: &State,
         feed: &Feed,
-    ) -> Result<(wire::WatchResponse, bool), Problem> {
+    ) -> Result<(wire::WatchResponse, bool), ReadError> {
         let taken = self.resolve(state, feed)?;
         self.sent = self.sent.max(taken.0.revision);
         Ok(taken)
@@ -156,15 +156,15 @@ impl Watch {
         &mut self,
         state: &State,
         feed: &Feed,
-    ) -> Result<(wire::WatchResponse, bool), Problem> {
+    ) -> Result<(wire::WatchResponse, bool), ReadError> {
         let Batch {
             entries,
             next,
             complete,
             at_end,
         } = feed
-            .changes(self.place, CHANGES)
-            .map_err(|compacted| Problem::compacted(self.sent, compacted))?;
+            .changes(self.place, BATCH_SIZE)
+            .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
         let mut message = wire::WatchResponse {
             revision: complete.max(self.from),
             ..wire::WatchResponse::default()

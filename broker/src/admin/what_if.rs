@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::why::constraints;
 use super::why::preemption::{self, Finding};
-use super::{Problem, admission, find, views, why};
+use super::{ReadError, admission, find, list, why};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
 use crate::leader::rehearsal::forecast;
@@ -28,36 +28,36 @@ use crate::master::Master;
 use crate::request::Refusal;
 
 /// Maximum claims in one preview.
-const CLAIMS: usize = 100;
+const MAX_CLAIMS: usize = 100;
 
 /// Nodes named for one claim.
-const NODES: usize = 100;
+const MAX_NODES: usize = 100;
 
 /// How long a request waits for other previews to finish.
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retry delay suggested after that.
-const AGAIN: Span = Span(1_000);
+const RETRY_DELAY: Span = Span(1_000);
 
 /// A copy is reused for this many times the time it took to make. The loop thus spends at most
 /// about 1% of its time on copies, and previews of a small cluster are always current.
-const SERVES: u32 = 100;
+const REUSE_FACTOR: u32 = 100;
 
 /// Maximum lifetime of a copy.
-const OLDEST: Duration = Duration::from_secs(20);
+const MAX_COPY_AGE: Duration = Duration::from_secs(20);
 
 /// An answer goes out without a preemption forecast that takes longer than this.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leader's view at some moment.
 #[derive(Debug)]
-struct Copied {
+struct CachedView {
     view: View,
     revision: u64,
     until: Instant,
 }
 
-impl Copied {
+impl CachedView {
     fn of(master: &Master) -> Option<Self> {
         let began = Instant::now();
         let view = master.leader()?.view().clone();
@@ -76,7 +76,7 @@ impl Copied {
 
 fn serves_until(began: Instant, ended: Instant) -> Instant {
     let stood = ended.saturating_duration_since(began);
-    ended + stood.saturating_mul(SERVES).min(OLDEST)
+    ended + stood.saturating_mul(REUSE_FACTOR).min(MAX_COPY_AGE)
 }
 
 /// Answers what-if questions.
@@ -84,7 +84,7 @@ fn serves_until(began: Instant, ended: Instant) -> Instant {
 pub struct WhatIf {
     handle: Handle,
     /// Locked while a preview runs.
-    copied: Arc<Mutex<Option<Copied>>>,
+    copied: Arc<Mutex<Option<CachedView>>>,
     /// Held by the one preemption forecast that runs.
     forecasting: Arc<Mutex<()>>,
 }
@@ -149,17 +149,17 @@ impl WhatIf {
     /// Replaces the copy if it has expired or lacks the framework.
     async fn renew(
         &self,
-        copied: &mut Option<Copied>,
+        copied: &mut Option<CachedView>,
         framework: FrameworkId,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ReadError> {
         let now = Instant::now();
         if copied.as_ref().is_some_and(|it| it.serves(framework, now)) {
             return Ok(());
         }
-        *copied = self.handle.read(Copied::of).await?;
-        let Some(Copied { until, .. }) = copied else {
+        *copied = self.handle.read(CachedView::of).await?;
+        let Some(CachedView { until, .. }) = copied else {
             let detail = "the leader changed during the request; try again";
-            return Err(Problem::refused(Code::NoLeader, detail));
+            return Err(ReadError::refused(Code::NoLeader, detail));
         };
         // The copy may be large, so free it on expiry even if no other request comes.
         let (until, copied) = (*until, Arc::clone(&self.copied));
@@ -178,26 +178,26 @@ impl WhatIf {
     pub async fn preview(
         &self,
         request: wire::PreviewRequest,
-    ) -> Result<wire::PreviewResponse, Problem> {
-        if request.claims.is_empty() || request.claims.len() > CLAIMS {
-            return Err(Problem::field(
+    ) -> Result<wire::PreviewResponse, ReadError> {
+        if request.claims.is_empty() || request.claims.len() > MAX_CLAIMS {
+            return Err(ReadError::field(
                 "claims",
-                format!("must hold 1 to {CLAIMS} claims"),
+                format!("must hold 1 to {MAX_CLAIMS} claims"),
             ));
         }
         let claims = whole(|faults| read_claims(request.claims, At::root("claims"), faults))?;
         // Only the leader has the allocator's view, so redirect first.
-        views::at_present(&self.handle).await?;
+        list::read_barrier(&self.handle).await?;
         let framework = {
             let state = self.handle.state();
             let framework = find::framework(&state, &request.framework)?;
             check_roles(&state, framework, &claims)?;
             framework
         };
-        let turn = tokio::time::timeout(TURN_WITHIN, Arc::clone(&self.copied).lock_owned());
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.copied).lock_owned());
         let Ok(mut copied) = turn.await else {
             let detail = "the leader is computing other previews; try again";
-            return Err(Refusal::busy(detail, AGAIN).into());
+            return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         self.renew(&mut copied, framework).await?;
         let wanted = claims.clone();
@@ -237,9 +237,9 @@ impl WhatIf {
 }
 
 /// Checks roles and bands as declaring the claims would.
-fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), Problem> {
+fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), ReadError> {
     let Some(framework) = state.framework(id) else {
-        return Err(Problem::not_found("framework", &id.to_string()));
+        return Err(ReadError::not_found("framework", &id.to_string()));
     };
     for (at, claim) in claims.iter().enumerate() {
         if !framework.settings.roles.contains(&claim.role) {
@@ -247,7 +247,7 @@ fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), P
                 "framework '{}' is not subscribed to role '{}'",
                 framework.name, claim.role
             );
-            return Err(Problem::field(&format!("claims[{at}].role"), fault));
+            return Err(ReadError::field(&format!("claims[{at}].role"), fault));
         }
         if claim.terms.band > Band::default() {
             admission::check_band(state, &claim.role, claim.terms.band)?;
@@ -307,7 +307,7 @@ fn told(
         .collect();
     nodes.sort_by(|a, b| (b.tasks, &a.node).cmp(&(a.tasks, &b.node)));
     let nodes_total = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-    nodes.truncate(NODES);
+    nodes.truncate(MAX_NODES);
     let (reason, helps) = preview
         .waiting
         .as_ref()
@@ -346,7 +346,7 @@ mod tests {
         };
         assert_eq!(serves(Duration::from_micros(20)), Duration::from_millis(2));
         assert_eq!(serves(Duration::from_millis(10)), Duration::from_secs(1));
-        assert_eq!(serves(Duration::from_secs(1)), OLDEST);
+        assert_eq!(serves(Duration::from_secs(1)), MAX_COPY_AGE);
     }
 
     #[test]
@@ -365,7 +365,7 @@ mod tests {
         view.patch(Change::Framework(known, Some(framework)));
         let now = Instant::now();
         let until = now + Duration::from_secs(1);
-        let copied = Copied {
+        let copied = CachedView {
             view,
             revision: 1,
             until,

@@ -19,14 +19,14 @@ use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 
+use super::reason_text::{amount, detail_of, held_back, sentence};
 use super::rows::framework_name;
-use super::sentences::{amount, detail_of, held_back, sentence};
 use super::what_if::WhatIf;
-use super::{Feed, Problem, find, views};
+use super::{Feed, ReadError, find, list};
 use crate::handle::Handle;
 
 /// Longest name that is looked up.
-const LONGEST_NAME: usize = 600;
+const MAX_NAME_LEN: usize = 600;
 
 /// Explains one thing.
 ///
@@ -37,10 +37,10 @@ pub async fn explain(
     feed: &Feed,
     what_if: &WhatIf,
     request: wire::ExplainRequest,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let subject = read(&request)?;
     // Only the leader has the reasons, so redirect first.
-    views::at_present(handle).await?;
+    list::read_barrier(handle).await?;
     let name = request.name.as_str();
     match subject {
         wire::Subject::Job => claim::job(handle, what_if, name, request.nodes).await,
@@ -64,11 +64,11 @@ pub async fn explain(
             let id = find::node(&handle.state(), name)?;
             others::node(handle, feed, id).await
         }
-        wire::Subject::Unspecified => Err(Problem::field("subject", "must be given")),
+        wire::Subject::Unspecified => Err(ReadError::field("subject", "must be given")),
     }
 }
 
-fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
+fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, ReadError> {
     let read = whole(|faults| {
         let subject =
             wire::Subject::try_from(request.subject).unwrap_or(wire::Subject::Unspecified);
@@ -76,8 +76,8 @@ fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
             let fault = format_args!("{} is not a subject: expected 1 to 6", request.subject);
             faults.add(At::root("subject"), fault);
         }
-        if request.name.is_empty() || request.name.len() > LONGEST_NAME {
-            let fault = format_args!("must be 1 to {LONGEST_NAME} bytes");
+        if request.name.is_empty() || request.name.len() > MAX_NAME_LEN {
+            let fault = format_args!("must be 1 to {MAX_NAME_LEN} bytes");
             faults.add(At::root("name"), fault);
         }
         Some(subject)
@@ -86,7 +86,7 @@ fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
 }
 
 /// The current time. The state's clock advances only with commands, so it lags in an idle cluster.
-async fn present(handle: &Handle) -> Result<Timestamp, Problem> {
+async fn present(handle: &Handle) -> Result<Timestamp, ReadError> {
     let seen = handle.read(|master| master.now().at).await?;
     Ok(seen.max(handle.state().clock()))
 }

@@ -70,7 +70,7 @@ fn membership() -> Vec<u8> {
         .into();
     crate::server::found(&config, None).expect("founded");
     let store = SledStore::open(Settings::new(directory.path())).expect("founded");
-    let opened = crate::server::open_on(&config, Box::new(store), Box::new(Random));
+    let opened = crate::server::open_on(&config, Box::new(store), Box::new(RandomIds));
     let opened = opened.expect("a store that was founded");
     let (_, at) = opened.replica().copy();
     at.membership
@@ -260,7 +260,7 @@ fn a_cluster_of_one_new_master_begins_with_it_and_goes_on_above_all_that_was() {
     });
     config.founders = Vec::new();
     let store = SledStore::open(Settings::new(directory.path())).expect("founded");
-    let opened = crate::server::open_on(&config, Box::new(store), Box::new(Random));
+    let opened = crate::server::open_on(&config, Box::new(store), Box::new(RandomIds));
     let opened = opened.expect("a state that can be read");
     let replica = opened.replica();
     assert!(replica.standing().ready, "alone, it leads");

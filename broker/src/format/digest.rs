@@ -22,10 +22,10 @@ use super::read::Positions;
 use super::snapshot_write::put_part;
 
 /// The digest version that this release writes, and the only one that it can verify.
-pub const DIGEST_FORM: u8 = 1;
+pub const DIGEST_VERSION: u8 = 1;
 
 /// Size at which the cache of spec hashes is cleared.
-const MOST_SPECS: usize = 4_096;
+const MAX_CACHED_SPECS: usize = 4_096;
 
 /// The lower 56 bits.
 const HASH: u64 = u64::MAX >> 8;
@@ -49,13 +49,13 @@ pub fn digest(parts: impl Iterator<Item = Part>) -> u64 {
         }
     }
     let Fnv(hash) = hash;
-    (u64::from(DIGEST_FORM) << 56) | ((hash ^ (hash >> 56)) & HASH)
+    (u64::from(DIGEST_VERSION) << 56) | ((hash ^ (hash >> 56)) & HASH)
 }
 
 /// Whether this release can compute a digest of this version.
 #[must_use]
-pub fn knows_form(digest: u64) -> bool {
-    digest >> 56 == u64::from(DIGEST_FORM)
+pub fn knows_digest_version(digest: u64) -> bool {
+    digest >> 56 == u64::from(DIGEST_VERSION)
 }
 
 /// Specs that were met, each written and hashed once.
@@ -69,7 +69,7 @@ struct Specs {
 impl Specs {
     /// A record's message with the spec position zeroed, and the spec's hash.
     fn take(&mut self, part: &Part) -> (SnapshotPart, Option<u64>) {
-        if self.list.len() >= MOST_SPECS {
+        if self.list.len() >= MAX_CACHED_SPECS {
             *self = Self::default();
         }
         let mut stored = put_part(part, &mut self.positions, &mut self.list);

@@ -22,7 +22,7 @@ mod verdict;
 use mete_proto::convert::Faults;
 
 pub use command::{decode_command, encode_command};
-pub use digest::{DIGEST_FORM, digest, knows_form};
+pub use digest::{DIGEST_VERSION, digest, knows_digest_version};
 pub use snapshot::{PartsReader, SnapshotError, write_parts};
 
 /// The format of commands that this release writes, and the highest it reads.

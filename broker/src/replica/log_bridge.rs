@@ -16,7 +16,7 @@ impl Drain for Bridge {
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut facts = Facts(String::new());
+        let mut facts = KeyValues(String::new());
         // Writing into a string cannot fail; a value that cannot be shown is left out.
         let _ = slog::KV::serialize(&record.kv(), record, &mut facts);
         let _ = slog::KV::serialize(values, record, &mut facts);
@@ -45,9 +45,9 @@ impl Drain for Bridge {
     }
 }
 
-struct Facts(String);
+struct KeyValues(String);
 
-impl Serializer for Facts {
+impl Serializer for KeyValues {
     fn emit_arguments(&mut self, key: slog::Key, value: &std::fmt::Arguments<'_>) -> slog::Result {
         write!(self.0, "{key}={value} ").map_err(slog::Error::from)
     }

@@ -41,7 +41,7 @@ pub trait Machine {
     fn digest(&self) -> u64;
 
     /// Whether `digest` has the version that [`Machine::digest`] computes.
-    fn knows_form(&self, digest: u64) -> bool;
+    fn knows_digest_version(&self, digest: u64) -> bool;
 }
 
 /// A copy of the machine that can be written out somewhere else than on the loop's thread.

@@ -8,56 +8,59 @@
 //! here. Every accepted proposal is answered once, possibly with "unknown". A follower refuses
 //! proposals and names the leader; it never forwards them.
 //!
-//! Failed maintenance, such as a snapshot on a full disk, is undone and retried; see [`Trouble`]. A
-//! [`Fault`] or a panic is fatal, because memory and disk may disagree afterwards.
+//! Failed maintenance, such as a snapshot on a full disk, is undone and retried; see
+//! [`MaintenanceFailure`]. A [`Fault`] or a panic is fatal, because memory and disk may disagree
+//! afterwards.
 
+mod backoff;
 mod config;
 mod log_bridge;
 mod machine;
 pub mod membership;
 mod open;
+mod pending;
 mod ready;
 mod snapshot;
 mod tail;
 mod turn;
-mod upkeep;
-mod waiting;
 mod wire;
 
+pub use backoff::MaintenanceFailure;
 pub use config::{Config, Encoding, Timers};
 pub use machine::{Image, Machine, RestoreError};
 pub use open::{OpenError, highest_member, refound};
 pub use turn::{
-    Applied, Input, NotLogged, Outgoing, Peer, Progress, Proposal, Received, Replayed, Role,
-    Standing, Token, Transfer,
+    Applied, Input, NotLogged, Outgoing, Peer, Progress, Proposal, RaftStatus, Received, Replayed,
+    Role, Token, Transfer,
 };
-pub use upkeep::Trouble;
 pub use wire::{FRAME_LIMIT, FrameError};
 
 use std::time::Duration;
 
 use raft::{RawNode, StateRole};
 
-use crate::store::{self, Fault, HardState, Identity, LogStore, Manifest, Origin, Setback};
+use crate::store::{
+    self, Fault, HardState, Identity, LogStore, MaintenanceError, Manifest, Origin,
+};
+use backoff::Backoff;
 use membership::{Change, Members};
+use pending::{Proposals, Reads};
 use ready::error_text;
 use snapshot::Snapshots;
 use tail::Tail;
-use upkeep::Upkeep;
-use waiting::{Proposals, Reads};
 
 /// The most proposals that may wait for a majority at once.
-const WAITING_LIMIT: usize = 65_536;
+const MAX_PENDING_PROPOSALS: usize = 65_536;
 
 /// Ticks between two checks of the free disk space: one second by default.
-const LOOK_FOR_ROOM: u64 = 50;
+const SPACE_CHECK_TICKS: u64 = 50;
 
 /// Ticks until the other replicas have also noticed that a process has ended.
-const HEARD_BY_ALL: usize = 2;
+const DEATH_NOTICE_TICKS: usize = 2;
 
 /// The names of the maintenance tasks in messages.
 const SNAPSHOT: &str = "write a snapshot";
-const TIDY: &str = "compact the log";
+const COMPACTION: &str = "compact the log";
 
 /// A Raft replica with its store and state machine.
 pub struct Replica<M: Machine> {
@@ -77,15 +80,15 @@ pub struct Replica<M: Machine> {
     change: Option<(u64, u64, Token)>,
     reads: Reads,
     snapshots: Snapshots,
-    standing: Standing,
+    standing: RaftStatus,
     /// Ticks since the start.
     ticks: u64,
     /// The commit index that was last broadcast without entries.
     commit_told: u64,
     /// The last index of the log at the last tick.
     last_at_tick: u64,
-    snapshot_upkeep: Upkeep,
-    tidy_upkeep: Upkeep,
+    snapshot_upkeep: Backoff,
+    tidy_upkeep: Backoff,
     /// The leader's last entries were dropped because the disk is full.
     takes_no_entries: bool,
     /// The outcomes replayed at startup, until they are taken.
@@ -169,8 +172,8 @@ impl<M: Machine> Replica<M> {
         let more = self.drain(&mut progress, &mut None, outlet)?;
         self.keep_rank();
         self.reads.serve(self.applied.0, &mut progress.reads);
-        self.keep_house()?;
-        let standing = self.look_at_standing();
+        self.maintain()?;
+        let standing = self.current_status();
         if standing != self.standing {
             self.standing = standing;
             progress.standing = Some(standing);
@@ -262,7 +265,7 @@ impl<M: Machine> Replica<M> {
             Some(self.not_leader())
         } else if self.store.space_low() {
             Some(NotLogged::SpaceLow)
-        } else if self.proposals.len() + proposals.len() > WAITING_LIMIT {
+        } else if self.proposals.len() + proposals.len() > MAX_PENDING_PROPOSALS {
             Some(NotLogged::Busy)
         } else {
             None
@@ -344,11 +347,11 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Publishes a finished snapshot, trims, begins the next one when it is due.
-    fn keep_house(&mut self) -> Result<(), Fault> {
+    fn maintain(&mut self) -> Result<(), Fault> {
         self.store.settle()?;
         self.take_snapshot()?;
         self.begin_snapshot();
-        if self.ticks.is_multiple_of(LOOK_FOR_ROOM) {
+        if self.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
             // Recreates the disk reserve once there is enough space.
             self.store.room_for(0);
         }
@@ -411,8 +414,8 @@ impl<M: Machine> Replica<M> {
             return Ok(());
         }
         match self.store.tidy()? {
-            None => self.tidy_upkeep.done(TIDY),
-            Some(setback) => self.tidy_upkeep.failed(TIDY, &setback, self.ticks),
+            None => self.tidy_upkeep.done(COMPACTION),
+            Some(setback) => self.tidy_upkeep.failed(COMPACTION, &setback, self.ticks),
         }
         Ok(())
     }
@@ -463,7 +466,7 @@ impl<M: Machine> Replica<M> {
         let first = usize::from(leader == gone && is_before);
         let (stands, _) = self.config.timers.stand_range(first);
         // The others notice slightly later; a campaign that they ignore would wait a full timeout.
-        let silent = stands.saturating_sub(HEARD_BY_ALL);
+        let silent = stands.saturating_sub(DEATH_NOTICE_TICKS);
         let raft = &mut self.node.raft;
         raft.election_elapsed = raft.election_elapsed.max(silent);
     }
@@ -473,11 +476,11 @@ impl<M: Machine> Replica<M> {
     }
 
     fn not_leader(&self) -> NotLogged {
-        let Standing { leader, term, .. } = self.look_at_standing();
+        let RaftStatus { leader, term, .. } = self.current_status();
         NotLogged::NotLeader { leader, term }
     }
 
-    fn look_at_standing(&self) -> Standing {
+    fn current_status(&self) -> RaftStatus {
         let raft = &self.node.raft;
         let role = match raft.state {
             StateRole::Follower => Role::Follower,
@@ -485,7 +488,7 @@ impl<M: Machine> Replica<M> {
             StateRole::Leader => Role::Leader,
         };
         let ready = role == Role::Leader && self.applied.1 == raft.term;
-        Standing {
+        RaftStatus {
             role,
             leader: Some(raft.leader_id).filter(|id| *id != 0),
             term: raft.term,
@@ -495,7 +498,7 @@ impl<M: Machine> Replica<M> {
 
     /// Role, leader and term as they are now.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> RaftStatus {
         self.standing
     }
 
@@ -595,8 +598,11 @@ impl<M: Machine> Replica<M> {
 
     /// Upkeep that has failed and is tried again later; nothing when all is well.
     #[must_use]
-    pub fn troubles(&self) -> Vec<Trouble> {
-        let kinds = [(SNAPSHOT, &self.snapshot_upkeep), (TIDY, &self.tidy_upkeep)];
+    pub fn troubles(&self) -> Vec<MaintenanceFailure> {
+        let kinds = [
+            (SNAPSHOT, &self.snapshot_upkeep),
+            (COMPACTION, &self.tidy_upkeep),
+        ];
         let troubles = kinds.into_iter();
         troubles
             .filter_map(|(what, upkeep)| upkeep.trouble(what, self.ticks))
@@ -629,11 +635,12 @@ impl<M: Machine> Replica<M> {
     /// to another thread.
     ///
     /// # Errors
-    /// The frame's error as text for the sender; a [`Setback`] when there is no space for it here.
+    /// The frame's error as text for the sender; a [`MaintenanceError`] when there is no space for
+    /// it here.
     pub fn receive_snapshot(
         &self,
         announcement: &[u8],
-    ) -> Result<Result<Box<dyn store::SnapshotWriter>, FrameError>, Setback> {
+    ) -> Result<Result<Box<dyn store::SnapshotWriter>, FrameError>, MaintenanceError> {
         let (cluster, node) = (&self.identity.cluster, self.identity.node);
         let decoded = wire::decode_frame(cluster, node, announcement);
         let at = decoded.and_then(|message| {

@@ -3,14 +3,14 @@
 use raft::RawNode;
 use thiserror::Error;
 
+use crate::replica::backoff::Backoff;
 use crate::replica::config::Config;
 use crate::replica::log_bridge;
 use crate::replica::machine::{Machine, RestoreError};
+use crate::replica::pending::{Proposals, Reads};
 use crate::replica::snapshot::{self, Snapshots};
 use crate::replica::tail::Tail;
-use crate::replica::turn::{Progress, Replayed, Role, Standing};
-use crate::replica::upkeep::Upkeep;
-use crate::replica::waiting::{Proposals, Reads};
+use crate::replica::turn::{Progress, RaftStatus, Replayed, Role};
 use crate::replica::{Replica, wire};
 use crate::store::{Applied, EntryKind, Fault, Loaded, LogStore, TooNew};
 
@@ -127,7 +127,7 @@ impl<M: Machine> Replica<M> {
             change: None,
             reads: Reads::default(),
             snapshots: Snapshots::since_live(behind),
-            standing: Standing {
+            standing: RaftStatus {
                 role: Role::Follower,
                 leader: None,
                 term: 0,
@@ -136,8 +136,8 @@ impl<M: Machine> Replica<M> {
             ticks: 0,
             commit_told: 0,
             last_at_tick: 0,
-            snapshot_upkeep: Upkeep::default(),
-            tidy_upkeep: Upkeep::default(),
+            snapshot_upkeep: Backoff::default(),
+            tidy_upkeep: Backoff::default(),
             takes_no_entries: false,
             replayed,
         };
@@ -165,7 +165,7 @@ impl<M: Machine> Replica<M> {
                 break;
             }
         }
-        self.standing = self.look_at_standing();
+        self.standing = self.current_status();
         Ok(())
     }
 }

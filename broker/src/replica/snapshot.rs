@@ -12,13 +12,13 @@ use crate::background;
 use crate::replica::config::{Config, Encoding};
 use crate::replica::machine::{Image, Machine, RestoreError};
 use crate::store::{
-    Applied, Fault, HardState, LogStore, Manifest, Origin, Setback, SnapshotWriter,
+    Applied, Fault, HardState, LogStore, MaintenanceError, Manifest, Origin, SnapshotWriter,
 };
 
 /// A snapshot that is being encoded, and what counts towards the next one.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    running: Option<Receiver<Result<Manifest, Setback>>>,
+    running: Option<Receiver<Result<Manifest, MaintenanceError>>>,
     entries: u64,
     bytes: u64,
     /// The entries and bytes that the running snapshot covers; added back if it fails.
@@ -73,14 +73,14 @@ impl Snapshots {
     }
 
     /// Polls the running snapshot. After a failure it is due again.
-    pub(super) fn poll(&mut self) -> Result<Option<Manifest>, Setback> {
+    pub(super) fn poll(&mut self) -> Result<Option<Manifest>, MaintenanceError> {
         let Some(running) = &self.running else {
             return Ok(None);
         };
         let result = match running.try_recv() {
             Ok(result) => result,
             Err(TryRecvError::Empty) => return Ok(None),
-            Err(TryRecvError::Disconnected) => Err(Setback {
+            Err(TryRecvError::Disconnected) => Err(MaintenanceError {
                 action: "write",
                 path: CONTENT.into(),
                 source: std::io::Error::other("the snapshot thread did not run"),
@@ -123,12 +123,17 @@ impl Snapshots {
 /// A placeholder for the path in errors; the writer's own errors name the file.
 const CONTENT: &str = "the snapshot";
 
-fn write(image: &impl Image, mut writer: Box<dyn SnapshotWriter>) -> Result<Manifest, Setback> {
-    image.write_to(&mut writer).map_err(|source| Setback {
-        action: "write",
-        path: CONTENT.into(),
-        source,
-    })?;
+fn write(
+    image: &impl Image,
+    mut writer: Box<dyn SnapshotWriter>,
+) -> Result<Manifest, MaintenanceError> {
+    image
+        .write_to(&mut writer)
+        .map_err(|source| MaintenanceError {
+            action: "write",
+            path: CONTENT.into(),
+            source,
+        })?;
     writer.finish(image.digest())
 }
 
@@ -150,7 +155,7 @@ pub(super) fn restore<M: Machine>(
         ));
     }
     let written = manifest.digest;
-    if !machine.knows_form(written) {
+    if !machine.knows_digest_version(written) {
         // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use crate::replica::membership::Change;
-use crate::replica::tests::net::{CLUSTER, Journal, Net, config};
+use crate::replica::tests::net::{CLUSTER, Net, TestMachine, config};
 use crate::replica::{Config, Encoding, Input, NotLogged, OpenError, Proposal, Replica, Role};
 use crate::store::{FaultPlan, LogStore, MemoryDisk, MemoryStore};
 
@@ -492,7 +492,7 @@ fn a_command_above_the_limit_is_refused_and_its_neighbours_are_not() {
 fn a_disk_that_fails_ends_the_turn_with_a_fault() {
     let disk = MemoryDisk::new();
     let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
-    let opened = Replica::open(config(&[7]), Box::new(store), Journal::default());
+    let opened = Replica::open(config(&[7]), Box::new(store), TestMachine::default());
     let mut replica = opened.expect("a new replica opens");
     let (_, flushes) = disk.operations();
     disk.set_faults(FaultPlan {
@@ -524,7 +524,7 @@ fn a_disk_that_fails_ends_the_turn_with_a_fault() {
 fn whoever_is_not_among_the_founders_does_not_found() {
     let store = MemoryStore::found(&MemoryDisk::new(), CLUSTER, 9).expect("an empty disk");
 
-    let opened = Replica::open(config(&[1, 2, 3]), Box::new(store), Journal::default());
+    let opened = Replica::open(config(&[1, 2, 3]), Box::new(store), TestMachine::default());
 
     assert!(matches!(
         opened,
@@ -652,7 +652,7 @@ fn a_log_of_large_entries_is_bounded_in_memory_and_on_disk_as_one_of_small_entri
         ..Config::shipped(vec![7])
     };
     let mut replica =
-        Replica::open(settings, Box::new(store), Journal::default()).expect("an empty store");
+        Replica::open(settings, Box::new(store), TestMachine::default()).expect("an empty store");
     let mut longest = 0;
     for token in 0..40_u64 {
         let input = Input {

@@ -107,7 +107,7 @@ pub struct Progress<O> {
     /// The machine was replaced by a received snapshot up to this index: every view of it is void.
     pub restored: Option<u64>,
     /// Set when role, leader or term changed during the turn: the state after it.
-    pub standing: Option<Standing>,
+    pub standing: Option<RaftStatus>,
     /// Set when the membership changed.
     pub members: Option<crate::replica::membership::Members>,
     /// Peer frames that were not taken, with the reason, for a log line. Harmless.
@@ -141,7 +141,7 @@ pub struct Replayed<O> {
 
 impl<O> Replayed<O> {
     /// Outcomes that are kept. They take no more than the log, which is in memory too.
-    const MOST: usize = 10_000;
+    const MAX_OUTCOMES: usize = 10_000;
 
     pub(super) fn begin(after: u64) -> Self {
         Self {
@@ -151,7 +151,7 @@ impl<O> Replayed<O> {
     }
 
     pub(super) fn push(&mut self, index: u64, outcome: O) {
-        if self.outcomes.len() >= Self::MOST
+        if self.outcomes.len() >= Self::MAX_OUTCOMES
             && let Some((dropped, _)) = self.outcomes.pop_front()
         {
             self.after = dropped;
@@ -224,7 +224,7 @@ pub enum Role {
 
 /// Role, leader and term of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     /// What this replica is.
     pub role: Role,
     /// Who leads, if known.

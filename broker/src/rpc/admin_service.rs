@@ -17,15 +17,15 @@ use mete_state::{ItemVerdict, Verdict};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::feed_stream::{Answers, NotTaken, Sink, stream};
-use super::problem::from_problem;
+use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::read_error::from_read_error;
 use super::save_snapshot::Saves;
 use super::status;
 use crate::admin::filter::Filter;
 use crate::admin::plans::{self, Plans};
-use crate::admin::roles::WatchRoles;
+use crate::admin::role_watch::WatchRoles;
 use crate::admin::watch::{Watch, cut};
-use crate::admin::{Feed, Problem, cluster, edits, one, views};
+use crate::admin::{Feed, ReadError, cluster, list, object, role_history};
 use crate::handle::Handle;
 use crate::request::{OperatorAction, Reply};
 use crate::security::identity;
@@ -82,14 +82,14 @@ impl Admin {
         match self.change(metadata, action, dry_run).await? {
             Reply::Applied { revision, verdict } => Ok((revision, verdict)),
             Reply::Offers { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
 }
 
 /// The error for a reply of the wrong kind.
-fn odd() -> Status {
+fn wrong_reply() -> Status {
     status::refuse(
         Code::Internal,
         "internal error: the reply does not match the request; please report this",
@@ -163,17 +163,17 @@ impl AdminService for Admin {
         let answer = cluster::status(&self.handle, &self.feed, local).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListResponse>, Status> {
-        let answer = views::list(&self.handle, &self.feed, request.into_inner()).await;
+        let answer = list::list(&self.handle, &self.feed, request.into_inner()).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn get(
@@ -194,7 +194,7 @@ impl AdminService for Admin {
             Some(kind)
         });
         let kind = kind.map_err(invalid)?;
-        let answer = one::get(
+        let answer = object::get(
             &self.handle,
             &self.feed,
             kind,
@@ -204,7 +204,7 @@ impl AdminService for Admin {
         .await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn watch(
@@ -235,7 +235,7 @@ impl AdminService for Admin {
         let (kinds, filter) = read.map_err(invalid)?;
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)
-            .map_err(|problem| from_problem(&problem))?;
+            .map_err(|problem| from_read_error(&problem))?;
         let answers = stream(move |sink| feed_watch(handle, feed, watch, sink));
         Ok(Response::new(answers))
     }
@@ -300,7 +300,7 @@ impl AdminService for Admin {
         } else {
             self.plans.again(&request.again).await
         };
-        let plan = Some(plan.map_err(|problem| from_problem(&problem))?);
+        let plan = Some(plan.map_err(|problem| from_read_error(&problem))?);
         Ok(Response::new(wire::PlanRolesResponse { plan }))
     }
 
@@ -310,7 +310,7 @@ impl AdminService for Admin {
     ) -> Result<Response<wire::ApplyPlanResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
         let planned = self.plans.to_apply(&request.plan).await;
-        let (action, edits) = planned.map_err(|problem| from_problem(&problem))?;
+        let (action, edits) = planned.map_err(|problem| from_read_error(&problem))?;
         let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
         Ok(Response::new(wire::ApplyPlanResponse { revision, edits }))
     }
@@ -319,10 +319,10 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::GetRoleHistoryRequest>,
     ) -> Result<Response<wire::GetRoleHistoryResponse>, Status> {
-        let answer = edits::history(&self.handle, request.into_inner()).await;
+        let answer = role_history::history(&self.handle, request.into_inner()).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn watch_roles(
@@ -333,7 +333,7 @@ impl AdminService for Admin {
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         // Poll before opening the stream, so that a follower redirects in the response itself.
         let first = watch.next(&handle, &feed).await;
-        let first = first.map_err(|problem| from_problem(&problem))?;
+        let first = first.map_err(|problem| from_read_error(&problem))?;
         let answers = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));
         Ok(Response::new(answers))
     }
@@ -394,7 +394,7 @@ impl AdminService for Admin {
             | Verdict::MasterAdded { .. }
             | Verdict::TicketOpened(_)
             | Verdict::ReclaimAnswered(_)
-            | Verdict::RoleSet { .. } => return Err(odd()),
+            | Verdict::RoleSet { .. } => return Err(wrong_reply()),
         };
         Ok(Response::new(wire::KillTasksResponse { revision, runs }))
     }
@@ -416,8 +416,8 @@ impl AdminService for Admin {
             Some((suppress?, revive?))
         });
         let (suppress, revive) = lists.map_err(invalid)?;
-        let framework = one::framework(&self.handle, "framework", &request.framework)
-            .map_err(|problem| from_problem(&problem))?;
+        let framework = object::framework(&self.handle, "framework", &request.framework)
+            .map_err(|problem| from_read_error(&problem))?;
         let action = OperatorAction::SuppressFramework {
             framework,
             suppress,
@@ -432,14 +432,14 @@ impl AdminService for Admin {
         request: Request<wire::RemoveFrameworkRequest>,
     ) -> Result<Response<wire::RemoveFrameworkResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let framework = one::framework(&self.handle, "framework", &request.framework)
-            .map_err(|problem| from_problem(&problem))?;
+        let framework = object::framework(&self.handle, "framework", &request.framework)
+            .map_err(|problem| from_read_error(&problem))?;
         let action = OperatorAction::RemoveFramework { framework };
         let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
         let killing = if let Verdict::TornDown(killing) = verdict {
             killing
         } else {
-            one::still_ending(&self.handle, framework)
+            object::still_ending(&self.handle, framework)
         };
         Ok(Response::new(wire::RemoveFrameworkResponse {
             revision,
@@ -477,7 +477,7 @@ impl AdminService for Admin {
                 offers: verdicts(items),
             })),
             Reply::Applied { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -489,7 +489,7 @@ impl AdminService for Admin {
         let answer = cluster::raft(&self.handle).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn cancel_ticket(
@@ -516,8 +516,8 @@ impl AdminService for Admin {
         request: Request<wire::DrainNodeRequest>,
     ) -> Result<Response<wire::DrainNodeResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let agent = one::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_problem(&problem))?;
+        let agent = object::node(&self.handle, "node", &request.node)
+            .map_err(|problem| from_read_error(&problem))?;
         let spans = whole(|faults| {
             let within = read_amount(request.within_ms, At::root("within_ms"), faults)?;
             let grace = read_amount(request.kill_grace_ms, At::root("kill_grace_ms"), faults)?;
@@ -525,7 +525,7 @@ impl AdminService for Admin {
             Some((Span(within), grace))
         });
         let spans = spans.map_err(invalid)?;
-        let runs = one::runs_on(&self.handle, agent);
+        let runs = object::runs_on(&self.handle, agent);
         let action = OperatorAction::DrainNode {
             agent,
             drain: (!request.cancel).then_some(spans),
@@ -542,9 +542,9 @@ impl AdminService for Admin {
         request: Request<wire::RemoveNodeRequest>,
     ) -> Result<Response<wire::RemoveNodeResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let agent = one::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_problem(&problem))?;
-        let runs = one::runs_on(&self.handle, agent);
+        let agent = object::node(&self.handle, "node", &request.node)
+            .map_err(|problem| from_read_error(&problem))?;
+        let runs = object::runs_on(&self.handle, agent);
         let action = OperatorAction::RemoveNode { agent };
         let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
         Ok(Response::new(wire::RemoveNodeResponse {
@@ -558,8 +558,8 @@ impl AdminService for Admin {
         request: Request<wire::DeactivateNodeRequest>,
     ) -> Result<Response<wire::DeactivateNodeResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let agent = one::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_problem(&problem))?;
+        let agent = object::node(&self.handle, "node", &request.node)
+            .map_err(|problem| from_read_error(&problem))?;
         let reason = request.reason;
         let action = OperatorAction::DeactivateNode { agent, reason };
         let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
@@ -571,8 +571,8 @@ impl AdminService for Admin {
         request: Request<wire::ReactivateNodeRequest>,
     ) -> Result<Response<wire::ReactivateNodeResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let agent = one::node(&self.handle, "node", &request.node)
-            .map_err(|problem| from_problem(&problem))?;
+        let agent = object::node(&self.handle, "node", &request.node)
+            .map_err(|problem| from_read_error(&problem))?;
         let action = OperatorAction::ReactivateNode { agent };
         let (revision, _) = self.applied(&metadata, action, request.dry_run).await?;
         Ok(Response::new(wire::ReactivateNodeResponse { revision }))
@@ -591,7 +591,7 @@ impl AdminService for Admin {
         };
         let (revision, verdict) = self.applied(&metadata, action, request.dry_run).await?;
         let raft = cluster::raft(&self.handle).await;
-        let raft = raft.map_err(|problem| from_problem(&problem))?;
+        let raft = raft.map_err(|problem| from_read_error(&problem))?;
         let id = if let Verdict::MasterAdded { node } = verdict {
             node
         } else {
@@ -633,13 +633,15 @@ impl AdminService for Admin {
         let to = Some(request.to).filter(|node| *node != 0);
         let action = OperatorAction::TransferLeadership { to };
         // The answer goes out before the leadership does, so who leads is asked first.
-        let present = views::at_present(&self.handle).await;
-        present.map_err(|problem| from_problem(&problem))?;
+        let present = list::read_barrier(&self.handle).await;
+        present.map_err(|problem| from_read_error(&problem))?;
         match self.change(&metadata, action, request.dry_run).await? {
             Reply::LeadershipTransferred { to } => {
                 Ok(Response::new(wire::TransferLeadershipResponse { to }))
             }
-            Reply::Applied { .. } | Reply::Offers { .. } | Reply::ReadAt { .. } => Err(odd()),
+            Reply::Applied { .. } | Reply::Offers { .. } | Reply::ReadAt { .. } => {
+                Err(wrong_reply())
+            }
         }
     }
 
@@ -669,8 +671,8 @@ async fn feed_roles(
     loop {
         match sink.send(message).await {
             Ok(()) => {}
-            Err(NotTaken::Gone) => return Ok(()),
-            Err(NotTaken::Slow) => {
+            Err(SendError::Gone) => return Ok(()),
+            Err(SendError::Slow) => {
                 let detail = "this watch fell behind and was closed; watch again";
                 return Err(status::refuse(Code::Busy, detail));
             }
@@ -679,7 +681,7 @@ async fn feed_roles(
             found = watch.next(&handle, &feed) => found,
             () = sink.closed() => return Ok(()),
         };
-        message = found.map_err(|problem| from_problem(&problem))?;
+        message = found.map_err(|problem| from_read_error(&problem))?;
     }
 }
 
@@ -696,13 +698,13 @@ async fn feed_watch(
             found = watch.next(&handle, &feed) => found,
             () = sink.closed() => return Ok(()),
         };
-        let message = found.map_err(|problem| from_problem(&problem))?;
+        let message = found.map_err(|problem| from_read_error(&problem))?;
         for part in cut(message, sent) {
             match sink.send(part).await {
                 Ok(()) => {}
-                Err(NotTaken::Gone) => return Ok(()),
-                Err(NotTaken::Slow) => {
-                    return Err(from_problem(&Problem::Slow { resume: sent }));
+                Err(SendError::Gone) => return Ok(()),
+                Err(SendError::Slow) => {
+                    return Err(from_read_error(&ReadError::Slow { resume: sent }));
                 }
             }
         }

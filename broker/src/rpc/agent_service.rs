@@ -27,10 +27,10 @@ use crate::session::agent::AgentQueue;
 use crate::session::outbox::{Outbox, Reader};
 
 /// Statuses in one message.
-const MOST_STATUSES: usize = 20_000;
+const MAX_STATUSES: usize = 20_000;
 
 /// Runs of one agent.
-const MOST_RUNS: usize = 100_000;
+const MAX_RUNS: usize = 100_000;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ impl AgentService for Agents {
         let leads = self.handle.wait_to_lead().await;
         leads.map_err(|refusal| to_status(&refusal))?;
         let mut incoming = request.into_inner();
-        let (hello, turn) = first_words_in_turn(&self.handle, &mut incoming).await?;
+        let (hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
         let hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
@@ -68,7 +68,7 @@ impl AgentService for Agents {
         attached.map_err(|refusal| to_status(&refusal))?;
         drop(turn);
         let handle = self.handle.clone();
-        Ok(Response::new(Box::pin(Both {
+        Ok(Response::new(Box::pin(AgentStream {
             incoming: Some(Box::pin(take_in(incoming, link, handle))),
             outgoing: reader,
         })))
@@ -76,25 +76,27 @@ impl AgentService for Agents {
 }
 
 /// How long an agent may hold a registration permit before its hello is complete.
-const TURN_WAITS: Duration = Duration::from_millis(100);
+const HELLO_PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Reads the hello under a registration permit. A slow agent gives the permit up meanwhile.
-async fn first_words_in_turn<'a>(
+async fn receive_hello_with_permit<'a>(
     handle: &'a Handle,
     incoming: &mut Streaming<wire::AgentMessage>,
 ) -> Result<(wire::Hello, Option<SemaphorePermit<'a>>), Status> {
-    let turn = handle.turn_to_arrive().await;
-    let mut saying = std::pin::pin!(first_words(incoming));
-    if let Ok(hello) = tokio::time::timeout(TURN_WAITS, &mut saying).await {
+    let turn = handle.registration_permit().await;
+    let mut saying = std::pin::pin!(receive_hello(incoming));
+    if let Ok(hello) = tokio::time::timeout(HELLO_PERMIT_TIMEOUT, &mut saying).await {
         return Ok((hello?, turn));
     }
     drop(turn);
     let hello = saying.await?;
-    Ok((hello, handle.turn_to_arrive().await))
+    Ok((hello, handle.registration_permit().await))
 }
 
 /// The hello, with the runs of all pages that came before it.
-async fn first_words(incoming: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
+async fn receive_hello(
+    incoming: &mut Streaming<wire::AgentMessage>,
+) -> Result<wire::Hello, Status> {
     use wire::agent_message::Message;
     let mut runs: Vec<wire::HeldRun> = Vec::new();
     loop {
@@ -109,8 +111,8 @@ async fn first_words(incoming: &mut Streaming<wire::AgentMessage>) -> Result<wir
             }
             Some(Message::HeldRuns(mut page)) => {
                 runs.append(&mut page.runs);
-                if runs.len() > MOST_RUNS {
-                    let fault = format!("exceeds the limit of {MOST_RUNS} runs");
+                if runs.len() > MAX_RUNS {
+                    let fault = format!("exceeds the limit of {MAX_RUNS} runs");
                     return Err(status::invalid_field("held_runs", fault));
                 }
             }
@@ -182,8 +184,8 @@ fn read_statuses(statuses: wire::Statuses) -> Result<Vec<(FrameworkId, RunStatus
     whole(|faults| {
         let list = At::root("statuses");
         let count = statuses.statuses.len();
-        if count > MOST_STATUSES {
-            let fault = format_args!("has {count} items, above the limit of {MOST_STATUSES}");
+        if count > MAX_STATUSES {
+            let fault = format_args!("has {count} items, above the limit of {MAX_STATUSES}");
             faults.add(list, fault);
             return None;
         }
@@ -218,8 +220,8 @@ fn read_hello(hello: wire::Hello) -> Result<AdmitAgent, Faults> {
 
 fn read_held(runs: Vec<wire::HeldRun>, faults: &mut Faults) -> Option<Vec<HeldRun>> {
     let list = At::root("runs");
-    if runs.len() > MOST_RUNS {
-        let fault = format_args!("has {} items, above the limit of {MOST_RUNS}", runs.len());
+    if runs.len() > MAX_RUNS {
+        let fault = format_args!("has {} items, above the limit of {MAX_RUNS}", runs.len());
         faults.add(list, fault);
         return None;
     }
@@ -247,12 +249,12 @@ fn read_held(runs: Vec<wire::HeldRun>, faults: &mut Faults) -> Option<Vec<HeldRu
 type TakeIn = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// Both directions of one stream as one: it ends when either does, and needs no task of its own.
-struct Both {
+struct AgentStream {
     incoming: Option<TakeIn>,
     outgoing: Reader<AgentQueue>,
 }
 
-impl Stream for Both {
+impl Stream for AgentStream {
     type Item = Result<wire::MasterMessage, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -9,13 +9,13 @@ use mete_proto::events::v1::event_service_server::EventService;
 use mete_state::State;
 use tonic::{Request, Response, Status};
 
-use super::feed_stream::{Answers, NotTaken, Sink, stream};
-use super::problem::from_problem;
+use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::read_error::from_read_error;
 use super::status;
-use crate::admin::feed::Place;
-use crate::admin::happened::Names;
+use crate::admin::events::Names;
+use crate::admin::feed::Cursor;
 use crate::admin::rows::framework_name;
-use crate::admin::{Feed, Problem};
+use crate::admin::{Feed, ReadError};
 use crate::handle::Handle;
 
 /// Events written out under one lock.
@@ -35,7 +35,7 @@ impl Events {
         Self { handle, feed }
     }
 
-    async fn begin(&self, request: &wire::WatchRequest) -> Result<(u64, Place), Problem> {
+    async fn begin(&self, request: &wire::WatchRequest) -> Result<(u64, Cursor), ReadError> {
         whole(|faults| {
             if let Some(ago) = request.since_ms_ago {
                 read_amount(ago, At::root("since_ms_ago"), faults)?;
@@ -54,7 +54,7 @@ impl Events {
             .from_revision
             .unwrap_or_else(|| self.feed.revision());
         let place = self.feed.events_after(from);
-        let place = place.map_err(|compacted| Problem::compacted(from, compacted))?;
+        let place = place.map_err(|compacted| ReadError::compacted(from, compacted))?;
         Ok((from, place))
     }
 }
@@ -71,7 +71,7 @@ impl EventService for Events {
         let (from, place) = self
             .begin(&request)
             .await
-            .map_err(|problem| from_problem(&problem))?;
+            .map_err(|problem| from_read_error(&problem))?;
         let reading = Reading {
             handle: self.handle.clone(),
             feed: Arc::clone(&self.feed),
@@ -87,7 +87,7 @@ impl EventService for Events {
 struct Reading {
     handle: Handle,
     feed: Arc<Feed>,
-    place: Place,
+    place: Cursor,
     sent: u64,
     follow: bool,
 }
@@ -97,10 +97,9 @@ impl Reading {
         let mut latest = self.feed.latest();
         loop {
             latest.mark_unchanged();
-            let batch = self
-                .feed
-                .events(self.place, EVENTS)
-                .map_err(|compacted| from_problem(&Problem::compacted(self.sent, compacted)))?;
+            let batch = self.feed.events(self.place, EVENTS).map_err(|compacted| {
+                from_read_error(&ReadError::compacted(self.sent, compacted))
+            })?;
             let events: Vec<wire::Event> = {
                 let state = self.handle.state();
                 let names = Known {
@@ -116,12 +115,12 @@ impl Reading {
                 let revision = event.revision;
                 match sink.send(event).await {
                     Ok(()) => {}
-                    Err(NotTaken::Gone) => return Ok(()),
-                    Err(NotTaken::Slow) => {
+                    Err(SendError::Gone) => return Ok(()),
+                    Err(SendError::Slow) => {
                         // Some events of this revision may be unsent, so the reader resumes before
                         // it.
                         let resume = revision.saturating_sub(1);
-                        return Err(from_problem(&Problem::Slow { resume }));
+                        return Err(from_read_error(&ReadError::Slow { resume }));
                     }
                 }
             }

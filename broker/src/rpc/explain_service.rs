@@ -6,7 +6,7 @@ use mete_proto::explain::v1 as wire;
 use mete_proto::explain::v1::explain_service_server::ExplainService;
 use tonic::{Request, Response, Status};
 
-use super::problem::from_problem;
+use super::read_error::from_read_error;
 use crate::admin::what_if::WhatIf;
 use crate::admin::{Feed, admission, why};
 use crate::handle::Handle;
@@ -47,7 +47,7 @@ impl ExplainService for Explain {
         .await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn check_claim(
@@ -57,7 +57,7 @@ impl ExplainService for Explain {
         let answer = admission::check(&self.handle, request.into_inner()).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 
     async fn preview(
@@ -67,6 +67,6 @@ impl ExplainService for Explain {
         let answer = self.what_if.preview(request.into_inner()).await;
         answer
             .map(Response::new)
-            .map_err(|problem| from_problem(&problem))
+            .map_err(|problem| from_read_error(&problem))
     }
 }

@@ -10,10 +10,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Capacity of the stream, in messages.
-const WAITING: usize = 4;
+const CAPACITY: usize = 4;
 
 /// How long a send waits on a full stream.
-pub const SLOW: Duration = Duration::from_secs(10);
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A stream of answers.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -27,10 +27,10 @@ pub struct Sink<T> {
 
 /// Why a message was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotTaken {
+pub enum SendError {
     /// The reader has gone away.
     Gone,
-    /// The reader left a full stream alone for [`SLOW`].
+    /// The reader left a full stream alone for [`SEND_TIMEOUT`].
     Slow,
 }
 
@@ -38,12 +38,12 @@ impl<T> Sink<T> {
     /// Sends a message, waiting a limited time for space.
     ///
     /// # Errors
-    /// [`NotTaken`].
-    pub async fn send(&self, message: T) -> Result<(), NotTaken> {
+    /// [`SendError`].
+    pub async fn send(&self, message: T) -> Result<(), SendError> {
         match self.sender.send_timeout(Ok(message), self.patience).await {
             Ok(()) => Ok(()),
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(NotTaken::Gone),
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(NotTaken::Slow),
+            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendError::Gone),
+            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendError::Slow),
         }
     }
 
@@ -59,7 +59,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    patient_stream(SLOW, feed)
+    patient_stream(SEND_TIMEOUT, feed)
 }
 
 fn patient_stream<T, F>(patience: Duration, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
@@ -67,7 +67,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(WAITING + 1);
+    let (sender, receiver) = mpsc::channel(CAPACITY + 1);
     // Reserve one slot, so that even a slow reader receives the final error.
     let kept = sender.clone().try_reserve_owned();
     let feeding = feed(Sink { sender, patience });
@@ -95,8 +95,8 @@ mod tests {
             loop {
                 match sink.send(number).await {
                     Ok(()) => number += 1,
-                    Err(NotTaken::Gone) => return Ok(()),
-                    Err(NotTaken::Slow) => {
+                    Err(SendError::Gone) => return Ok(()),
+                    Err(SendError::Slow) => {
                         slow.send(()).expect("the test waits for it");
                         return Err(status::busy("slow", Duration::ZERO));
                     }

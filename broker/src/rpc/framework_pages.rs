@@ -18,16 +18,16 @@ const PAGE_BYTES: usize = 3 << 20;
 
 /// Default and maximum number of items per page.
 const ITEMS: usize = 1_000;
-const MOST_ITEMS: usize = 10_000;
+const MAX_ITEMS: usize = 10_000;
 
 /// Default and maximum number of agents per page of free resources, which the event loop computes.
 const AGENTS: u32 = 500;
-const MOST_AGENTS: u32 = 2_000;
+const MAX_AGENTS: u32 = 2_000;
 
 /// The number of agents that a page may have.
 pub(super) fn view_size(asked: u32) -> usize {
     let asked = if asked == 0 { AGENTS } else { asked };
-    usize::try_from(asked.min(MOST_AGENTS)).unwrap_or(ITEMS)
+    usize::try_from(asked.min(MAX_AGENTS)).unwrap_or(ITEMS)
 }
 
 /// Parses a token from an earlier response; empty means none.
@@ -76,9 +76,9 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
 
 /// The number of items that a page may have.
 pub(super) fn page_size(asked: u32) -> usize {
-    match usize::try_from(asked).unwrap_or(MOST_ITEMS) {
+    match usize::try_from(asked).unwrap_or(MAX_ITEMS) {
         0 => ITEMS,
-        asked => asked.min(MOST_ITEMS),
+        asked => asked.min(MAX_ITEMS),
     }
 }
 

@@ -24,10 +24,10 @@ use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refuse};
 pub(super) const FAILOVER_TIMEOUT: Span = Span::days(7);
 
 /// Maximum length of a reason.
-const LONGEST_REASON: usize = 4096;
+const MAX_REASON_LEN: usize = 4096;
 
 /// Distinct specs in one accept.
-const SPECS_OF_AN_ACCEPT: usize = TASKS_OF_A_LAUNCH;
+const MAX_SPECS: usize = TASKS_OF_A_LAUNCH;
 
 pub(super) fn header(header: Option<wire::CallHeader>, faults: &mut Faults) -> Option<Caller> {
     let at = At::root("header");
@@ -175,7 +175,7 @@ pub(super) fn accept(request: wire::AcceptRequest, faults: &mut Faults) -> Optio
     let mode = mode(request.mode, faults);
     let reason = read_text(
         request.unused_reason,
-        LONGEST_REASON,
+        MAX_REASON_LEN,
         At::root("unused_reason"),
         faults,
     );
@@ -242,8 +242,8 @@ fn launches(
         too_many("launches", launches.len(), TASKS_OF_A_LAUNCH, faults);
         return None;
     }
-    if specs.len() > SPECS_OF_AN_ACCEPT {
-        too_many("specs", specs.len(), SPECS_OF_AN_ACCEPT, faults);
+    if specs.len() > MAX_SPECS {
+        too_many("specs", specs.len(), MAX_SPECS, faults);
         return None;
     }
     let list = At::root("specs");
@@ -329,7 +329,7 @@ pub(super) fn decline(
     faults: &mut Faults,
 ) -> Option<FrameworkAction> {
     let offers = offers(&request.offers, faults);
-    let reason = read_text(request.reason, LONGEST_REASON, At::root("reason"), faults);
+    let reason = read_text(request.reason, MAX_REASON_LEN, At::root("reason"), faults);
     let refuse = request.refuse.map_or(Refuse::UntilDemandChanges, |refuse| {
         Refuse::from_milliseconds(refuse.duration_ms)
     });
@@ -367,7 +367,7 @@ pub(super) fn suppress(
 
 pub(super) fn kill(request: wire::KillRequest, faults: &mut Faults) -> Option<FrameworkAction> {
     let runs = runs(request.runs, faults);
-    let reason = read_text(request.reason, LONGEST_REASON, At::root("reason"), faults);
+    let reason = read_text(request.reason, MAX_REASON_LEN, At::root("reason"), faults);
     Some(FrameworkAction::Kill {
         runs: runs?,
         grace: request.grace_ms.map(Span),
@@ -424,7 +424,7 @@ pub(super) fn answer_reclaim(
         }
         Some(Answer::Decline(reason)) => Said::Decline(read_text(
             reason,
-            LONGEST_REASON,
+            MAX_REASON_LEN,
             At::root("decline"),
             faults,
         )?),

@@ -27,7 +27,7 @@ use crate::session::framework::FrameworkQueue;
 use crate::session::outbox::Outbox;
 
 /// Keys of one read of the store.
-const KEYS_OF_A_GET: usize = 8;
+const MAX_GET_KEYS: usize = 8;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl Frameworks {
         match self.ask(caller, action).await? {
             Reply::Applied { revision, verdict } => Ok((revision, verdict)),
             Reply::Offers { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -76,7 +76,7 @@ impl Frameworks {
         match self.ask(caller, FrameworkAction::Read).await? {
             Reply::ReadAt { .. } => Ok(()),
             Reply::Applied { .. } | Reply::Offers { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -84,7 +84,7 @@ impl Frameworks {
 
 fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
     let Verdict::Launched(launches) = applied else {
-        return Err(odd());
+        return Err(wrong_reply());
     };
     let launches = launches.into_iter().map(|launch| wire::LaunchVerdict {
         grant_id: launch.grant.map_or(0, |grant| grant.0),
@@ -94,7 +94,7 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
 }
 
 /// The error for a reply of the wrong kind.
-fn odd() -> Status {
+fn wrong_reply() -> Status {
     status::refuse(
         Code::Internal,
         "internal error: the reply does not match the request; please report this",
@@ -219,7 +219,7 @@ impl FrameworkService for Frameworks {
                 offers: verdicts(items),
             })),
             Reply::Applied { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -262,7 +262,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::kill).await?;
         let Verdict::Killed(items) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::KillResponse {
             revision,
@@ -300,7 +300,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::answer_reclaim).await?;
         let Verdict::ReclaimAnswered(runs) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::AnswerReclaimResponse {
             revision,
@@ -316,7 +316,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::acknowledge).await?;
         let Verdict::Acknowledged(items) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::AcknowledgeResponse {
             revision,
@@ -370,8 +370,8 @@ impl FrameworkService for Frameworks {
         let request = request.into_inner();
         let asked = whole(|faults| {
             let count = request.keys.len();
-            if count == 0 || count > KEYS_OF_A_GET {
-                let fault = format_args!("has {count} items, but must have 1 to {KEYS_OF_A_GET}");
+            if count == 0 || count > MAX_GET_KEYS {
+                let fault = format_args!("has {count} items, but must have 1 to {MAX_GET_KEYS}");
                 faults.add(At::root("keys"), fault);
             }
             read::header(request.header, faults)
@@ -431,7 +431,7 @@ impl FrameworkService for Frameworks {
         let read = |request, _: &mut Faults| Some(read::store_write(request));
         let (revision, applied) = self.change(header, request, read).await?;
         let Verdict::StoreWritten(written) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(store_response(revision, written)))
     }
@@ -444,7 +444,7 @@ impl FrameworkService for Frameworks {
         let read = |(), _: &mut Faults| Some(FrameworkAction::Teardown);
         let (revision, applied) = self.change(header, (), read).await?;
         let Verdict::TornDown(killing) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::TeardownResponse {
             revision,

@@ -12,9 +12,9 @@ pub mod feed_stream;
 mod framework_pages;
 mod framework_read;
 pub mod framework_service;
-mod give_way;
+mod low_priority;
 pub mod peer_service;
-pub mod problem;
+pub mod read_error;
 pub mod redirect;
 pub mod refusal;
 mod save_snapshot;
@@ -30,7 +30,7 @@ use mete_proto::framework::v1::framework_service_server::FrameworkServiceServer;
 use mete_proto::internal::v1::peer_service_server::PeerServiceServer;
 use tonic::service::Routes;
 
-use self::give_way::GiveWay;
+use self::low_priority::LowPriority;
 use crate::admin::Feed;
 use crate::handle::Handle;
 use crate::server::MESSAGE_BYTES;
@@ -57,23 +57,22 @@ pub fn routes(handle: &Handle, feed: &Arc<Feed>, readers: tokio::runtime::Handle
     let agents = AgentServiceServer::new(agent_service::Agents::new(handle.clone()))
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES);
-    let behind = || (handle.clone(), Arc::clone(feed));
-    let (door, news) = behind();
-    let admin = AdminServiceServer::new(admin_service::Admin::new(door, news))
+    let admin = admin_service::Admin::new(handle.clone(), Arc::clone(feed));
+    let admin = AdminServiceServer::new(admin)
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES);
-    let admin = GiveWay {
+    let admin = LowPriority {
         service: admin,
         readers: readers.clone(),
     };
-    let (door, news) = behind();
-    let explain = ExplainServiceServer::new(explain_service::Explain::new(door, news));
-    let explain = GiveWay {
+    let explain = explain_service::Explain::new(handle.clone(), Arc::clone(feed));
+    let explain = ExplainServiceServer::new(explain);
+    let explain = LowPriority {
         service: explain,
         readers,
     };
-    let (door, news) = behind();
-    let events = EventServiceServer::new(events_service::Events::new(door, news));
+    let events = events_service::Events::new(handle.clone(), Arc::clone(feed));
+    let events = EventServiceServer::new(events);
     let masters = PeerServiceServer::new(peer_service::Peers::new(handle.clone()))
         .max_decoding_message_size(peers::MESSAGE_BYTES)
         .max_encoding_message_size(peers::MESSAGE_BYTES);

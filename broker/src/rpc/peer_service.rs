@@ -11,16 +11,16 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::refusal::to_status;
 use super::status;
-use crate::checks::Checked;
-use crate::event::{Event, PeerEvent, PeerFacts, PeerHealth};
+use crate::event::{Event, PeerEvent, PeerHealth, PeerIdentity};
 use crate::handle::Handle;
-use crate::session::peers::{Arrivals, Arriving, Offer};
+use crate::session::peers::{Offer, PartialSnapshot, SnapshotReceiver};
+use crate::state_checks::StateDigest;
 
 /// The service.
 #[derive(Clone, Debug)]
 pub struct Peers {
     handle: Handle,
-    arrivals: Arrivals,
+    arrivals: SnapshotReceiver,
 }
 
 impl Peers {
@@ -28,13 +28,13 @@ impl Peers {
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
-            arrivals: Arrivals::new(handle.clone()),
+            arrivals: SnapshotReceiver::new(handle.clone()),
             handle,
         }
     }
 
     /// Checks the cluster, the sender and the receiver that a hello names.
-    async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerFacts, Status> {
+    async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerIdentity, Status> {
         let hello = hello.ok_or_else(|| status::invalid_field("hello", "is missing"))?;
         let from = hello.from;
         let look = self.handle.read(|master| master.replica().identity());
@@ -63,7 +63,7 @@ impl Peers {
         }
         self.check_left(from)?;
         self.check_birth(&hello)?;
-        Ok(PeerFacts {
+        Ok(PeerIdentity {
             node: from,
             address: hello.address,
             version: hello.version,
@@ -126,9 +126,9 @@ impl Peers {
     /// Takes pieces in until the snapshot is whole; what is here is kept when the stream breaks.
     async fn receive(
         &self,
-        mut arriving: Arriving,
+        mut arriving: PartialSnapshot,
         incoming: &mut Streaming<wire::SnapshotMessage>,
-    ) -> Result<Arriving, Status> {
+    ) -> Result<PartialSnapshot, Status> {
         while !arriving.is_whole() {
             let message = match incoming.message().await {
                 Ok(Some(message)) => message.message,
@@ -175,7 +175,7 @@ fn read_health(health: wire::PeerHealth) -> PeerHealth {
         disk_slow,
         flush_us,
         state_broken,
-        checked: (checked_index > 0).then_some(Checked {
+        checked: (checked_index > 0).then_some(StateDigest {
             index: checked_index,
             digest: checked_digest,
         }),

@@ -15,16 +15,16 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::feed_stream::{Answers, NotTaken, Sink, stream};
-use super::problem::from_problem;
+use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::read_error::from_read_error;
 use super::refusal::to_status;
 use super::status;
-use crate::admin::views;
-use crate::backup::{self, Taken};
+use crate::admin::list;
+use crate::backup::{self, StateCopy};
 use crate::handle::Handle;
 
 /// Backups that are read at the same time.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT: usize = 2;
 
 /// Bytes of a message.
 const PIECE: usize = 1 << 20;
@@ -40,7 +40,7 @@ impl Saves {
     pub(super) fn new(handle: Handle) -> Self {
         Self {
             handle,
-            places: Arc::new(Semaphore::new(AT_ONCE)),
+            places: Arc::new(Semaphore::new(MAX_CONCURRENT)),
         }
     }
 
@@ -51,14 +51,15 @@ impl Saves {
         local: bool,
     ) -> Result<Answers<wire::SaveSnapshotResponse>, Status> {
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
-            let detail = format!("this master is already sending {AT_ONCE} backups; try again");
+            let detail =
+                format!("this master is already sending {MAX_CONCURRENT} backups; try again");
             status::refuse(Code::Busy, detail)
         })?;
         if !local {
-            let present = views::at_present(&self.handle).await;
-            present.map_err(|problem| from_problem(&problem))?;
+            let present = list::read_barrier(&self.handle).await;
+            present.map_err(|problem| from_read_error(&problem))?;
         }
-        let taken = self.handle.read(Taken::of).await;
+        let taken = self.handle.read(StateCopy::of).await;
         let taken = taken.map_err(|refusal| to_status(&refusal))?;
         if taken.is_empty() {
             let detail =
@@ -69,7 +70,7 @@ impl Saves {
     }
 }
 
-fn head_of(taken: &Taken) -> wire::SnapshotHead {
+fn head_of(taken: &StateCopy) -> wire::SnapshotHead {
     let head = &taken.head;
     wire::SnapshotHead {
         cluster_id: uuid::Uuid::from_bytes(head.cluster).to_string(),
@@ -86,7 +87,7 @@ fn head_of(taken: &Taken) -> wire::SnapshotHead {
 }
 
 async fn send(
-    taken: Taken,
+    taken: StateCopy,
     sink: Sink<wire::SaveSnapshotResponse>,
     place: OwnedSemaphorePermit,
 ) -> Result<(), Status> {
@@ -141,8 +142,8 @@ impl Pieces {
         let sent = self.runtime.block_on(self.sink.send(message));
         sent.map_err(|not| {
             io::Error::from(match not {
-                NotTaken::Gone => io::ErrorKind::BrokenPipe,
-                NotTaken::Slow => io::ErrorKind::TimedOut,
+                SendError::Gone => io::ErrorKind::BrokenPipe,
+                SendError::Slow => io::ErrorKind::TimedOut,
             })
         })
     }

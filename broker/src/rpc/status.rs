@@ -17,10 +17,10 @@ use tonic_types::{ErrorDetails, StatusExt};
 pub const DOMAIN: &str = "mete";
 
 /// Longest text of a status in bytes.
-const LONGEST_TEXT: usize = 1500;
+const MAX_TEXT_LEN: usize = 1500;
 
 /// Bytes that all field violations or facts together may take.
-const LONGEST_DETAILS: usize = 3000;
+const MAX_DETAILS_LEN: usize = 3000;
 
 /// The gRPC status of each code that a call may end with; all others are `FAILED_PRECONDITION`.
 const STATUSES: &[(Code, tonic::Code)] = &[
@@ -133,10 +133,10 @@ fn build(
     again_in: Option<Duration>,
 ) -> Status {
     let mut details = ErrorDetails::new();
-    let mut room = LONGEST_DETAILS;
+    let mut room = MAX_DETAILS_LEN;
     let mut metadata = HashMap::new();
     for (name, value) in facts {
-        let value = cut(value, room.min(LONGEST_TEXT));
+        let value = cut(value, room.min(MAX_TEXT_LEN));
         room = room.saturating_sub(name.len() + value.len());
         metadata.insert((*name).to_owned(), value);
     }
@@ -145,7 +145,7 @@ fn build(
         details.set_retry_info(Some(again_in));
     }
     add_fields(&mut details, fields, more_fields, room);
-    Status::with_error_details(grpc_code(code), cut(detail, LONGEST_TEXT), details)
+    Status::with_error_details(grpc_code(code), cut(detail, MAX_TEXT_LEN), details)
 }
 
 fn add_fields(
@@ -246,6 +246,6 @@ mod tests {
     fn text_is_cut_between_characters() {
         assert_eq!(cut("äöü", 6), "äöü");
         assert_eq!(cut("äöüäöü", 8), "äö…");
-        assert!(refuse(Code::Denied, "ä".repeat(10_000)).message().len() <= LONGEST_TEXT);
+        assert!(refuse(Code::Denied, "ä".repeat(10_000)).message().len() <= MAX_TEXT_LEN);
     }
 }

@@ -9,7 +9,7 @@ pub const LOCAL: &str = "local";
 pub const ACTOR: &str = "mete-actor";
 
 /// Longest name of an actor that is kept, in bytes.
-const LONGEST_ACTOR: usize = 128;
+const MAX_ACTOR_LEN: usize = 128;
 
 /// The principal of a call. One for all, until connections are authenticated.
 #[must_use]
@@ -23,7 +23,7 @@ pub fn actor(metadata: &MetadataMap) -> String {
     let named = metadata.get(ACTOR).and_then(|value| value.to_str().ok());
     let named = named.map(str::trim).filter(|name| !name.is_empty());
     let mut actor = named.unwrap_or(LOCAL).to_owned();
-    actor.truncate(actor.floor_char_boundary(LONGEST_ACTOR));
+    actor.truncate(actor.floor_char_boundary(MAX_ACTOR_LEN));
     actor
 }
 
@@ -37,6 +37,6 @@ mod tests {
         assert_eq!(actor(&metadata), LOCAL);
         let long = "x".repeat(1000).parse().expect("ascii");
         metadata.insert(ACTOR, long);
-        assert_eq!(actor(&metadata).len(), LONGEST_ACTOR);
+        assert_eq!(actor(&metadata).len(), MAX_ACTOR_LEN);
     }
 }

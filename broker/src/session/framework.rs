@@ -44,9 +44,9 @@ pub struct FrameworkQueue {
     /// Why the stream ends.
     last: Option<Event>,
     /// Offers, rescinds, heartbeats.
-    soft: VecDeque<Soft>,
+    soft: VecDeque<TransientEvent>,
     /// Statuses and agents' changes, in order of revision.
-    firm: VecDeque<Firm>,
+    firm: VecDeque<DurableEvent>,
     /// Bytes of `soft` and `firm`.
     bytes: usize,
     most_bytes: usize,
@@ -57,14 +57,14 @@ pub struct FrameworkQueue {
 }
 
 #[derive(Debug)]
-struct Soft {
+struct TransientEvent {
     event: Event,
     bytes: usize,
     offers: Vec<OfferId>,
 }
 
 #[derive(Debug)]
-struct Firm {
+struct DurableEvent {
     event: Event,
     bytes: usize,
     /// The run, if this is a non-terminal status.
@@ -149,7 +149,7 @@ impl FrameworkQueue {
             return;
         }
         let is_heartbeat =
-            |soft: &Soft| matches!(soft.event.event, Some(event::Event::Heartbeat(_)));
+            |soft: &TransientEvent| matches!(soft.event.event, Some(event::Event::Heartbeat(_)));
         if let Some(at) = self.soft.iter().position(is_heartbeat)
             && let Some(old) = self.soft.remove(at)
         {
@@ -176,7 +176,7 @@ impl FrameworkQueue {
         let fits = self.bytes.saturating_add(bytes) <= self.most_bytes || self.firm.is_empty();
         if fits {
             self.bytes = self.bytes.saturating_add(bytes);
-            self.firm.push_back(Firm {
+            self.firm.push_back(DurableEvent {
                 event,
                 bytes,
                 mergeable,
@@ -223,7 +223,7 @@ impl FrameworkQueue {
 
     fn push_soft(&mut self, event: Event, bytes: usize, offers: Vec<OfferId>) {
         self.bytes = self.bytes.saturating_add(bytes);
-        self.soft.push_back(Soft {
+        self.soft.push_back(TransientEvent {
             event,
             bytes,
             offers,

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use tokio_stream::Stream;
 
 /// Steps towards an item before other tasks of the thread have their turn.
-const STEPS_OF_A_POLL: usize = 16;
+const MAX_STEPS_PER_POLL: usize = 16;
 
 /// What waits inside an outbox, and in which order it leaves.
 pub trait Queue: Send {
@@ -120,7 +120,7 @@ impl<Q: Queue> Stream for Reader<Q> {
     type Item = Q::Item;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        for _ in 0..STEPS_OF_A_POLL {
+        for _ in 0..MAX_STEPS_PER_POLL {
             let mut inside = self.outbox.lock();
             let popped = inside.queue.pop();
             let drained = inside.queue.take_drained();

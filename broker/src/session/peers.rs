@@ -4,10 +4,10 @@
 //! the queue overflows or the peer is unreachable, the frames are dropped and the loop is notified;
 //! Raft resends them.
 
-mod apart;
-mod arriving;
 mod link;
-mod transfer;
+mod listener;
+mod snapshot_receive;
+mod snapshot_send;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,19 +19,19 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
-use crate::event::{PeerFacts, PeerHealth};
+use crate::event::{PeerHealth, PeerIdentity};
 use crate::handle::Handle;
 use crate::replica::{FRAME_LIMIT, Outgoing};
 use crate::store::ClusterId;
 
-pub use apart::{PeerDial, Sorted, sort};
-pub use arriving::{Arrivals, Arriving, Offer};
+pub use listener::{PeerDial, Sorted, sort};
+pub use snapshot_receive::{Offer, PartialSnapshot, SnapshotReceiver};
 
 /// The largest message between masters: a full frame and what is around it.
 pub const MESSAGE_BYTES: usize = FRAME_LIMIT + (1 << 20);
 
 /// The most bytes that wait for one other master.
-const BOX_BYTES: usize = 32 << 20;
+const QUEUE_BYTES: usize = 32 << 20;
 
 /// Bytes of a batch at which no more frames join it.
 const BATCH_BYTES: usize = 1 << 20;
@@ -66,7 +66,7 @@ impl Outlet for Nobody {
 
 /// The context shared by all outgoing peer connections.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct PeerContext {
     /// Reports connection events to the event loop.
     pub handle: Handle,
     /// How connections for messages are opened.
@@ -76,12 +76,12 @@ pub struct Way {
     /// The cluster.
     pub cluster: ClusterId,
     /// This master's identity.
-    pub own: PeerFacts,
+    pub own: PeerIdentity,
     /// This master's health, sent with each batch.
     pub health: Arc<Mutex<PeerHealth>>,
 }
 
-impl Way {
+impl PeerContext {
     fn health(&self) -> wire::PeerHealth {
         let health = *self.health.lock().unwrap_or_else(PoisonError::into_inner);
         wire::PeerHealth {
@@ -111,7 +111,7 @@ impl Way {
 
 /// The outgoing connections to all peers.
 pub struct Links {
-    way: Way,
+    context: PeerContext,
     /// For messages.
     runtime: Runtime,
     /// For snapshots.
@@ -137,7 +137,7 @@ impl Drop for Link {
 impl std::fmt::Debug for Links {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Links")
-            .field("way", &self.way)
+            .field("way", &self.context)
             .field("to", &self.links.keys())
             .finish_non_exhaustive()
     }
@@ -147,9 +147,9 @@ impl Links {
     /// Sends messages on `runtime` and snapshots on `bulk`. Connections open once addresses are
     /// known.
     #[must_use]
-    pub fn new(way: Way, runtime: Runtime, bulk: Runtime) -> Self {
+    pub fn new(context: PeerContext, runtime: Runtime, bulk: Runtime) -> Self {
         Self {
-            way,
+            context,
             runtime,
             bulk,
             links: BTreeMap::new(),
@@ -175,13 +175,13 @@ impl Outlet for Links {
                     .links
                     .get(&to)
                     .map(|link| link.address.borrow().clone());
-                let snapshot = transfer::Snapshot {
+                let snapshot = snapshot_send::Snapshot {
                     to,
                     address,
                     announcement,
                     manifest,
                 };
-                let sending = transfer::send(self.way.clone(), snapshot);
+                let sending = snapshot_send::send(self.context.clone(), snapshot);
                 let sending = self.bulk.spawn(sending).abort_handle();
                 // An earlier one is of an earlier leadership: nobody waits for its end.
                 if let Some(earlier) = self.transfers.insert(to, sending) {
@@ -193,7 +193,7 @@ impl Outlet for Links {
 
     fn health(&mut self, health: PeerHealth) {
         let mut told = self
-            .way
+            .context
             .health
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -207,7 +207,7 @@ impl Outlet for Links {
     }
 
     fn directory(&mut self, addresses: &BTreeMap<u64, String>) {
-        let own = self.way.own.node;
+        let own = self.context.own.node;
         self.links.retain(|node, _| addresses.contains_key(node));
         for (node, address) in addresses.iter().filter(|(node, _)| **node != own) {
             if let Some(link) = self.links.get(node) {
@@ -221,13 +221,13 @@ impl Outlet for Links {
             let frames = Arc::new(Frames::default());
             let arrived = Arc::new(Notify::new());
             let (sender, known) = watch::channel(address.clone());
-            let other = link::Other {
+            let other = link::Remote {
                 node: *node,
                 frames: Arc::clone(&frames),
                 address: known,
                 arrived: Arc::clone(&arrived),
             };
-            let task = link::keep(self.way.clone(), other);
+            let task = link::keep(self.context.clone(), other);
             let link = Link {
                 frames,
                 arrived,
@@ -257,7 +257,7 @@ struct Inside {
 impl Frames {
     fn put(&self, frame: Vec<u8>) {
         let mut inside = self.inside.lock().unwrap_or_else(PoisonError::into_inner);
-        if inside.bytes + frame.len() > BOX_BYTES {
+        if inside.bytes + frame.len() > QUEUE_BYTES {
             inside.overflowed = true;
         } else {
             inside.bytes += frame.len();
@@ -315,7 +315,7 @@ mod tests {
 
         assert_eq!(frames.next().await, Some(vec![Bytes::from(vec![1])]));
         assert_eq!(frames.next().await, Some(vec![Bytes::from(big.clone())]));
-        for _ in 0..BOX_BYTES / BATCH_BYTES + 1 {
+        for _ in 0..QUEUE_BYTES / BATCH_BYTES + 1 {
             frames.put(big.clone());
         }
         assert_eq!(frames.next().await, None);

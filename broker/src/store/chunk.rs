@@ -104,7 +104,7 @@ pub struct Piece {
 
 /// Why bytes are not a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Bad {
+pub enum RecordError {
     /// Written by a later release.
     #[error("format {0} is newer than this release")]
     Format(u8),
@@ -185,27 +185,27 @@ pub fn encode_head(stamp: &Stamp, applied: &Applied) -> Vec<u8> {
 /// Decodes any record of the log.
 ///
 /// # Errors
-/// [`Bad`] when it is not one that this cluster and release wrote under this key.
-pub fn decode(key: &[u8], value: &[u8], cluster: &ClusterId) -> Result<Record, Bad> {
+/// [`RecordError`] when it is not one that this cluster and release wrote under this key.
+pub fn decode(key: &[u8], value: &[u8], cluster: &ClusterId) -> Result<Record, RecordError> {
     let mut read = open(key, value)?;
     let kind = read.u8()?;
     let stamp = read_stamp(&mut read)?;
     if stamp.cluster != *cluster {
-        return Err(Bad::Cluster);
+        return Err(RecordError::Cluster);
     }
     match kind {
         CHUNK => {
             let entries = read_chunk(&mut read)?;
-            let first = entries.first().ok_or(Bad::Form)?.index;
+            let first = entries.first().ok_or(RecordError::Form)?.index;
             if key != entry_key(first, 0) {
-                return Err(Bad::Form);
+                return Err(RecordError::Form);
             }
             Ok(Record::Chunk(stamp, entries))
         }
         PIECE => {
             let piece = read_piece(&mut read)?;
             if key != entry_key(piece.index, piece.number) {
-                return Err(Bad::Form);
+                return Err(RecordError::Form);
             }
             Ok(Record::Piece(stamp, piece))
         }
@@ -214,11 +214,11 @@ pub fn decode(key: &[u8], value: &[u8], cluster: &ClusterId) -> Result<Record, B
             read.end()?;
             Ok(Record::Head(stamp, applied))
         }
-        _ => Err(Bad::Form),
+        _ => Err(RecordError::Form),
     }
 }
 
-fn read_stamp(read: &mut Reader<'_>) -> Result<Stamp, Bad> {
+fn read_stamp(read: &mut Reader<'_>) -> Result<Stamp, RecordError> {
     Ok(Stamp {
         cluster: read.array()?,
         sequence: read.u64()?,
@@ -231,13 +231,13 @@ fn read_stamp(read: &mut Reader<'_>) -> Result<Stamp, Bad> {
     })
 }
 
-fn read_chunk(read: &mut Reader<'_>) -> Result<Vec<Entry>, Bad> {
+fn read_chunk(read: &mut Reader<'_>) -> Result<Vec<Entry>, RecordError> {
     let first = read.u64()?;
     let count = read.u32()?;
     let mut entries = Vec::new();
     for offset in 0..u64::from(count) {
         entries.push(Entry {
-            index: first.checked_add(offset).ok_or(Bad::Form)?,
+            index: first.checked_add(offset).ok_or(RecordError::Form)?,
             term: read.u64()?,
             kind: kind_from_byte(read.u8()?)?,
             data: read.bytes()?.to_vec(),
@@ -247,7 +247,7 @@ fn read_chunk(read: &mut Reader<'_>) -> Result<Vec<Entry>, Bad> {
     Ok(entries)
 }
 
-fn read_piece(read: &mut Reader<'_>) -> Result<Piece, Bad> {
+fn read_piece(read: &mut Reader<'_>) -> Result<Piece, RecordError> {
     Ok(Piece {
         index: read.u64()?,
         number: read.u32()?,
@@ -269,11 +269,11 @@ pub fn encode_meta(key: &[u8], body: &[u8]) -> Vec<u8> {
 /// Gives a meta value's body back.
 ///
 /// # Errors
-/// [`Bad`] when it was not written under this key by a known release.
-pub fn decode_meta<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Bad> {
+/// [`RecordError`] when it was not written under this key by a known release.
+pub fn decode_meta<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], RecordError> {
     let mut read = open(key, value)?;
     if read.u8()? != META {
-        return Err(Bad::Form);
+        return Err(RecordError::Form);
     }
     Ok(read.rest())
 }
@@ -292,10 +292,10 @@ pub fn encode_manifest(manifest: &Manifest) -> Vec<u8> {
 /// Decodes a manifest.
 ///
 /// # Errors
-/// [`Bad::Form`] when it is not one.
-pub fn decode_manifest(body: &[u8]) -> Result<Manifest, Bad> {
+/// [`RecordError::Form`] when it is not one.
+pub fn decode_manifest(body: &[u8]) -> Result<Manifest, RecordError> {
     let mut read = Reader { left: body };
-    let file = String::from_utf8(read.bytes()?.to_vec()).map_err(|_| Bad::Form)?;
+    let file = String::from_utf8(read.bytes()?.to_vec()).map_err(|_| RecordError::Form)?;
     let manifest = Manifest {
         file,
         at: read.applied()?,
@@ -327,15 +327,17 @@ fn seal(key: &[u8], mut out: Vec<u8>) -> Vec<u8> {
 }
 
 /// Checks checksum and version; gives a reader behind the version byte.
-fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<Reader<'a>, Bad> {
-    let (body, crc) = value.split_last_chunk::<CRC_BYTES>().ok_or(Bad::Form)?;
+fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<Reader<'a>, RecordError> {
+    let (body, crc) = value
+        .split_last_chunk::<CRC_BYTES>()
+        .ok_or(RecordError::Form)?;
     if crc32c::crc32c_append(crc32c::crc32c(key), body) != u32::from_le_bytes(*crc) {
-        return Err(Bad::Checksum);
+        return Err(RecordError::Checksum);
     }
     let mut read = Reader { left: body };
     match read.u8()? {
         FORMAT => Ok(read),
-        other => Err(Bad::Format(other)),
+        other => Err(RecordError::Format(other)),
     }
 }
 
@@ -359,12 +361,12 @@ fn kind_to_byte(kind: EntryKind) -> u8 {
     }
 }
 
-fn kind_from_byte(byte: u8) -> Result<EntryKind, Bad> {
+fn kind_from_byte(byte: u8) -> Result<EntryKind, RecordError> {
     match byte {
         0 => Ok(EntryKind::Command),
         1 => Ok(EntryKind::Change),
         2 => Ok(EntryKind::ChangeV2),
-        _ => Err(Bad::Form),
+        _ => Err(RecordError::Form),
     }
 }
 
@@ -375,32 +377,38 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Bad> {
-        let (front, rest) = self.left.split_first_chunk::<N>().ok_or(Bad::Form)?;
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RecordError> {
+        let (front, rest) = self
+            .left
+            .split_first_chunk::<N>()
+            .ok_or(RecordError::Form)?;
         self.left = rest;
         Ok(*front)
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, Bad> {
+    pub(super) fn u8(&mut self) -> Result<u8, RecordError> {
         self.array::<1>().map(|[byte]| byte)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, Bad> {
+    pub(super) fn u32(&mut self) -> Result<u32, RecordError> {
         self.array().map(u32::from_le_bytes)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, Bad> {
+    pub(super) fn u64(&mut self) -> Result<u64, RecordError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    pub(super) fn bytes(&mut self) -> Result<&'a [u8], Bad> {
-        let length = usize::try_from(self.u32()?).map_err(|_| Bad::Form)?;
-        let (front, rest) = self.left.split_at_checked(length).ok_or(Bad::Form)?;
+    pub(super) fn bytes(&mut self) -> Result<&'a [u8], RecordError> {
+        let length = usize::try_from(self.u32()?).map_err(|_| RecordError::Form)?;
+        let (front, rest) = self
+            .left
+            .split_at_checked(length)
+            .ok_or(RecordError::Form)?;
         self.left = rest;
         Ok(front)
     }
 
-    pub(super) fn applied(&mut self) -> Result<Applied, Bad> {
+    pub(super) fn applied(&mut self) -> Result<Applied, RecordError> {
         Ok(Applied {
             index: self.u64()?,
             term: self.u64()?,
@@ -412,11 +420,11 @@ impl<'a> Reader<'a> {
         std::mem::take(&mut self.left)
     }
 
-    pub(super) fn end(&self) -> Result<(), Bad> {
+    pub(super) fn end(&self) -> Result<(), RecordError> {
         if self.left.is_empty() {
             Ok(())
         } else {
-            Err(Bad::Form)
+            Err(RecordError::Form)
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::store::mark;
+use crate::store::flush_mark;
 
 /// Why a store was not opened. The process ends with this sentence; nothing was changed on disk.
 #[derive(Debug, Error)]
@@ -98,7 +98,7 @@ pub enum OpenError {
         last_good: Option<u64>,
         /// sled's own error, if sled found the damage.
         #[source]
-        detail: Option<Said>,
+        detail: Option<SledError>,
     },
     /// The `FLUSHED` file is missing or unreadable.
     #[error(
@@ -107,7 +107,7 @@ pub enum OpenError {
          replace this one using mete master init --replaces. With a single master, and only if \
          the disk is healthy and has lost no other data, accept the log as it is with: echo \
          '{accept}' > {dir}/FLUSHED",
-        accept = mark::ACCEPT
+        accept = flush_mark::ACCEPT
     )]
     NoMark {
         /// The store's directory.
@@ -170,7 +170,7 @@ pub struct TooNew {
 /// An error message from sled.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("sled reported: {0}")]
-pub struct Said(pub String);
+pub struct SledError(pub String);
 
 fn reach(last_good: Option<u64>) -> String {
     match last_good {
@@ -204,7 +204,7 @@ impl OpenError {
 /// A failed snapshot or compaction. The attempt was undone and nothing was lost, so retry later.
 #[derive(Debug, Error)]
 #[error("cannot {action} {path}")]
-pub struct Setback {
+pub struct MaintenanceError {
     /// What was tried.
     pub action: &'static str,
     /// With which file or directory.
@@ -214,7 +214,7 @@ pub struct Setback {
     pub source: io::Error,
 }
 
-impl Setback {
+impl MaintenanceError {
     /// Shortens the mapping of an I/O error.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
@@ -240,10 +240,10 @@ pub(super) fn no_room(free: u64, wanted: u64) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, what)
 }
 
-impl From<Setback> for Fault {
+impl From<MaintenanceError> for Fault {
     /// For bootstrapping, where a failed snapshot is fatal.
-    fn from(setback: Setback) -> Self {
-        let Setback {
+    fn from(setback: MaintenanceError) -> Self {
+        let MaintenanceError {
             action,
             path,
             source,

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::store::{OpenError, Origin, mark};
+use crate::store::{OpenError, Origin, flush_mark};
 
 const CURRENT: &str = "CURRENT";
 /// Exists during bootstrap. Without `CURRENT`, it shows that nothing was acknowledged yet.
@@ -149,7 +149,14 @@ fn foreign(dir: &Path, found: &str) -> OpenError {
 }
 
 fn is_ours(name: &str) -> bool {
-    let exact = [CURRENT, CURRENT_NEW, FOUNDING, RESERVE, LOCK, mark::NAME];
+    let exact = [
+        CURRENT,
+        CURRENT_NEW,
+        FOUNDING,
+        RESERVE,
+        LOCK,
+        flush_mark::NAME,
+    ];
     let prefixes = [GENERATION, SNAPSHOT, QUARANTINE];
     exact.contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -175,7 +182,7 @@ pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
     for (name, path) in entries(dir).map_err(OpenError::io("list", dir))? {
         if name.starts_with(GENERATION) {
             fs::remove_dir_all(&path).map_err(OpenError::io("remove the unfinished", &path))?;
-        } else if name.starts_with(SNAPSHOT) || name == mark::NAME {
+        } else if name.starts_with(SNAPSHOT) || name == flush_mark::NAME {
             fs::remove_file(&path).map_err(OpenError::io("remove the unfinished", &path))?;
         }
     }

@@ -4,7 +4,7 @@
 //! truncated. Damage at or below the flushed index affects acknowledged entries, so the store
 //! refuses to open and reports the last intact index.
 
-use crate::store::chunk::{self, Bad, HEAD_KEY, Key, Piece, Record, Stamp};
+use crate::store::chunk::{self, HEAD_KEY, Key, Piece, Record, RecordError, Stamp};
 use crate::store::plan::{ChunkMap, Extent};
 use crate::store::{Applied, ClusterId, Entry, HardState, Manifest};
 
@@ -85,7 +85,7 @@ pub fn read(
     Ok(log)
 }
 
-type Decoded<'a> = (&'a Key, Result<Record, Bad>);
+type Decoded<'a> = (&'a Key, Result<Record, RecordError>);
 
 /// Decodes everything. A bad head record or a newer format ends the reading at once.
 fn decode_all<'a>(
@@ -95,7 +95,7 @@ fn decode_all<'a>(
     let mut decoded = Vec::with_capacity(records.len());
     for (key, value) in records {
         let record = chunk::decode(key, value, cluster);
-        if let Err(Bad::Format(found)) = record {
+        if let Err(RecordError::Format(found)) = record {
             let what = format!("a record has format {found}");
             return Err(Damage {
                 what,
@@ -172,7 +172,7 @@ impl Walk {
     fn take(
         &mut self,
         key: &Key,
-        record: &Result<Record, Bad>,
+        record: &Result<Record, RecordError>,
         records: &[(Key, Vec<u8>)],
     ) -> Result<(), String> {
         let bytes = || value_bytes(records, key);

@@ -13,10 +13,10 @@ use std::time::Duration;
 use crate::store::chunk::{ENTRY_PREFIX, Key};
 use crate::store::layout;
 use crate::store::plan::Plan;
-use crate::store::record_log::{self, Contents, Keys, RecordLog, Records};
+use crate::store::record_log::{self, Contents, KeyValueStore, RecordLog, Records};
 use crate::store::{
-    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, Manifest, OpenError,
-    Origin, Setback, SnapshotSource, SnapshotWriter,
+    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, MaintenanceError,
+    Manifest, OpenError, Origin, SnapshotSource, SnapshotWriter,
 };
 
 /// What happens to single operations, by their number since the disk was made.
@@ -193,7 +193,7 @@ fn apply(records: &mut BTreeMap<Key, Vec<u8>>, write: Unflushed) {
     }
 }
 
-impl Keys for MemoryDisk {
+impl KeyValueStore for MemoryDisk {
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault> {
         self.write(vec![(key.to_vec(), Some(value))])
     }
@@ -404,7 +404,7 @@ impl LogStore for MemoryStore {
         &self,
         at: &Applied,
         origin: Origin,
-    ) -> Result<Box<dyn SnapshotWriter>, Setback> {
+    ) -> Result<Box<dyn SnapshotWriter>, MaintenanceError> {
         Ok(Box::new(MemoryWriter {
             disk: self.disk.clone(),
             at: at.clone(),
@@ -466,7 +466,7 @@ impl LogStore for MemoryStore {
         records.chain(snapshots).map(|bytes| bytes as u64).sum()
     }
 
-    fn tidy(&mut self) -> Result<Option<Setback>, Fault> {
+    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         Ok(None)
     }
 
@@ -506,7 +506,7 @@ impl Write for MemoryWriter {
 }
 
 impl SnapshotWriter for MemoryWriter {
-    fn finish(self: Box<Self>, digest: u64) -> Result<Manifest, Setback> {
+    fn finish(self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError> {
         let Self {
             disk,
             at,
@@ -517,7 +517,7 @@ impl SnapshotWriter for MemoryWriter {
         let bytes = content.len() as u64;
         let mut disk = disk.lock();
         if !disk.step() {
-            let gone = Setback::io("finish", Path::new(&file));
+            let gone = MaintenanceError::io("finish", Path::new(&file));
             return Err(gone(io::Error::other(GONE)));
         }
         let stored = Stored {

@@ -25,10 +25,9 @@ pub mod chunk;
 #[cfg(test)]
 mod contract;
 mod error;
-mod journal;
+mod flush_mark;
 pub mod layout;
 pub mod load;
-mod mark;
 mod memory_store;
 pub mod plan;
 mod record_log;
@@ -36,8 +35,9 @@ mod sled_store;
 mod snapshot_file;
 mod start_copy;
 mod sync_file_range;
+mod wal;
 
-pub use error::{Fault, OpenError, Said, Setback, TooNew};
+pub use error::{Fault, MaintenanceError, OpenError, SledError, TooNew};
 pub use memory_store::{FaultPlan, MemoryDisk, MemoryStore};
 pub use sled_store::{Settings, SledStore};
 pub use snapshot_file::{FileWriter, Framed, SnapshotReader, inspect};
@@ -150,8 +150,8 @@ pub struct Loaded {
 /// Log, hard state, meta and snapshot of one replica.
 ///
 /// A [`Fault`] is fatal: the caller ends the process, because memory and disk may disagree. After a
-/// [`Setback`], the attempt is undone and the log is unchanged. Contract violations, such as a gap
-/// in the log or an overwrite inside the snapshot, panic.
+/// [`MaintenanceError`], the attempt is undone and the log is unchanged. Contract violations, such
+/// as a gap in the log or an overwrite inside the snapshot, panic.
 pub trait LogStore: Send + std::fmt::Debug {
     /// Does the work that appends have deferred. Called at the end of a step.
     ///
@@ -193,12 +193,13 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// Begins a new snapshot. The writer may move to another thread.
     ///
     /// # Errors
-    /// [`Setback`] when the file cannot be made, or there is no space for one as large as the last.
+    /// [`MaintenanceError`] when the file cannot be made, or there is no space for one as large as
+    /// the last.
     fn snapshot_writer(
         &self,
         at: &Applied,
         origin: Origin,
-    ) -> Result<Box<dyn SnapshotWriter>, Setback>;
+    ) -> Result<Box<dyn SnapshotWriter>, MaintenanceError>;
 
     /// Makes a finished snapshot of our own the live one and deletes the older file. Durable on
     /// return. The log stays.
@@ -240,7 +241,7 @@ pub trait LogStore: Send + std::fmt::Debug {
     ///
     /// # Errors
     /// [`Fault`] when the disk refuses to write the log itself, or gives it back wrong.
-    fn tidy(&mut self) -> Result<Option<Setback>, Fault>;
+    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault>;
 
     /// Flushes what was written lazily and marks the log's end as flushed, before a graceful end.
     ///
@@ -258,8 +259,8 @@ pub trait SnapshotWriter: Send + std::fmt::Debug + std::io::Write {
     /// `bytes` and `digest` are those of the whole content. A store that keeps nothing has none.
     ///
     /// # Errors
-    /// [`Setback`] when the disk refuses.
-    fn resume(&mut self, _bytes: u64, _digest: u64) -> Result<u64, Setback> {
+    /// [`MaintenanceError`] when the disk refuses.
+    fn resume(&mut self, _bytes: u64, _digest: u64) -> Result<u64, MaintenanceError> {
         Ok(0)
     }
 
@@ -268,8 +269,8 @@ pub trait SnapshotWriter: Send + std::fmt::Debug + std::io::Write {
     /// `digest` is the machine's digest; it goes into the footer.
     ///
     /// # Errors
-    /// [`Setback`] when the disk refuses; the file is gone then.
-    fn finish(self: Box<Self>, digest: u64) -> Result<Manifest, Setback>;
+    /// [`MaintenanceError`] when the disk refuses; the file is gone then.
+    fn finish(self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError>;
 }
 
 /// Gives a snapshot's content back. `read` checks every checksum on its way and fails with

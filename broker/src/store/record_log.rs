@@ -1,11 +1,11 @@
 //! The Raft log on top of a key-value store, shared by the real and the in-memory store.
 //!
-//! [`RecordLog`] turns appends, trims and snapshots into record writes, and a [`Keys`] stores them.
-//! The simulator's store therefore differs from the real one only below that trait.
+//! [`RecordLog`] turns appends, trims and snapshots into record writes, and a [`KeyValueStore`]
+//! stores them. The simulator's store therefore differs from the real one only below that trait.
 
 use std::path::Path;
 
-use crate::store::chunk::{self, Bad, Key, Record, Stamp};
+use crate::store::chunk::{self, Key, Record, RecordError, Stamp};
 use crate::store::load::{self, Damage};
 use crate::store::plan::{ChunkMap, Plan};
 use crate::store::{
@@ -22,7 +22,7 @@ pub(super) const MANIFEST: &[u8] = b"mmanifest";
 pub(super) type Records = Vec<(Key, Vec<u8>)>;
 
 /// A key-value store. Writes are durable once a later flush has returned.
-pub(super) trait Keys {
+pub(super) trait KeyValueStore {
     /// Writes one record.
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault>;
 
@@ -59,7 +59,7 @@ pub(super) struct RecordLog<K> {
     pub(super) manifest: Option<Manifest>,
 }
 
-impl<K: Keys> RecordLog<K> {
+impl<K: KeyValueStore> RecordLog<K> {
     /// Takes over what was found in `keys`. Everything found must have been flushed again.
     pub(super) fn new(keys: K, contents: Contents, identity: Identity) -> (Self, Loaded) {
         let Contents { manifest, log, .. } = contents;
@@ -237,7 +237,7 @@ impl<K: Keys> RecordLog<K> {
     }
 
     /// Writes everything that is live into empty `target`, small chunks packed again.
-    pub(super) fn copy_into<T: Keys>(
+    pub(super) fn copy_into<T: KeyValueStore>(
         &self,
         target: T,
         contents: Contents,
@@ -267,7 +267,7 @@ impl<K: Keys> RecordLog<K> {
 }
 
 /// Writes who the replica is.
-pub(super) fn write_identity(keys: &impl Keys, identity: &Identity) -> Result<(), Fault> {
+pub(super) fn write_identity(keys: &impl KeyValueStore, identity: &Identity) -> Result<(), Fault> {
     let Identity {
         cluster,
         node,
@@ -289,9 +289,9 @@ fn manifest_record(manifest: &Manifest) -> Vec<u8> {
     chunk::encode_meta(MANIFEST, &chunk::encode_manifest(manifest))
 }
 
-fn read_chunk(keys: &impl Keys, cluster: &ClusterId, key: &Key) -> Result<Record, Fault> {
+fn read_chunk(keys: &impl KeyValueStore, cluster: &ClusterId, key: &Key) -> Result<Record, Fault> {
     let value = keys.get(key)?.unwrap_or_default();
-    let damaged = |bad: Bad| keys.fault(format!("a stored log record is corrupt: {bad}"));
+    let damaged = |bad: RecordError| keys.fault(format!("a stored log record is corrupt: {bad}"));
     chunk::decode(key, &value, cluster).map_err(damaged)
 }
 
@@ -312,7 +312,7 @@ impl Contents {
             found.map_or(Ok(None), |(key, value)| {
                 match chunk::decode_meta(key, value) {
                     Ok(body) => Ok(Some(body)),
-                    Err(Bad::Format(found)) => Err(newer(dir, found)),
+                    Err(RecordError::Format(found)) => Err(newer(dir, found)),
                     Err(bad) => Err(damaged(format!("{}: {bad}", String::from_utf8_lossy(name)))),
                 }
             })

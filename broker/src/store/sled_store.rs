@@ -8,27 +8,27 @@
 //! recovery is not crash-safe, so it opens a copy. It never returns disk space, so live records
 //! move to a new generation when its file has grown too large.
 
-mod at_start;
 mod generation;
+mod startup;
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use at_start::{check_flushed, check_snapshot, has_side_files, hex, make_dir, open_mark};
+use startup::{check_flushed, check_snapshot, has_side_files, hex, make_dir, open_mark};
 
 use generation::Generation;
 
 use crate::store::chunk::{self, Key};
+use crate::store::flush_mark::{self, FlushMark};
 use crate::store::layout::{self, Found, Reserve};
-use crate::store::mark::{self, Mark};
-use crate::store::record_log::{self, Contents, INCARNATION, Keys as _, RecordLog};
+use crate::store::record_log::{self, Contents, INCARNATION, KeyValueStore as _, RecordLog};
 use crate::store::snapshot_file::{FileWriter, SnapshotReader};
 use crate::store::sync_file_range::sync_is_interposed;
 use crate::store::{
-    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, Manifest, OpenError,
-    Origin, Setback, SnapshotSource, SnapshotWriter, start_copy,
+    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, MaintenanceError,
+    Manifest, OpenError, Origin, SnapshotSource, SnapshotWriter, start_copy,
 };
 
 /// Where a store is and how large it may grow.
@@ -69,7 +69,7 @@ pub struct SledStore {
     settings: Settings,
     number: u64,
     log: RecordLog<Generation>,
-    mark: Mark,
+    mark: FlushMark,
     reserve: Reserve,
     loaded: Option<Loaded>,
     /// The longest since it was last asked for.
@@ -115,12 +115,12 @@ impl SledStore {
             birth: rand::random_range(1..=u64::MAX),
         };
         record_log::write_identity(&generation, &identity)
-            .and_then(|()| generation.flush_engine())
+            .and_then(|()| generation.flush_sled())
             .map_err(|fault| OpenError::io("write into", &dir)(io::Error::other(fault)))?;
         generation
             .sync_names()
             .map_err(OpenError::io("sync the new store in", &dir))?;
-        Mark::create(&dir, 0)?;
+        FlushMark::create(&dir, 0)?;
         layout::end_founding(&dir, 1)?;
         drop(generation);
         Self::open_locked(settings, lock)
@@ -221,7 +221,7 @@ impl SledStore {
     /// Copies the live records into a new generation and makes it the live one. A crash at any step
     /// leaves one complete generation that CURRENT names; what fails before CURRENT is switched
     /// leaves the present one as it is.
-    fn rotate(&mut self) -> Result<Option<Setback>, Fault> {
+    fn rotate(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         self.log.flush()?;
         let dir = self.settings.dir.clone();
         let old = &self.log.keys;
@@ -262,18 +262,29 @@ impl SledStore {
 
     /// The copy of everything that is live as generation `number`, complete but not yet the one
     /// that CURRENT names.
-    fn copy(&self, contents: Contents, number: u64) -> Result<RecordLog<Generation>, Setback> {
+    fn copy(
+        &self,
+        contents: Contents,
+        number: u64,
+    ) -> Result<RecordLog<Generation>, MaintenanceError> {
         let dir = &self.settings.dir;
         let path = layout::generation_path(dir, number);
-        let failed = |what: String| Setback::io("copy the log to", &path)(io::Error::other(what));
-        let free = layout::free_bytes(dir).map_err(Setback::io("read the free space of", dir))?;
+        let failed =
+            |what: String| MaintenanceError::io("copy the log to", &path)(io::Error::other(what));
+        let free =
+            layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
         // Fresh and packed it takes little more than what lives in it; sled rounds up.
         let wanted = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
         if free < wanted {
-            return Err(Setback::no_room("copy the log to", &path, free, wanted));
+            return Err(MaintenanceError::no_room(
+                "copy the log to",
+                &path,
+                free,
+                wanted,
+            ));
         }
         // What an earlier attempt could not remove.
-        remove_if_there(&path).map_err(Setback::io("remove the unfinished", &path))?;
+        remove_if_there(&path).map_err(MaintenanceError::io("remove the unfinished", &path))?;
         let entries = contents.log.entries.clone();
         let (generation, found) = Generation::open(&path, &path, self.settings.cache_bytes)
             .map_err(|error| failed(error.to_string()))?;
@@ -285,11 +296,11 @@ impl SledStore {
         let incarnation = self.log.identity.incarnation;
         let begun = copy
             .keys
-            .begin_journal(self.settings.journal_bytes, incarnation);
+            .begin_wal(self.settings.journal_bytes, incarnation);
         begun.map_err(|fault| failed(fault.to_string()))?;
         copy.keys
             .sync_names()
-            .map_err(Setback::io("sync the new generation", &path))?;
+            .map_err(MaintenanceError::io("sync the new generation", &path))?;
         let records = copy.keys.records();
         let records = records.map_err(|error| failed(error.to_string()))?;
         let copied = Contents::read(dir, &records);
@@ -297,7 +308,8 @@ impl SledStore {
         if copied.log.entries != entries || copied.manifest != self.log.manifest {
             return Err(failed("the copy differs from the original".to_owned()));
         }
-        layout::prepare_current(dir, number).map_err(Setback::io("prepare CURRENT in", dir))?;
+        layout::prepare_current(dir, number)
+            .map_err(MaintenanceError::io("prepare CURRENT in", dir))?;
         Ok(copy)
     }
 }
@@ -312,7 +324,7 @@ fn remove_if_there(generation: &Path) -> io::Result<()> {
 /// A generation that was opened, checked and given its new incarnation.
 struct Opened {
     log: RecordLog<Generation>,
-    mark: Mark,
+    mark: FlushMark,
     loaded: Loaded,
 }
 
@@ -323,9 +335,11 @@ impl Opened {
         let original = layout::generation_path(dir, live);
         let path = layout::generation_path(dir, number);
         let (generation, mut records) = Generation::open(&path, &original, settings.cache_bytes)?;
-        let noted = match mark::look(dir)? {
-            mark::Found::Noted(sequence) => sequence,
-            mark::Found::Accepted | mark::Found::Missing | mark::Found::Damaged => 0,
+        let noted = match flush_mark::look(dir)? {
+            flush_mark::Found::Noted(sequence) => sequence,
+            flush_mark::Found::Accepted
+            | flush_mark::Found::Missing
+            | flush_mark::Found::Damaged => 0,
         };
         let io = |fault: Fault| OpenError::io("read", &path)(io::Error::other(fault));
         if generation.redo(noted).map_err(io)? {
@@ -396,7 +410,7 @@ fn begin_incarnation(
     let value = chunk::encode_meta(INCARNATION, &incarnation.to_le_bytes());
     let synced = sync_is_interposed(|| {
         generation.insert(INCARNATION, value)?;
-        generation.begin_journal(settings.journal_bytes, incarnation)
+        generation.begin_wal(settings.journal_bytes, incarnation)
     });
     if synced.map_err(io)? {
         Ok(())
@@ -443,19 +457,20 @@ impl LogStore for SledStore {
         &self,
         at: &Applied,
         origin: Origin,
-    ) -> Result<Box<dyn SnapshotWriter>, Setback> {
+    ) -> Result<Box<dyn SnapshotWriter>, MaintenanceError> {
         let dir = &self.settings.dir;
         let action = "write a snapshot in";
-        let free = layout::free_bytes(dir).map_err(Setback::io("read the free space of", dir))?;
+        let free =
+            layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
         // The next one is as large as the last, more or less; the writer looks again as it goes.
         let last = self.log.manifest.as_ref();
         let floor = self.reserve.floor_bytes();
         let wanted = floor.saturating_add(last.map_or(0, |last| last.bytes));
         if free < wanted {
-            return Err(Setback::no_room(action, dir, free, wanted));
+            return Err(MaintenanceError::no_room(action, dir, free, wanted));
         }
         let writer = FileWriter::create(dir, &self.log.identity.cluster, at, origin);
-        let writer = writer.map_err(Setback::io(action, dir))?;
+        let writer = writer.map_err(MaintenanceError::io(action, dir))?;
         Ok(Box::new(writer.leaving_free(floor)))
     }
 
@@ -515,7 +530,7 @@ impl LogStore for SledStore {
         layout::used_bytes(&self.settings.dir)
     }
 
-    fn tidy(&mut self) -> Result<Option<Setback>, Fault> {
+    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         let live = self.log.chunks.bytes();
         let limit = live.saturating_mul(self.settings.rotate_above_live_factor);
         if self.log.keys.file_bytes() > limit.max(self.settings.rotate_above_bytes) {

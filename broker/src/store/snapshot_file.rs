@@ -15,10 +15,12 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use crate::store::chunk::{Bad, Reader, put_applied};
+use crate::store::chunk::{Reader, RecordError, put_applied};
 use crate::store::error::no_room;
 use crate::store::layout;
-use crate::store::{Applied, ClusterId, Manifest, Origin, Setback, SnapshotSource, SnapshotWriter};
+use crate::store::{
+    Applied, ClusterId, MaintenanceError, Manifest, Origin, SnapshotSource, SnapshotWriter,
+};
 
 const MAGIC: &[u8; 8] = b"metesnap";
 const VERSION: u8 = 1;
@@ -246,15 +248,20 @@ impl Write for FileWriter {
 }
 
 impl SnapshotWriter for FileWriter {
-    fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, Setback> {
-        self.go_on(bytes, digest)
-            .map_err(Setback::io("resume the snapshot", &self.unfinished))
+    fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, MaintenanceError> {
+        self.go_on(bytes, digest).map_err(MaintenanceError::io(
+            "resume the snapshot",
+            &self.unfinished,
+        ))
     }
 
-    fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, Setback> {
+    fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError> {
         let completed = self.complete(digest);
         self.is_kept &= completed.is_ok();
-        completed.map_err(Setback::io("complete the snapshot", &self.unfinished))?;
+        completed.map_err(MaintenanceError::io(
+            "complete the snapshot",
+            &self.unfinished,
+        ))?;
         Ok(self.manifest.clone())
     }
 }
@@ -342,7 +349,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let body = read_checked(&mut input, length, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its header is malformed");
+        let form = |_: RecordError| invalid("its header is malformed");
         let cluster = read.array().map_err(form)?;
         let at = read.applied().map_err(form)?;
         let piece = Vec::new();
@@ -410,7 +417,7 @@ impl<R: Read> SnapshotReader<R> {
     fn end(&mut self) -> io::Result<()> {
         let body = read_checked(&mut self.input, 24, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its footer is malformed");
+        let form = |_: RecordError| invalid("its footer is malformed");
         let pieces = read.u64().map_err(form)?;
         let bytes = read.u64().map_err(form)?;
         let digest = read.u64().map_err(form)?;

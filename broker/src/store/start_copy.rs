@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use crate::store::{journal, layout};
+use crate::store::{layout, wal};
 
 /// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
@@ -21,7 +21,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// The files of a generation that a copy takes along: not sled's unfinished ones.
 fn is_wanted(name: &str) -> bool {
     let is_snapshot = name.starts_with("snap.") && !name.ends_with("generating");
-    is_snapshot || ["conf", "db", journal::NAME].contains(&name)
+    is_snapshot || ["conf", "db", wal::NAME].contains(&name)
 }
 
 /// Bytes that a copy of the generation takes.

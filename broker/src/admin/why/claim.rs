@@ -11,10 +11,10 @@ use super::{
     constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
     sentence, task,
 };
-use crate::admin::Problem;
+use crate::admin::ReadError;
+use crate::admin::list::each_run;
+use crate::admin::reason_text::tasks;
 use crate::admin::rows::framework_name;
-use crate::admin::sentences::tasks;
-use crate::admin::views::each_run;
 use crate::admin::what_if::WhatIf;
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
@@ -25,16 +25,16 @@ use crate::preemption_text;
 const JOB: &str = "job";
 
 /// Claims of one job that are explained.
-const CLAIMS: usize = 50;
+const MAX_CLAIMS: usize = 50;
 
 /// Maximum number of earlier reasons shown.
-const EARLIER: usize = 3;
+const MAX_EARLIER_REASONS: usize = 3;
 
 /// For this long after a reason has arisen, the planner may not have considered the claim.
 const PLANNING_DELAY: Span = Span::seconds(3);
 
 /// What the leader knows of a claim.
-struct Known {
+struct ClaimDetails {
     record: Option<Record>,
     earlier: Vec<Record>,
     offered: u32,
@@ -52,7 +52,7 @@ struct Known {
     forecast: Option<Finding>,
 }
 
-impl Known {
+impl ClaimDetails {
     /// The dominant reason, with what is short.
     fn reason(&self) -> (Code, Option<Short>) {
         match (&self.record, &self.explanation) {
@@ -68,7 +68,7 @@ async fn known(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<Option<Known>, Problem> {
+) -> Result<Option<ClaimDetails>, ReadError> {
     let known = handle.read(move |master| {
         let leader = master.leader()?;
         let record = leader.reasons().get(framework, &claim).cloned();
@@ -78,12 +78,12 @@ async fn known(
             .then(|| explain(leader.view(), framework, &claim))
             .flatten();
         let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
-        Some(Known {
+        Some(ClaimDetails {
             numbers: master.read_state(|state| quota::numbers(state, leader, code)),
             earlier: leader
                 .reasons()
                 .earlier(framework, &claim)
-                .take(EARLIER)
+                .take(MAX_EARLIER_REASONS)
                 .cloned()
                 .collect(),
             position: leader.view().position(framework, &claim),
@@ -110,7 +110,7 @@ pub(super) async fn one(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let mut answer = waiting(handle, what_if, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
     let is_own = |run: &Run| run.framework == framework && run.claim.as_ref() == Some(&claim);
@@ -128,7 +128,7 @@ async fn waiting(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let mut known = known(handle, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
     if let Some(known) = &mut known
@@ -139,7 +139,7 @@ async fn waiting(
     }
     let state = handle.state();
     let Some(record) = state.claim(framework, &claim) else {
-        return Err(Problem::not_found("claim", claim.as_str()));
+        return Err(ReadError::not_found("claim", claim.as_str()));
     };
     let name = framework_name(&state, framework);
     let title = title(&format!("{name}/{claim}"), record, now);
@@ -160,7 +160,7 @@ fn told(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
     title: String,
-    known: Option<Known>,
+    known: Option<ClaimDetails>,
     nodes: bool,
 ) -> wire::ExplainResponse {
     let role = record.claim.role.as_str();
@@ -263,7 +263,7 @@ fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
 fn others(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
-    known: &Known,
+    known: &ClaimDetails,
     name: &str,
 ) -> Vec<wire::Reason> {
     let mut list = Vec::new();
@@ -368,8 +368,8 @@ pub(super) async fn job(
     what_if: &WhatIf,
     name: &str,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
-    let runs = runs_of(&*handle.present_copy().await?, name).await;
+) -> Result<wire::ExplainResponse, ReadError> {
+    let runs = runs_of(&*handle.current_copy().await?, name).await;
     let mut answer = job_claims(handle, what_if, name, &runs, nodes).await?;
     let now = present(handle).await?;
     let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
@@ -393,7 +393,7 @@ async fn job_claims(
     name: &str,
     runs: &JobRuns,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let claims = claims_of(&handle.state(), name);
     let (tasks, again) = (&runs.by_phase, runs.repeated);
     let Some((framework, first)) = claims.first().cloned() else {
@@ -464,7 +464,7 @@ fn claims_of(state: &State, job: &str) -> Vec<(FrameworkId, ClaimId)> {
         }
     }
     found.sort();
-    found.truncate(CLAIMS);
+    found.truncate(MAX_CLAIMS);
     found
         .into_iter()
         .map(|(_, _, framework, claim)| (framework, claim))
@@ -529,9 +529,9 @@ fn without_claims(
     handle: &Handle,
     name: &str,
     tasks: &Counts,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     if tasks.is_empty() {
-        return Err(Problem::not_found("job with claims or tasks", name));
+        return Err(ReadError::not_found("job with claims or tasks", name));
     }
     let live = ["staging", "starting", "running", "finishing"];
     let state = if live.iter().any(|word| tasks.contains_key(word)) {

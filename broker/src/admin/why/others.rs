@@ -9,14 +9,14 @@ use mete_state::{Agent, AgentCondition, ClaimRecord, Deactivation, Drain, State}
 
 use super::{detail_of, help, helps, layer, preemption, present, quota, reason, response};
 use crate::admin::rows::{self, condition, framework_name};
-use crate::admin::{Feed, Problem, soft};
+use crate::admin::{Feed, ReadError, leader_state};
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
 use crate::leader::offer_book::How;
 use crate::leader::reasons::Record;
 
 /// Maximum number of claims examined.
-const CLAIMS: usize = 10_000;
+const MAX_CLAIMS: usize = 10_000;
 
 /// Groups records by reason, most waiting tasks first, and keeps the oldest record of each.
 fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
@@ -58,7 +58,7 @@ fn reasons_of(weighed: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
 fn waiting<'a>(claims: impl Iterator<Item = &'a ClaimRecord>) -> Vec<(FrameworkId, ClaimId)> {
     claims
         .filter(|record| record.remaining() > 0)
-        .take(CLAIMS)
+        .take(MAX_CLAIMS)
         .map(|record| (record.framework, record.claim.id.clone()))
         .collect()
 }
@@ -71,7 +71,7 @@ struct Offers {
     last: Option<(String, u64)>,
 }
 
-async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, Problem> {
+async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, ReadError> {
     let known = handle.read(move |master| {
         let leader = master.leader()?;
         let now = master.now().at;
@@ -106,13 +106,13 @@ async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, Prob
 pub(super) async fn framework(
     handle: &Handle,
     id: FrameworkId,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let claims = waiting(handle.state().claims(id));
-    let records = soft::reasons(handle, claims.clone()).await?;
+    let records = leader_state::reasons(handle, claims.clone()).await?;
     let offers = offers(handle, id).await?;
     let state = handle.state();
     let Some(known) = state.framework(id) else {
-        return Err(Problem::not_found("framework", &id.to_string()));
+        return Err(ReadError::not_found("framework", &id.to_string()));
     };
     let (name, settings) = (&known.name, &known.settings);
     let here = offers.as_ref().is_some_and(|offers| offers.here);
@@ -198,7 +198,7 @@ fn offer_reasons(offers: &Offers, state: &State) -> Vec<wire::Reason> {
 pub(super) async fn role(
     handle: &Handle,
     path: RolePath,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let (frameworks, claims) = {
         let state = handle.state();
         let frameworks: Vec<FrameworkId> = state
@@ -213,7 +213,7 @@ pub(super) async fn role(
         let claims = waiting(claims);
         (frameworks, claims)
     };
-    let records = soft::reasons(handle, claims.clone()).await?;
+    let records = leader_state::reasons(handle, claims.clone()).await?;
     let numbers = handle.read(|master| {
         let leader = master.leader()?;
         let numbers = |state: &State| quota::numbers(state, leader, Code::QuotaLimit);
@@ -223,7 +223,7 @@ pub(super) async fn role(
     let now = present(handle).await?;
     let state = handle.state();
     let Some(known) = state.role(&path) else {
-        return Err(Problem::not_found("role", path.as_str()));
+        return Err(ReadError::not_found("role", path.as_str()));
     };
     let weighed = weighed(records);
     let mut reasons = reasons_of(&weighed, &state);
@@ -283,7 +283,7 @@ pub(super) async fn node(
     handle: &Handle,
     feed: &Feed,
     id: AgentId,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let (offered, waiting, recovering) = handle
         .read(move |master| {
             let leader = master.leader();
@@ -300,7 +300,7 @@ pub(super) async fn node(
         let name = feed
             .node_name(id)
             .map_or_else(|| id.to_string(), |name| name.to_string());
-        return Err(Problem::not_found("node", &name));
+        return Err(ReadError::not_found("node", &name));
     };
     let name = &agent.node_name;
     let since = recovering.unwrap_or_else(|| rows::since(agent));

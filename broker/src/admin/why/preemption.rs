@@ -7,7 +7,7 @@ use mete_proto::explain::v1 as wire;
 use mete_state::{Run, State, Ticket, TicketPhase, Victim};
 
 use super::{help, reason};
-use crate::admin::sentences::tasks;
+use crate::admin::reason_text::tasks;
 use crate::admin::tickets::run_of;
 use crate::preemption_text;
 

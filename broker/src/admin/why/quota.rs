@@ -14,10 +14,10 @@ use crate::leader::numbers::{ByRole, Numbers, numbers_by};
 use crate::leader::reasons::Record;
 
 /// Roles named in one sentence.
-const NAMED: usize = 3;
+const MAX_NAMED: usize = 3;
 
 /// Reasons that are explained with the numbers of other roles.
-const OF_ROLES: [Code; 6] = [
+const QUOTA_REASONS: [Code; 6] = [
     Code::QuotaLimit,
     Code::FairWait,
     Code::QuotaBorrowExhausted,
@@ -28,7 +28,7 @@ const OF_ROLES: [Code; 6] = [
 
 /// The numbers of all roles, or none if `code` does not need them.
 pub(super) fn numbers(state: &State, leader: &LeaderTerm, code: Code) -> ByRole {
-    if !OF_ROLES.contains(&code) {
+    if !QUOTA_REASONS.contains(&code) {
         return ByRole::new();
     }
     numbers_by(
@@ -99,7 +99,7 @@ pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wi
             borrowers.push((numbers.borrowed, path));
         }
         let keeps = kept(state, path, kind, numbers);
-        if keeps > 0 && said.len() < NAMED {
+        if keeps > 0 && said.len() < MAX_NAMED {
             said.push(format!(
                 "{path} keeps {} free (reserve)",
                 kind.amount(keeps)
@@ -107,7 +107,7 @@ pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wi
         }
     }
     borrowers.sort_by_key(|(borrowed, path)| (std::cmp::Reverse(*borrowed), *path));
-    let borrowers = borrowers.iter().take(NAMED);
+    let borrowers = borrowers.iter().take(MAX_NAMED);
     let borrowers = borrowers.map(|(borrowed, path)| {
         format!(
             "{path} uses {} beyond its guarantee",

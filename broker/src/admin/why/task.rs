@@ -6,7 +6,7 @@ use mete_state::{Agent, AgentCondition, Run, State};
 
 use super::{help, preemption, present, reason, response};
 use crate::admin::rows::{condition, framework_name};
-use crate::admin::{Problem, soft};
+use crate::admin::{ReadError, leader_state};
 use crate::handle::Handle;
 use crate::preemption_text;
 
@@ -14,12 +14,12 @@ pub(super) async fn run(
     handle: &Handle,
     framework: FrameworkId,
     id: &RunId,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let place = {
         let state = handle.state();
         find(&state, framework, id)?.agent
     };
-    let recovering = soft::recovering(handle, vec![place])
+    let recovering = leader_state::recovering(handle, vec![place])
         .await?
         .contains(&place);
     let now = present(handle).await?;
@@ -71,11 +71,11 @@ pub(super) async fn run(
     Ok(answer)
 }
 
-fn find<'a>(state: &'a State, framework: FrameworkId, id: &RunId) -> Result<&'a Run, Problem> {
+fn find<'a>(state: &'a State, framework: FrameworkId, id: &RunId) -> Result<&'a Run, ReadError> {
     state
         .run(framework, id)
         .or_else(|| state.past_run(framework, id))
-        .ok_or_else(|| Problem::not_found("task", &id.to_string()))
+        .ok_or_else(|| ReadError::not_found("task", &id.to_string()))
 }
 
 fn ended(state: &State, run: &Run) -> wire::Reason {

@@ -2,14 +2,14 @@
 
 use mete_test_support::SmallDisk;
 
-use crate::replica::tests::net::{CLUSTER, Journal};
+use crate::replica::tests::net::{CLUSTER, TestMachine};
 use crate::replica::{Config, Encoding, Input, Proposal, Replica, Role};
 use crate::store::{FaultPlan, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 
 /// Longer than any wait after failures.
 const TICKS: u64 = 3_001;
 
-fn open(store: Box<dyn LogStore>, encoding: Encoding) -> Replica<Journal> {
+fn open(store: Box<dyn LogStore>, encoding: Encoding) -> Replica<TestMachine> {
     let settings = Config {
         encoding,
         snapshot_entries: 20,
@@ -17,10 +17,10 @@ fn open(store: Box<dyn LogStore>, encoding: Encoding) -> Replica<Journal> {
         tail_bytes: 1 << 20,
         ..Config::shipped(vec![7])
     };
-    Replica::open(settings, store, Journal::default()).expect("a store of our own")
+    Replica::open(settings, store, TestMachine::default()).expect("a store of our own")
 }
 
-fn propose(replica: &mut Replica<Journal>, bytes: usize) {
+fn propose(replica: &mut Replica<TestMachine>, bytes: usize) {
     let input = Input {
         tick: true,
         proposals: vec![Proposal {
@@ -33,7 +33,7 @@ fn propose(replica: &mut Replica<Journal>, bytes: usize) {
     assert_eq!(progress.applied.len(), 1, "{progress:?}");
 }
 
-fn tick(replica: &mut Replica<Journal>) {
+fn tick(replica: &mut Replica<TestMachine>) {
     let input = Input {
         tick: true,
         ..Input::default()
@@ -41,7 +41,7 @@ fn tick(replica: &mut Replica<Journal>) {
     replica.step(input, &mut |_| {}).expect("the log goes on");
 }
 
-fn live(replica: &Replica<Journal>) -> u64 {
+fn live(replica: &Replica<TestMachine>) -> u64 {
     replica.live_snapshot().map_or(0, |live| live.at.index)
 }
 
@@ -97,7 +97,8 @@ fn a_real_disk_without_room_for_a_snapshot_or_a_smaller_log_keeps_the_log_going(
     let store = SledStore::found(settings.clone(), CLUSTER, 7).expect("an empty disk");
     let mut replica = open(Box::new(store), Encoding::Thread);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    let until = |replica: &mut Replica<Journal>, wanted: &dyn Fn(&Replica<Journal>) -> bool| {
+    let until = |replica: &mut Replica<TestMachine>,
+                 wanted: &dyn Fn(&Replica<TestMachine>) -> bool| {
         while !wanted(replica) {
             tick(replica);
             std::thread::yield_now();

@@ -13,11 +13,11 @@ pub(super) const CLUSTER: ClusterId = *b"a test's cluster";
 
 /// A machine that keeps what it was told, in order.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Journal {
+pub(super) struct TestMachine {
     pub(super) lines: Vec<(u64, Vec<u8>)>,
 }
 
-impl Journal {
+impl TestMachine {
     fn hash(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for byte in self.encode() {
@@ -41,7 +41,7 @@ impl Journal {
     }
 }
 
-impl Machine for Journal {
+impl Machine for TestMachine {
     type Outcome = usize;
     type Image = Self;
 
@@ -75,12 +75,12 @@ impl Machine for Journal {
         self.hash()
     }
 
-    fn knows_form(&self, _digest: u64) -> bool {
+    fn knows_digest_version(&self, _digest: u64) -> bool {
         true
     }
 }
 
-impl Image for Journal {
+impl Image for TestMachine {
     fn digest(&self) -> u64 {
         self.hash()
     }
@@ -103,7 +103,7 @@ pub(super) fn config(founders: &[u64]) -> Config {
 
 /// What callers were told, over all replicas.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct Answers {
     pub(super) applied: Vec<(u64, Applied<usize>)>,
     pub(super) refused: Vec<(Token, NotLogged)>,
     pub(super) unknown: Vec<Token>,
@@ -113,7 +113,7 @@ pub(super) struct Told {
     pub(super) frames_refused: Vec<String>,
 }
 
-impl Told {
+impl Answers {
     /// Tokens that were answered with an outcome.
     pub(super) fn done(&self) -> BTreeSet<Token> {
         self.applied
@@ -125,12 +125,12 @@ impl Told {
 
 pub(super) struct Net {
     pub(super) disks: BTreeMap<u64, MemoryDisk>,
-    pub(super) replicas: BTreeMap<u64, Replica<Journal>>,
+    pub(super) replicas: BTreeMap<u64, Replica<TestMachine>>,
     founders: Vec<u64>,
     queue: VecDeque<(u64, Outgoing)>,
     /// Nodes that nobody reaches and who reach nobody.
     pub(super) isolated: BTreeSet<u64>,
-    pub(super) told: Told,
+    pub(super) told: Answers,
     /// Index → line as first applied anywhere: replicas must agree on it.
     history: BTreeMap<u64, Applied<usize>>,
     lines: BTreeMap<u64, Vec<u8>>,
@@ -145,7 +145,7 @@ impl Net {
             founders: founders.to_vec(),
             queue: VecDeque::new(),
             isolated: BTreeSet::new(),
-            told: Told::default(),
+            told: Answers::default(),
             history: BTreeMap::new(),
             lines: BTreeMap::new(),
             next_token: 0,
@@ -159,7 +159,7 @@ impl Net {
     pub(super) fn start_new(&mut self, node: u64, founders: &[u64]) {
         let disk = MemoryDisk::new();
         let store = MemoryStore::found(&disk, CLUSTER, node).expect("an empty disk");
-        let replica = Replica::open(config(founders), Box::new(store), Journal::default());
+        let replica = Replica::open(config(founders), Box::new(store), TestMachine::default());
         self.disks.insert(node, disk);
         self.replicas
             .insert(node, replica.expect("a new replica opens"));
@@ -184,7 +184,7 @@ impl Net {
     pub(super) fn restart(&mut self, node: u64) {
         let store = MemoryStore::open(&self.disks[&node]).expect("a crashed disk opens");
         let config = config(&self.founders);
-        let replica = Replica::open(config, Box::new(store), Journal::default());
+        let replica = Replica::open(config, Box::new(store), TestMachine::default());
         self.replicas
             .insert(node, replica.expect("a crashed replica opens"));
     }
@@ -404,7 +404,7 @@ impl Net {
             .collect()
     }
 
-    pub(super) fn machine(&self, node: u64) -> &Journal {
+    pub(super) fn machine(&self, node: u64) -> &TestMachine {
         self.replicas[&node].machine()
     }
 }

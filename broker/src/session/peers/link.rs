@@ -17,20 +17,20 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
-use super::{Frames, MESSAGE_BYTES, Way};
+use super::{Frames, MESSAGE_BYTES, PeerContext};
 use crate::event::{Event, PeerEvent};
 
 /// Initial and maximum backoff.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// A connection that lasted this long is retried without backoff.
-const GOOD: Duration = Duration::from_millis(200);
+const STABLE_AFTER: Duration = Duration::from_millis(200);
 
 /// A connection that lasted this long shows that the peer understood its opening.
-const UNDERSTOOD: Duration = Duration::from_secs(5);
+const COMPATIBLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Minimum time between two attempts.
-const LEAST: Duration = Duration::from_millis(10);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Batches on their way into the connection.
 const BATCHES: usize = 4;
@@ -62,7 +62,7 @@ impl From<Status> for Ended {
 }
 
 /// The remote end of a link.
-pub(super) struct Other {
+pub(super) struct Remote {
     pub(super) node: u64,
     /// What waits for it.
     pub(super) frames: Arc<Frames>,
@@ -73,14 +73,14 @@ pub(super) struct Other {
 }
 
 /// Keeps the way to one other master open for as long as the task lives.
-pub(super) async fn keep(way: Way, other: Other) {
-    let Other {
+pub(super) async fn keep(context: PeerContext, other: Remote) {
+    let Remote {
         node: to,
         frames,
         mut address,
         arrived,
     } = other;
-    let mut pause = PAUSES.0;
+    let mut pause = BACKOFF.0;
     let mut refused: Option<String> = None;
     // An older master, or something in between, may not know the greeting of masters.
     let mut greets = true;
@@ -88,15 +88,15 @@ pub(super) async fn keep(way: Way, other: Other) {
         let begun = Instant::now();
         let dialled = address.borrow_and_update().clone();
         let (ended, stood) = tokio::select! {
-            ended = exchange(&way, to, &frames, &dialled, greets) => ended,
+            ended = exchange(&context, to, &frames, &dialled, greets) => ended,
             changed = address.changed() => match changed {
-                Ok(()) => (Ended::Lost("the address has changed".to_owned()), GOOD),
+                Ok(()) => (Ended::Lost("the address has changed".to_owned()), STABLE_AFTER),
                 Err(_) => return,
             },
         };
         frames.clear();
         // A restarted peer may be newer, so try the greeting again.
-        greets = matches!(ended, Ended::Gone) || stood >= UNDERSTOOD || !greets;
+        greets = matches!(ended, Ended::Gone) || stood >= COMPATIBLE_AFTER || !greets;
         let event = match ended {
             Ended::Removed(why) => {
                 tracing::error!(by = to, address = %dialled, why, "a peer reports that this master was removed from the cluster");
@@ -119,11 +119,16 @@ pub(super) async fn keep(way: Way, other: Other) {
                 PeerEvent::Unreachable { node: to }
             }
         };
-        if way.handle.send_patiently(Event::Peer(event)).await.is_err() {
+        if context
+            .handle
+            .send_patiently(Event::Peer(event))
+            .await
+            .is_err()
+        {
             return;
         }
-        if stood >= GOOD {
-            pause = PAUSES.0;
+        if stood >= STABLE_AFTER {
+            pause = BACKOFF.0;
             // Whether its process has ended is seen by the next attempt: the others wait for that.
             continue;
         }
@@ -132,39 +137,39 @@ pub(super) async fn keep(way: Way, other: Other) {
         let jittered = rand::rng().random_range(least..=pause);
         let comes = tokio::time::timeout(jittered, arrived.notified()).await;
         pause = match comes {
-            Ok(()) => PAUSES.0,
-            Err(_) => (pause * 2).min(PAUSES.1),
+            Ok(()) => BACKOFF.0,
+            Err(_) => (pause * 2).min(BACKOFF.1),
         };
-        tokio::time::sleep_until(begun + LEAST).await;
+        tokio::time::sleep_until(begun + MIN_RETRY_INTERVAL).await;
     }
 }
 
 /// One connection until its end; gives the reason, and how long it stood.
 async fn exchange(
-    way: &Way,
+    context: &PeerContext,
     to: u64,
     frames: &Frames,
     address: &str,
     greets: bool,
 ) -> (Ended, Duration) {
-    let dial = if greets { &way.dial } else { &way.bulk };
+    let dial = if greets { &context.dial } else { &context.bulk };
     let channel = match dial.dial(address).await {
         Ok(channel) => channel,
         Err(error) if is_refused(&error) => return (Ended::Gone, Duration::ZERO),
         Err(error) => return (Ended::Lost(error.to_string()), Duration::ZERO),
     };
     let open = Instant::now();
-    let ended = talk(way, to, frames, channel).await;
+    let ended = talk(context, to, frames, channel).await;
     (ended, open.elapsed())
 }
 
 /// Says hello and sends what waits.
-async fn talk(way: &Way, to: u64, frames: &Frames, channel: Channel) -> Ended {
+async fn talk(context: &PeerContext, to: u64, frames: &Frames, channel: Channel) -> Ended {
     let mut client = PeerServiceClient::new(channel)
         .max_encoding_message_size(MESSAGE_BYTES)
         .max_decoding_message_size(MESSAGE_BYTES);
     let (batches, stream) = mpsc::channel(BATCHES);
-    let hello = wire::peer_message::Message::Hello(way.hello(to));
+    let hello = wire::peer_message::Message::Hello(context.hello(to));
     let first = batches.send(message(hello)).await;
     if first.is_err() {
         return Ended::Lost("cannot send the hello".to_owned());
@@ -174,7 +179,7 @@ async fn talk(way: &Way, to: u64, frames: &Frames, channel: Channel) -> Ended {
         while let Some(batch) = frames.next().await {
             let batch = wire::peer_message::Message::Frames(wire::PeerFrames {
                 frames: batch,
-                health: Some(way.health()),
+                health: Some(context.health()),
             });
             if batches.send(message(batch)).await.is_err() {
                 return Ended::Lost("the stream has ended".to_owned());
@@ -210,17 +215,17 @@ mod tests {
     use mete_proto::dial::TcpDial;
 
     use super::*;
-    use crate::event::PeerFacts;
-    use crate::handle::door;
+    use crate::event::PeerIdentity;
+    use crate::handle::channel;
     use crate::session::peers::PeerDial;
 
     #[tokio::test]
     async fn where_nobody_listens_the_master_is_known_to_be_gone() {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let address = port.and_then(|port| port.local_addr()).expect("a port");
-        let (handle, _inlet) = door(1, Arc::default());
+        let (handle, _inlet) = channel(1, Arc::default());
         let connect_timeout = Duration::from_secs(10);
-        let way = Way {
+        let context = PeerContext {
             handle,
             dial: Arc::new(PeerDial { connect_timeout }),
             bulk: Arc::new(TcpDial {
@@ -228,7 +233,7 @@ mod tests {
                 ..TcpDial::default()
             }),
             cluster: [1; 16],
-            own: PeerFacts {
+            own: PeerIdentity {
                 node: 1,
                 address: String::new(),
                 version: String::new(),
@@ -239,7 +244,7 @@ mod tests {
         };
         for greets in [true, false] {
             let frames = Frames::default();
-            let (ended, _) = exchange(&way, 2, &frames, &address.to_string(), greets).await;
+            let (ended, _) = exchange(&context, 2, &frames, &address.to_string(), greets).await;
             assert!(matches!(ended, Ended::Gone), "greets: {greets}");
         }
     }

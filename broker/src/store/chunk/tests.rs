@@ -72,11 +72,11 @@ fn a_record_under_another_key_or_of_another_cluster_is_refused() {
 
     assert_eq!(
         decode(&entry_key(81, 0), &value, &CLUSTER),
-        Err(Bad::Checksum)
+        Err(RecordError::Checksum)
     );
     assert_eq!(
         decode(&entry_key(80, 0), &value, &[5; 16]),
-        Err(Bad::Cluster)
+        Err(RecordError::Cluster)
     );
 }
 
@@ -116,7 +116,7 @@ fn head_and_manifest_come_back() {
     let value = encode_meta(b"mmanifest", &encode_manifest(&manifest));
     let body = decode_meta(b"mmanifest", &value).expect("just written");
     assert_eq!(decode_manifest(body), Ok(manifest));
-    assert_eq!(decode_meta(b"mnode", &value), Err(Bad::Checksum));
+    assert_eq!(decode_meta(b"mnode", &value), Err(RecordError::Checksum));
 }
 
 proptest! {

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use crate::guard::run_guarded;
 use crate::store::chunk;
-use crate::store::journal::{self, Change, Journal};
 use crate::store::layout;
 use crate::store::plan::Plan;
-use crate::store::record_log::{INCARNATION, Keys, Records};
-use crate::store::{Fault, OpenError, Said};
+use crate::store::record_log::{INCARNATION, KeyValueStore, Records};
+use crate::store::wal::{self, Change, Wal};
+use crate::store::{Fault, OpenError, SledError};
 
 /// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
@@ -25,7 +25,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Key of the incarnation and number of the last WAL frame that sled has on disk. A release without
 /// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
-const JOURNALED: &[u8] = b"mjournaled";
+const WAL_POSITION: &[u8] = b"mjournaled";
 
 /// One generation.
 #[derive(Debug)]
@@ -34,19 +34,19 @@ pub(super) struct Generation {
     tree: sled::Tree,
     /// Keeps sled alive; dropped after the tree.
     _database: sled::Db,
-    ahead: RefCell<Ahead>,
+    ahead: RefCell<Pending>,
 }
 
 /// Writes that sled may not have yet. Each is atomic.
 #[derive(Debug, Default)]
-struct Ahead {
-    journal: Option<Journal>,
+struct Pending {
+    journal: Option<Wal>,
     /// Of this incarnation, once the WAL has begun.
     incarnation: Option<u64>,
     /// Waits for a flush.
     unflushed: Vec<Vec<Change>>,
     /// In the WAL, and not yet passed to sled.
-    journaled: Vec<Vec<Change>>,
+    in_wal: Vec<Vec<Change>>,
 }
 
 impl Generation {
@@ -86,7 +86,7 @@ impl Generation {
                 dir: dir.parent().unwrap_or(dir).to_owned(),
                 what: format!("the log files in {name} are corrupt or incomplete"),
                 last_good: None,
-                detail: Some(Said(detail)),
+                detail: Some(SledError(detail)),
             }
         };
         let mut tries = 0;
@@ -124,44 +124,44 @@ impl Generation {
     /// All records. What waits for a flush is not among them.
     pub(super) fn records(&self) -> Result<Records, Fault> {
         self.settle()?;
-        self.read_all().map_err(|error| self.engine_fault(&error))
+        self.read_all().map_err(|error| self.sled_fault(&error))
     }
 
     /// Replays the WAL into sled and returns whether there was anything to replay. `noted` is the
     /// write sequence in `FLUSHED`.
     pub(super) fn redo(&self, noted: u64) -> Result<bool, Fault> {
-        if !self.dir.join(journal::NAME).exists() {
+        if !self.dir.join(wal::NAME).exists() {
             return Ok(false);
         }
-        let (incarnation, known) = self.engine_has()?;
-        let read = Journal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
+        let (incarnation, known) = self.flushed_frame()?;
+        let read = Wal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
         let (frames, mut journal) =
             read.map_err(Fault::io("read the write-ahead log in", &self.dir))?;
         // A WAL that ends before the mark is damaged. Ignore it, because a partial replay would
         // hide whether sled's own records reach the mark.
         let reaches = frames.last().is_some_and(|frame| frame.newest >= noted);
         let is_ours = incarnation == self.incarnation()?;
-        journal.go_on_above(frames.last().map_or(known, |frame| frame.number));
+        journal.skip_numbers_above(frames.last().map_or(known, |frame| frame.number));
         self.ahead.borrow_mut().journal = Some(journal).filter(|journal| !journal.is_empty());
         if !is_ours || !reaches {
             return Ok(false);
         }
         let changes = frames.into_iter().map(|frame| frame.changes);
-        self.pass_on(changes.collect())?;
+        self.write_to_sled(changes.collect())?;
         Ok(true)
     }
 
     /// Flushes sled and starts the WAL, creating it if there is space.
-    pub(super) fn begin_journal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
+    pub(super) fn begin_wal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
         let mut ahead = self.ahead.borrow_mut();
         if ahead.journal.is_none() && bytes > 0 {
-            match Journal::open(&self.dir, bytes) {
+            match Wal::open(&self.dir, bytes) {
                 Ok(journal) => ahead.journal = Some(journal),
                 Err(error) => {
                     tracing::warn!(%error, "cannot create the write-ahead log: flushing sled directly, which is \
                          slower");
                     // Half of one is worse than none.
-                    let _ = fs::remove_file(self.dir.join(journal::NAME));
+                    let _ = fs::remove_file(self.dir.join(wal::NAME));
                 }
             }
         }
@@ -170,24 +170,24 @@ impl Generation {
     }
 
     /// Flushes sled with the number of the last frame, and wraps the WAL around.
-    fn begin_round(&self, ahead: &mut Ahead) -> Result<(), Fault> {
-        self.pass_on(std::mem::take(&mut ahead.journaled))?;
+    fn begin_round(&self, ahead: &mut Pending) -> Result<(), Fault> {
+        self.write_to_sled(std::mem::take(&mut ahead.in_wal))?;
         let Some((journal, incarnation)) = ahead.journal.as_mut().zip(ahead.incarnation) else {
-            return self.flush_engine();
+            return self.flush_sled();
         };
         let number = journal.number();
         let known = [incarnation.to_le_bytes(), number.to_le_bytes()].concat();
-        let record = chunk::encode_meta(JOURNALED, &known);
-        self.pass_on(vec![vec![(JOURNALED.to_vec(), Some(record))]])?;
-        self.flush_engine()?;
+        let record = chunk::encode_meta(WAL_POSITION, &known);
+        self.write_to_sled(vec![vec![(WAL_POSITION.to_vec(), Some(record))]])?;
+        self.flush_sled()?;
         journal.begin_round();
         Ok(())
     }
 
     /// Incarnation and number of the last frame that sled has on disk.
-    fn engine_has(&self) -> Result<(u64, u64), Fault> {
-        let record = self.get(JOURNALED)?.unwrap_or_default();
-        let known = chunk::decode_meta(JOURNALED, &record).unwrap_or_default();
+    fn flushed_frame(&self) -> Result<(u64, u64), Fault> {
+        let record = self.get(WAL_POSITION)?.unwrap_or_default();
+        let known = chunk::decode_meta(WAL_POSITION, &record).unwrap_or_default();
         let number = |bytes: Option<&[u8]>| {
             let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
             bytes.map_or(0, u64::from_le_bytes)
@@ -203,7 +203,7 @@ impl Generation {
 
     fn write_ahead(
         &self,
-        ahead: &mut Ahead,
+        ahead: &mut Pending,
         newest: u64,
         writes: &[Vec<Change>],
     ) -> Result<bool, Fault> {
@@ -215,15 +215,15 @@ impl Generation {
     }
 
     /// Makes durable what sled was given.
-    pub(super) fn flush_engine(&self) -> Result<(), Fault> {
+    pub(super) fn flush_sled(&self) -> Result<(), Fault> {
         let flushed = self.tree.flush();
-        flushed.map(drop).map_err(|error| self.engine_fault(&error))
+        flushed.map(drop).map_err(|error| self.sled_fault(&error))
     }
 
     /// Passes the writes in the WAL on to sled.
     pub(super) fn settle(&self) -> Result<(), Fault> {
-        let journaled = std::mem::take(&mut self.ahead.borrow_mut().journaled);
-        self.pass_on(journaled)
+        let in_wal = std::mem::take(&mut self.ahead.borrow_mut().in_wal);
+        self.write_to_sled(in_wal)
     }
 
     /// Flushes everything to sled, so that a release without a WAL can open the store.
@@ -231,7 +231,7 @@ impl Generation {
         self.begin_round(&mut self.ahead.borrow_mut())
     }
 
-    fn pass_on(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
+    fn write_to_sled(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
         for write in writes {
             let done = match <[Change; 1]>::try_from(write) {
                 Ok([(key, Some(value))]) => self.tree.insert(key, value).map(drop),
@@ -247,7 +247,7 @@ impl Generation {
                     self.tree.apply_batch(batch)
                 }
             };
-            done.map_err(|error| self.engine_fault(&error))?;
+            done.map_err(|error| self.sled_fault(&error))?;
         }
         Ok(())
     }
@@ -259,10 +259,10 @@ impl Generation {
             ahead.unflushed.push(write);
             return Ok(());
         }
-        self.pass_on(vec![write])
+        self.write_to_sled(vec![write])
     }
 
-    fn engine_fault(&self, error: &sled::Error) -> Fault {
+    fn sled_fault(&self, error: &sled::Error) -> Fault {
         self.fault(error.to_string())
     }
 
@@ -282,7 +282,7 @@ impl Generation {
     }
 }
 
-impl Keys for Generation {
+impl KeyValueStore for Generation {
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault> {
         debug_assert!(value.len() <= chunk::VALUE_LIMIT || key.first() != Some(&b'e'));
         self.take(vec![(key.to_vec(), Some(value))])
@@ -307,7 +307,7 @@ impl Keys for Generation {
             return Ok(value.clone());
         }
         let found = self.tree.get(key);
-        let found = found.map_err(|error| self.engine_fault(&error))?;
+        let found = found.map_err(|error| self.sled_fault(&error))?;
         Ok(found.map(|value| value.to_vec()))
     }
 
@@ -315,7 +315,7 @@ impl Keys for Generation {
         let mut ahead = self.ahead.borrow_mut();
         let ahead = &mut *ahead;
         if ahead.incarnation.is_none() {
-            return self.flush_engine();
+            return self.flush_sled();
         }
         let writes = std::mem::take(&mut ahead.unflushed);
         if writes.is_empty() {
@@ -327,12 +327,12 @@ impl Keys for Generation {
             written = self.write_ahead(ahead, newest, &writes)?;
         }
         if written {
-            ahead.journaled.extend(writes);
+            ahead.in_wal.extend(writes);
             return Ok(());
         }
         // Too large for the WAL.
-        self.pass_on(writes)?;
-        self.flush_engine()
+        self.write_to_sled(writes)?;
+        self.flush_sled()
     }
 
     fn fault(&self, what: String) -> Fault {

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use crate::dice::Dice;
 use mete_broker::format::{
-    DIGEST_FORM, FormatError, PartsReader, SnapshotError, decode_command, digest, encode_command,
-    knows_form, write_parts,
+    DIGEST_VERSION, FormatError, PartsReader, SnapshotError, decode_command, digest,
+    encode_command, knows_digest_version, write_parts,
 };
 use mete_model::quota::{
     Band, Cause, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota, TicketId,
@@ -716,7 +716,7 @@ proptest! {
     ) {
         let parts = parts(&mut Dice::new(seed));
         let whole = digest(parts.iter().cloned());
-        prop_assert!(knows_form(whole));
+        prop_assert!(knows_digest_version(whole));
         prop_assert_eq!(digest(read(&written(&parts)).unwrap().into_iter()), whole);
         let place = at.index(parts.len());
         let mut less = parts.clone();
@@ -880,7 +880,7 @@ fn meaning_of_parts(bytes: &[u8]) -> String {
 /// The digest by which two releases must agree on what a snapshot means.
 fn digest_line(parts: &[Part]) -> String {
     let digest = digest(parts.iter().cloned());
-    format!("digest in form {DIGEST_FORM}: {digest:016x}")
+    format!("digest in form {DIGEST_VERSION}: {digest:016x}")
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn silent(node: u64) -> Peer {
 }
 
 fn step(masters: &[Master], members: &Members, peers: &[Peer]) -> Option<Step> {
-    next_step(&Facts {
+    next_step(&MembershipView {
         own: 1,
         masters,
         members,
@@ -101,7 +101,7 @@ fn a_leader_that_is_to_leave_hands_over_first_and_its_record_goes_last() {
     assert_eq!(handed, Some(Step::TransferLeadership(3)));
 
     let next = |members: &Members, peers: &[Peer]| {
-        next_step(&Facts {
+        next_step(&MembershipView {
             own: 3,
             masters: &masters,
             members,
@@ -127,7 +127,7 @@ fn one_whose_state_is_in_doubt_leads_only_when_there_is_nobody_else() {
         // A nearly full disk is the lesser evil.
         peers[1].health.space_low = true;
         peers[0].health.flush_us = 1;
-        let facts = Facts {
+        let facts = MembershipView {
             own: 1,
             masters: &masters,
             members: &members,
@@ -200,24 +200,24 @@ fn an_address_is_answered_again_only_for_one_that_never_held_the_log() {
         sounder: false,
         ..ready(3)
     };
-    let facts = Facts {
+    let facts = MembershipView {
         own: 1,
         masters: &masters,
         members: &all,
         peers: &[ready(2), fresh],
         stuck: false,
     };
-    assert_eq!(same_again(&facts, "m9:7443", 0), Ok(None));
-    assert_eq!(same_again(&facts, "m3:7443", 0), Ok(Some(3)));
+    assert_eq!(repeated_join(&facts, "m9:7443", 0), Ok(None));
+    assert_eq!(repeated_join(&facts, "m3:7443", 0), Ok(Some(3)));
     // A voter may come back with an empty disk: it gets another number, or nothing.
-    assert!(same_again(&facts, "m2:7443", 0).is_err());
-    assert_eq!(same_again(&facts, "m2:7443", 2), Ok(None));
+    assert!(repeated_join(&facts, "m2:7443", 0).is_err());
+    assert_eq!(repeated_join(&facts, "m2:7443", 2), Ok(None));
     let held = [ready(2), ready(3)];
-    let facts = Facts {
+    let facts = MembershipView {
         peers: &held,
         ..facts
     };
-    assert!(same_again(&facts, "m3:7443", 0).is_err());
+    assert!(repeated_join(&facts, "m3:7443", 0).is_err());
 }
 
 #[test]
@@ -225,14 +225,14 @@ fn an_address_is_corrected_alone_and_the_level_is_what_all_members_know() {
     let mut masters = voters(&[2, 3]);
     masters[0].seat = Seat::Leaving;
     let all = members(&[1, 2], &[3]);
-    let facts = Facts {
+    let facts = MembershipView {
         own: 1,
         masters: &masters,
         members: &all,
         peers: &[],
         stuck: false,
     };
-    let say = |node, address, level| Said {
+    let say = |node, address, level| MemberReport {
         node,
         address,
         level,
@@ -278,7 +278,7 @@ fn the_birth_of_whoever_holds_something_is_recorded_once() {
         matched: 0,
         ..ready(4)
     };
-    let facts = Facts {
+    let facts = MembershipView {
         own: 1,
         masters: &masters,
         members: &members(&[1, 2], &[3, 4]),
@@ -286,7 +286,7 @@ fn the_birth_of_whoever_holds_something_is_recorded_once() {
         stuck: false,
     };
     let addresses: Vec<String> = (1..=4).map(|node| format!("m{node}:7443")).collect();
-    let say = |node: u64, birth| Said {
+    let say = |node: u64, birth| MemberReport {
         node,
         address: &addresses[usize::try_from(node).expect("small") - 1],
         level: 0,
@@ -308,7 +308,7 @@ fn the_birth_of_whoever_holds_something_is_recorded_once() {
     let silent = [say(3, 0), say(1, 0)];
     assert_eq!(corrections(&facts, &silent, 0), [], "of a release without");
     // One that is alone is asked by nobody, and one that is about to be is asked from then on.
-    let alone = Facts {
+    let alone = MembershipView {
         members: &members(&[1], &[]),
         ..facts
     };
@@ -323,7 +323,7 @@ fn a_change_left_open_is_settled_when_nobody_else_does() {
         ..members(&[1, 2], &[])
     };
     let look = |stuck| {
-        next_step(&Facts {
+        next_step(&MembershipView {
             own: 1,
             masters: &masters,
             members: &open,
@@ -339,7 +339,7 @@ fn a_change_left_open_is_settled_when_nobody_else_does() {
 fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     let masters = voters(&[1, 2, 3]);
     let three = members(&[1, 2, 3], &[9]);
-    let facts = Facts {
+    let facts = MembershipView {
         own: 1,
         masters: &masters,
         members: &three,
@@ -359,7 +359,7 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     let mut full = [ready(2), ready(3)];
     full[1].health.takes_no_entries = true;
     let peers = &full;
-    let refused = may_leave(&Facts { peers, ..facts }, 2);
+    let refused = may_leave(&MembershipView { peers, ..facts }, 2);
     let why = refused.expect_err("the other one can log nothing");
     assert!(why.contains("1 can commit (disk full: 3)"), "{why}");
     // Who is on the way out already does not count as staying.
@@ -370,7 +370,7 @@ fn a_refusal_to_let_a_master_go_shows_the_arithmetic() {
     ];
     let peers = [ready(2), ready(3)];
     let last = may_leave(
-        &Facts {
+        &MembershipView {
             masters: &leaving,
             peers: &peers,
             ..facts
@@ -435,7 +435,7 @@ impl Made {
                 }
             })
             .collect();
-        next_step(&Facts {
+        next_step(&MembershipView {
             own: self.own,
             masters: &self.masters,
             members: &self.members,
@@ -554,7 +554,7 @@ fn whoever_has_room_on_its_disk_is_the_transferee_before_one_that_has_not() {
             },
             ..ready(node)
         });
-        let facts = Facts {
+        let facts = MembershipView {
             own: 1,
             masters: &masters,
             members: &members,
@@ -578,7 +578,7 @@ fn a_leader_on_a_slow_disk_hands_over_only_to_one_that_is_much_faster_and_well()
         let peers: Vec<Peer> = peers
             .map(|(peer, health)| Peer { health, ..peer })
             .collect();
-        let facts = Facts {
+        let facts = MembershipView {
             own: 1,
             masters: &masters,
             members: &members,

@@ -3,17 +3,17 @@
 //! A failed attempt is undone and loses nothing, but the log grows until one succeeds. Delays are
 //! counted in ticks.
 
-use crate::store::Setback;
+use crate::store::MaintenanceError;
 
 /// Ticks to wait after the first failure: five seconds by default.
-const FIRST_WAIT: u64 = 250;
+const INITIAL_BACKOFF: u64 = 250;
 
 /// Maximum ticks to wait: one minute by default.
-const LONGEST_WAIT: u64 = 3_000;
+const MAX_BACKOFF: u64 = 3_000;
 
 /// The backoff state of one maintenance task.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep {
+pub(super) struct Backoff {
     failed: Option<Failed>,
 }
 
@@ -27,7 +27,7 @@ struct Failed {
 
 /// A maintenance task that failed and will be retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
+pub struct MaintenanceFailure {
     /// What could not be done.
     pub what: &'static str,
     /// Why, the last time.
@@ -38,7 +38,7 @@ pub struct Trouble {
     pub again_in: u64,
 }
 
-impl Upkeep {
+impl Backoff {
     /// True while it has to wait after a failure.
     pub(super) fn waits(&self, tick: u64) -> bool {
         self.failed
@@ -52,9 +52,9 @@ impl Upkeep {
     }
 
     /// Records a failure.
-    pub(super) fn failed(&mut self, what: &'static str, setback: &Setback, tick: u64) {
+    pub(super) fn failed(&mut self, what: &'static str, setback: &MaintenanceError, tick: u64) {
         let before = self.failed.as_ref().map_or(0, |failed| failed.in_a_row);
-        let wait = (FIRST_WAIT << before.min(8)).min(LONGEST_WAIT);
+        let wait = (INITIAL_BACKOFF << before.min(8)).min(MAX_BACKOFF);
         let why = crate::replica::error_text(setback);
         tracing::warn!(what, %why, failures = before + 1, "log maintenance failed and will be retried");
         self.failed = Some(Failed {
@@ -72,8 +72,8 @@ impl Upkeep {
     }
 
     /// The current failure, for status output.
-    pub(super) fn trouble(&self, what: &'static str, tick: u64) -> Option<Trouble> {
-        self.failed.as_ref().map(|failed| Trouble {
+    pub(super) fn trouble(&self, what: &'static str, tick: u64) -> Option<MaintenanceFailure> {
+        self.failed.as_ref().map(|failed| MaintenanceFailure {
             what,
             why: failed.why.clone(),
             failures: failed.in_a_row,
@@ -88,12 +88,12 @@ mod tests {
 
     #[test]
     fn each_failure_in_a_row_waits_longer_up_to_a_bound_and_a_success_forgets_them() {
-        let setback = || Setback {
+        let setback = || MaintenanceError {
             action: "write",
             path: "there".into(),
             source: std::io::Error::other("no"),
         };
-        let mut upkeep = Upkeep::default();
+        let mut upkeep = Backoff::default();
         let (mut tick, mut waits) = (0, Vec::new());
         for _ in 0..12 {
             upkeep.failed("a test", &setback(), tick);
@@ -105,8 +105,11 @@ mod tests {
             waits.push(wait);
             tick += wait;
         }
-        assert_eq!(waits[..3], [FIRST_WAIT, 2 * FIRST_WAIT, 4 * FIRST_WAIT]);
-        assert_eq!(waits[11], LONGEST_WAIT);
+        assert_eq!(
+            waits[..3],
+            [INITIAL_BACKOFF, 2 * INITIAL_BACKOFF, 4 * INITIAL_BACKOFF]
+        );
+        assert_eq!(waits[11], MAX_BACKOFF);
 
         upkeep.done("a test");
         assert!(!upkeep.waits(tick) && !upkeep.is_owed(tick));

@@ -6,15 +6,15 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::convert::{write_role_settings, write_root_settings};
 use mete_state::{Edited, RoleEdit, State};
 
-use super::{Problem, views};
+use super::{ReadError, list};
 use crate::handle::Handle;
 
 /// Default and maximum number of changes in one response.
-const USUAL: usize = 100;
-const MOST: usize = 1_000;
+const DEFAULT_CHANGES: usize = 100;
+const MAX_CHANGES: usize = 1_000;
 
 /// Amounts named in one answer, so that it fits into a message.
-const KINDS: usize = 20_000;
+const MAX_AMOUNTS: usize = 20_000;
 
 /// The path of the root role.
 pub(super) const ROOT: &str = "/";
@@ -81,14 +81,14 @@ pub(super) fn is_at_or_below(path: &str, top: &str) -> bool {
 pub async fn history(
     handle: &Handle,
     request: wire::GetRoleHistoryRequest,
-) -> Result<wire::GetRoleHistoryResponse, Problem> {
+) -> Result<wire::GetRoleHistoryResponse, ReadError> {
     let asked = usize::try_from(request.limit).unwrap_or(usize::MAX);
-    if asked > MOST {
-        let fault = format!("{asked} is not within 0 to {MOST}");
-        return Err(Problem::field("limit", fault));
+    if asked > MAX_CHANGES {
+        let fault = format!("{asked} is not within 0 to {MAX_CHANGES}");
+        return Err(ReadError::field("limit", fault));
     }
-    views::at_present(handle).await?;
-    let most = if asked == 0 { USUAL } else { asked };
+    list::read_barrier(handle).await?;
+    let most = if asked == 0 { DEFAULT_CHANGES } else { asked };
     Ok(found(&handle.state(), &request.role, most))
 }
 
@@ -104,7 +104,7 @@ fn found(state: &State, role: &str, most: usize) -> wire::GetRoleHistoryResponse
     };
     let mut kinds: usize = 0;
     while answer.changes.len() < most
-        && kinds < KINDS
+        && kinds < MAX_AMOUNTS
         && let Some(edit) = edits.next()
     {
         kinds = kinds.saturating_add(edit.kinds());

@@ -102,7 +102,7 @@ fn state() -> State {
 
 fn all(state: &State, filter: &Filter, room: usize) -> Vec<String> {
     let (feed, _follower) = Feed::new(Default::default());
-    let mut after = After::default();
+    let mut after = PagePosition::default();
     let mut found = Vec::new();
     loop {
         let taken = take(state, &feed, wire::Kind::Task, filter, &after, room);

@@ -23,13 +23,13 @@ use tonic::codegen::http::Uri;
 const GREETING: &[u8] = b"mete-master/1\n";
 
 /// Timeout for a connection's first byte, so that idle connections cannot exhaust descriptors.
-const FIRST_BYTE: Duration = Duration::from_secs(5);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connections that are accepted and not yet taken over.
 const ACCEPTED: usize = 1_024;
 
 /// Delay after a failed accept, usually caused by the open file limit.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Dials other masters.
 #[derive(Clone, Copy, Debug)]
@@ -98,7 +98,7 @@ pub fn sort(listener: TcpListener) -> Sorted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
@@ -121,7 +121,7 @@ async fn sort_one(
     // A connection that has gone meanwhile is found out by its first read.
     let _ = stream.set_nodelay(true);
     let mut first = [0];
-    let peeked = tokio::time::timeout(FIRST_BYTE, stream.peek(&mut first)).await;
+    let peeked = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
     if !matches!(peeked, Ok(Ok(1))) {
         return;
     }
@@ -133,7 +133,7 @@ async fn sort_one(
         return;
     }
     let mut greeting = vec![0; GREETING.len()];
-    let read = tokio::time::timeout(FIRST_BYTE, stream.read_exact(&mut greeting)).await;
+    let read = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.read_exact(&mut greeting)).await;
     if matches!(read, Ok(Ok(_))) && greeting == GREETING {
         let _ = peers.send(Ok(stream)).await;
     } else {

@@ -7,27 +7,27 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::convert::{write_resources, write_run};
 use mete_state::{Run, State};
 
-use crate::admin::edits::{of_role, of_root};
 use crate::admin::numbers::rows;
+use crate::admin::reason_text::detail_of;
+use crate::admin::role_history::{of_role, of_root};
 use crate::admin::rows::framework_name;
-use crate::admin::sentences::detail_of;
 use crate::leader::reasons::Record;
 use crate::leader::rehearsal::{Leaving, Outlook};
 
 /// Maximum length of each list.
-const MOST: usize = 1_000;
+const MAX_ITEMS: usize = 1_000;
 
 /// Nodes named for one claim.
-const NODES: usize = 8;
+const MAX_NODES: usize = 8;
 
 /// The label that says which job a claim or task belongs to.
 const JOB: &str = "job";
 
 /// Fills every field except the plan id.
 pub(super) fn plan(state: &State, outlook: &Outlook) -> wire::RolePlan {
-    let leaves = outlook.leaves.iter().take(MOST);
-    let starts = outlook.starts.iter().take(MOST);
-    let waits = outlook.waits.iter().take(MOST);
+    let leaves = outlook.leaves.iter().take(MAX_ITEMS);
+    let starts = outlook.starts.iter().take(MAX_ITEMS);
+    let waits = outlook.waits.iter().take(MAX_ITEMS);
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     wire::RolePlan {
         id: String::new(),
@@ -129,7 +129,7 @@ fn starting(
     places: &BTreeMap<AgentId, u32>,
 ) -> wire::PlannedTasks {
     let sum = places.values().copied().fold(0, u32::saturating_add);
-    let nodes = places.keys().take(NODES);
+    let nodes = places.keys().take(MAX_NODES);
     wire::PlannedTasks {
         tasks: sum,
         nodes: nodes.map(|agent| node(state, *agent)).collect(),

@@ -9,7 +9,7 @@ use crate::request::Refusal;
 
 /// A refused read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum ReadError {
     /// A refusal with its code.
     Refused(Refusal),
     /// Changes after the revision asked for are no longer held.
@@ -33,7 +33,7 @@ pub enum Problem {
     },
 }
 
-impl Problem {
+impl ReadError {
     /// `NOT_FOUND`.
     #[must_use]
     pub fn not_found(kind: &str, name: &str) -> Self {
@@ -61,13 +61,13 @@ impl Problem {
     }
 }
 
-impl From<Refusal> for Problem {
+impl From<Refusal> for ReadError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Faults> for Problem {
+impl From<Faults> for ReadError {
     fn from(faults: Faults) -> Self {
         let detail = faults.to_string();
         let fields = faults

@@ -15,18 +15,18 @@ use mete_state::{Change, Run, State};
 use prost::Message;
 
 use super::filter::{Filter, Match};
+use super::page_token::{self, PagePosition};
 use super::rows::{self, RoleSums, claim_key, task_key};
-use super::token::{self, After};
-use super::{Feed, Problem, soft};
-use crate::background::Pauses;
+use super::{Feed, ReadError, leader_state};
+use crate::background::YieldPoints;
 use crate::handle::Handle;
 use crate::request::{Reply, Request};
 
 /// Maximum rows per page.
-pub const MOST_ROWS: usize = 1_000;
+pub const MAX_ROWS: usize = 1_000;
 
-/// Objects scanned between two yields, some ten microseconds of work; see [`Pauses`].
-const LOOKED_AT: usize = 1_000;
+/// Objects scanned between two yields, some ten microseconds of work; see [`YieldPoints`].
+const SCAN_BATCH: usize = 1_000;
 
 /// Rows built between two yields, some hundred microseconds of work. Batches are larger where each
 /// costs a query to the event loop or, for roles, a pass over all claims.
@@ -35,19 +35,19 @@ fn rows_at_once(kind: wire::Kind) -> usize {
         wire::Kind::Task => 32,
         wire::Kind::Node | wire::Kind::Framework | wire::Kind::Claim | wire::Kind::Ticket => 100,
         wire::Kind::Role | wire::Kind::Offer | wire::Kind::EndedOffer | wire::Kind::Unspecified => {
-            MOST_ROWS
+            MAX_ROWS
         }
     }
 }
 
 /// Maximum objects scanned for one page, which may therefore be short.
-const LOOKED_AT_IN_ALL: usize = 400_000;
+const MAX_SCANNED: usize = 400_000;
 
 /// Bytes of a page, below the limit of a message.
 const PAGE_BYTES: usize = 3 << 20;
 
 /// How long a read waits for a revision.
-const WAIT: Duration = Duration::from_secs(2);
+const REVISION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads one page.
 ///
@@ -57,12 +57,12 @@ pub async fn list(
     handle: &Handle,
     feed: &Feed,
     request: wire::ListRequest,
-) -> Result<wire::ListResponse, Problem> {
+) -> Result<wire::ListResponse, ReadError> {
     let is_local = request.local;
     let is_first = request.page_token.is_empty();
     let (kind, filter, after, size) = read_request(request)?;
     if is_first && !is_local {
-        at_present(handle).await?;
+        read_barrier(handle).await?;
     }
     wait_for(feed, size.1).await?;
     let freshness = if is_local {
@@ -72,11 +72,11 @@ pub async fn list(
     };
     // Later pages may use any copy, because none is older than the first page's.
     let revision = if is_first || size.1 > 0 {
-        handle.present_copy().await?.revision()
+        handle.current_copy().await?.revision()
     } else {
         0
     };
-    let _turn = handle.turn_to_read().await;
+    let _turn = handle.read_permit().await;
     // After waiting for a permit, share the copy that other readers have by then.
     let state = handle.copy(revision).await?;
     let mut page = Page {
@@ -94,16 +94,16 @@ pub async fn list(
     Ok(wire::ListResponse {
         revision: page.state.revision(),
         next_page_token: next
-            .map(|after| token::write(kind, &page.filter.wire, &after))
+            .map(|after| page_token::write(kind, &page.filter.wire, &after))
             .unwrap_or_default(),
         objects: page.rows,
         freshness,
     })
 }
 
-type Asked = (wire::Kind, Filter, After, (usize, u64));
+type Asked = (wire::Kind, Filter, PagePosition, (usize, u64));
 
-fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
+fn read_request(request: wire::ListRequest) -> Result<Asked, ReadError> {
     let read = whole(|faults| {
         let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
         if kind == wire::Kind::Unspecified {
@@ -112,9 +112,9 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
         }
         let filter = Filter::read(request.filter, faults)?;
         let after = if request.page_token.is_empty() {
-            Some(After::default())
+            Some(PagePosition::default())
         } else {
-            token::read(kind, &filter.wire, &request.page_token)
+            page_token::read(kind, &filter.wire, &request.page_token)
         };
         if after.is_none() {
             let fault = "is not a page token of this list; list again without one";
@@ -124,11 +124,11 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
             let fault = format_args!("{} is not within 0 to 10000", request.page_size);
             faults.add(At::root("page_size"), fault);
         }
-        let asked = usize::try_from(request.page_size).unwrap_or(MOST_ROWS);
+        let asked = usize::try_from(request.page_size).unwrap_or(MAX_ROWS);
         let size = if asked == 0 {
-            MOST_ROWS
+            MAX_ROWS
         } else {
-            asked.min(MOST_ROWS)
+            asked.min(MAX_ROWS)
         };
         Some((kind, filter, after?, (size, request.min_revision)))
     });
@@ -140,7 +140,7 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, Problem> {
 ///
 /// # Errors
 /// `NOT_LEADER` with where to go; `NO_LEADER`; `BUSY`.
-pub async fn at_present(handle: &Handle) -> Result<(), Problem> {
+pub async fn read_barrier(handle: &Handle) -> Result<(), ReadError> {
     match handle.call(Request::ReadPoint).await? {
         Reply::ReadAt { .. }
         | Reply::Applied { .. }
@@ -153,21 +153,25 @@ pub async fn at_present(handle: &Handle) -> Result<(), Problem> {
 ///
 /// # Errors
 /// `BUSY` when it has not come in time.
-pub async fn wait_for(feed: &Feed, revision: u64) -> Result<(), Problem> {
+pub async fn wait_for(feed: &Feed, revision: u64) -> Result<(), ReadError> {
     if revision == 0 || feed.revision() >= revision {
         return Ok(());
     }
     let mut latest = feed.latest();
-    let came = tokio::time::timeout(WAIT, latest.wait_for(|latest| *latest >= revision)).await;
+    let came = tokio::time::timeout(
+        REVISION_TIMEOUT,
+        latest.wait_for(|latest| *latest >= revision),
+    )
+    .await;
     if matches!(came, Ok(Ok(_))) {
         return Ok(());
     }
     let detail = format!(
         "this master did not reach revision {revision} within {} ms and is at {}; try again",
-        WAIT.as_millis(),
+        REVISION_TIMEOUT.as_millis(),
         feed.revision()
     );
-    Err(Problem::refused(mete_model::Code::Busy, detail))
+    Err(ReadError::refused(mete_model::Code::Busy, detail))
 }
 
 struct Page {
@@ -188,14 +192,14 @@ impl Page {
         handle: &Handle,
         feed: &Feed,
         kind: wire::Kind,
-        mut after: After,
-    ) -> Result<Option<After>, Problem> {
-        let (mut looked_at, mut pauses) = (0, Pauses::default());
+        mut after: PagePosition,
+    ) -> Result<Option<PagePosition>, ReadError> {
+        let (mut looked_at, mut pauses) = (0, YieldPoints::default());
         loop {
             let room = self.size.saturating_sub(self.rows.len());
             let room = room.min(rows_at_once(kind));
             let mut part = take(&self.state, feed, kind, &self.filter, &after, room);
-            soft::add(handle, part.changes, &mut part.rows).await?;
+            leader_state::add(handle, part.changes, &mut part.rows).await?;
             let mut rows = part.rows.into_iter().zip(part.afters);
             for (row, place) in rows.by_ref() {
                 if self.filter.on(&row) == Match::Yes {
@@ -216,10 +220,10 @@ impl Page {
             };
             after = next;
             looked_at += part.looked_at;
-            if looked_at >= LOOKED_AT_IN_ALL {
+            if looked_at >= MAX_SCANNED {
                 return Ok(Some(after));
             }
-            pauses.give_way().await;
+            pauses.yield_now().await;
         }
     }
 
@@ -227,16 +231,16 @@ impl Page {
         &mut self,
         handle: &Handle,
         kind: wire::Kind,
-        after: &After,
-    ) -> Result<Option<After>, Problem> {
+        after: &PagePosition,
+    ) -> Result<Option<PagePosition>, ReadError> {
         let mut last: Option<u64> = after.key.parse().ok();
         loop {
             let offers = if kind == wire::Kind::Offer {
-                soft::offers(handle, &self.state, last, MOST_ROWS).await?
+                leader_state::offers(handle, &self.state, last, MAX_ROWS).await?
             } else {
-                soft::ended_offers(handle, &self.state, last, MOST_ROWS).await?
+                leader_state::ended_offers(handle, &self.state, last, MAX_ROWS).await?
             };
-            let at_end = offers.len() < MOST_ROWS;
+            let at_end = offers.len() < MAX_ROWS;
             for (at, row) in offers {
                 last = Some(at);
                 if self.filter.on(&row) == Match::Yes {
@@ -244,7 +248,7 @@ impl Page {
                     self.rows.push(row);
                 }
                 if self.is_full() {
-                    return Ok(Some(After {
+                    return Ok(Some(PagePosition {
                         section: 0,
                         key: at.to_string(),
                     }));
@@ -259,13 +263,13 @@ impl Page {
 
 /// One batch of rows.
 #[derive(Default)]
-struct Taken {
+struct RowBatch {
     rows: Vec<wire::Object>,
     changes: Vec<Change>,
     /// For each row, where the list continues if the page ends with it.
-    afters: Vec<After>,
+    afters: Vec<PagePosition>,
     /// Where the next batch starts; `None` at the end.
-    next: Option<After>,
+    next: Option<PagePosition>,
     /// Objects that were looked at, taken or not.
     looked_at: usize,
 }
@@ -275,11 +279,11 @@ fn take(
     feed: &Feed,
     kind: wire::Kind,
     filter: &Filter,
-    after: &After,
+    after: &PagePosition,
     room: usize,
-) -> Taken {
+) -> RowBatch {
     let key = after.key.as_str();
-    let live = |change: Change, key: String| (change, After { section: 0, key });
+    let live = |change: Change, key: String| (change, PagePosition { section: 0, key });
     match kind {
         wire::Kind::Node => {
             // Agent ids sort in the same order as their text.
@@ -331,17 +335,17 @@ fn take(
             collect(state, feed, found, room)
         }
         wire::Kind::Task => take_runs(state, filter, after, room),
-        wire::Kind::Offer | wire::Kind::EndedOffer | wire::Kind::Unspecified => Taken::default(),
+        wire::Kind::Offer | wire::Kind::EndedOffer | wire::Kind::Unspecified => RowBatch::default(),
     }
 }
 
 fn collect(
     state: &State,
     feed: &Feed,
-    found: impl Iterator<Item = (Change, After)>,
+    found: impl Iterator<Item = (Change, PagePosition)>,
     room: usize,
-) -> Taken {
-    let mut taken = Taken::default();
+) -> RowBatch {
+    let mut taken = RowBatch::default();
     let mut sums = None;
     // Take extra rows, because the filter drops some.
     let most = room.max(100);
@@ -366,8 +370,8 @@ fn collect(
 }
 
 /// Live runs by framework and run, then those in history.
-fn take_runs(state: &State, filter: &Filter, after: &After, room: usize) -> Taken {
-    let mut taken = Taken::default();
+fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) -> RowBatch {
+    let mut taken = RowBatch::default();
     let (from_framework, from_run) = split(&after.key);
     for section in after.section..2 {
         for framework in state.frameworks_with_runs() {
@@ -377,7 +381,7 @@ fn take_runs(state: &State, filter: &Filter, after: &After, room: usize) -> Take
             }
             let from = if here { from_run.clone() } else { None };
             for run in runs_of(state, framework, section, from) {
-                let place = After {
+                let place = PagePosition {
                     section,
                     key: task_key(framework, &run.id),
                 };
@@ -391,7 +395,7 @@ fn take_runs(state: &State, filter: &Filter, after: &After, room: usize) -> Take
                     taken.changes.push(change);
                     taken.afters.push(place.clone());
                 }
-                if taken.rows.len() >= room || taken.looked_at >= LOOKED_AT {
+                if taken.rows.len() >= room || taken.looked_at >= SCAN_BATCH {
                     taken.next = Some(place);
                     return taken;
                 }
@@ -423,15 +427,15 @@ fn split(key: &str) -> (Option<FrameworkId>, Option<RunId>) {
 
 /// Shows every run, live and in history, to `see`.
 pub async fn each_run(state: &State, mut see: impl FnMut(&Run)) {
-    let mut pauses = Pauses::default();
+    let mut pauses = YieldPoints::default();
     let frameworks = state.frameworks_with_runs();
     let past = frameworks
         .into_iter()
         .flat_map(|framework| state.history_of(framework));
     for (number, run) in state.all_runs().chain(past).enumerate() {
         see(run);
-        if number % LOOKED_AT == LOOKED_AT - 1 {
-            pauses.give_way().await;
+        if number % SCAN_BATCH == SCAN_BATCH - 1 {
+            pauses.yield_now().await;
         }
     }
 }

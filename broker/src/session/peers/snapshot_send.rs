@@ -9,7 +9,7 @@ use prost::bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{MESSAGE_BYTES, Way};
+use super::{MESSAGE_BYTES, PeerContext};
 use crate::event::{Event, PeerEvent};
 use crate::store::{Manifest, SnapshotSource};
 
@@ -20,10 +20,10 @@ pub(crate) const PIECE: usize = 1 << 20;
 const PIECES: usize = 4;
 
 /// A receiver that takes no piece for so long is given up.
-const STALLED: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Between a transfer that broke off and the next.
-const BROKEN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A snapshot, and where it goes.
 #[derive(Debug)]
@@ -35,11 +35,11 @@ pub(super) struct Snapshot {
 }
 
 /// Sends the snapshot and always reports the result, because Raft pauses the peer until then.
-pub(super) async fn send(way: Way, snapshot: Snapshot) {
+pub(super) async fn send(context: PeerContext, snapshot: Snapshot) {
     let (to, index) = (snapshot.to, snapshot.manifest.at.index);
     let file = snapshot.manifest.file.clone();
-    let handle = way.handle.clone();
-    let sent = attempt(way, snapshot).await;
+    let handle = context.handle.clone();
+    let sent = attempt(context, snapshot).await;
     match &sent {
         Ok(()) => tracing::info!(to, %file, "snapshot sent"),
         Err(why) => tracing::warn!(to, %file, why, "cannot send the snapshot"),
@@ -48,7 +48,7 @@ pub(super) async fn send(way: Way, snapshot: Snapshot) {
     if !finished {
         // The protocol begins the next one as soon as it is told; a receiver without room, or one
         // that is just starting, is not asked ten times a second.
-        tokio::time::sleep(BROKEN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     // An ended loop needs no telling.
     drop(
@@ -62,21 +62,21 @@ pub(super) async fn send(way: Way, snapshot: Snapshot) {
     );
 }
 
-async fn attempt(way: Way, snapshot: Snapshot) -> Result<(), String> {
+async fn attempt(context: PeerContext, snapshot: Snapshot) -> Result<(), String> {
     let address = snapshot.address.ok_or("the peer's address is unknown")?;
     let manifest = snapshot.manifest.clone();
-    let opened = way
+    let opened = context
         .handle
         .read(move |master| master.replica().snapshot(&manifest));
     let source = opened
         .await
         .map_err(|refusal| refusal.to_string())?
         .map_err(|fault| fault.to_string())?;
-    let channel = way.bulk.dial(&address).await;
+    let channel = context.bulk.dial(&address).await;
     let channel = channel.map_err(|error| error.to_string())?;
     let mut client = PeerServiceClient::new(channel).max_encoding_message_size(MESSAGE_BYTES);
     let offer = wire::SnapshotOffer {
-        hello: Some(way.hello(snapshot.to)),
+        hello: Some(context.hello(snapshot.to)),
         announcement: snapshot.announcement.into(),
         bytes: snapshot.manifest.bytes,
         digest: snapshot.manifest.digest,
@@ -133,7 +133,7 @@ async fn read_pieces(
         let content = Bytes::from(piece);
         let bytes =
             wire::snapshot_message::Message::Bytes(wire::SnapshotBytes { content, checksum });
-        let sent = tokio::time::timeout(STALLED, pieces.send(message(bytes)));
+        let sent = tokio::time::timeout(STALL_TIMEOUT, pieces.send(message(bytes)));
         if !matches!(sent.await, Ok(Ok(()))) {
             return;
         }

@@ -4,8 +4,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::store::flush_mark::{self, FlushMark};
 use crate::store::layout;
-use crate::store::mark::{self, Mark};
 use crate::store::record_log::Contents;
 use crate::store::snapshot_file::SnapshotReader;
 use crate::store::{ClusterId, Manifest, OpenError};
@@ -21,10 +21,10 @@ pub(super) fn has_side_files(generation: &Path) -> io::Result<bool> {
 }
 
 /// Opens `FLUSHED`. If it is missing or damaged, only an operator can accept the log.
-pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<Mark, OpenError> {
-    let what = match mark::look(dir)? {
-        mark::Found::Noted(_) => return Mark::open(dir),
-        mark::Found::Accepted => {
+pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<FlushMark, OpenError> {
+    let what = match flush_mark::look(dir)? {
+        flush_mark::Found::Noted(_) => return FlushMark::open(dir),
+        flush_mark::Found::Accepted => {
             let newest = contents.log.sequence.saturating_sub(1);
             tracing::warn!(
                 dir = %dir.display(),
@@ -32,10 +32,10 @@ pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<Mark, OpenErr
                 last_index = last_index(contents),
                 "accepting the end of the log unverified, as requested in FLUSHED"
             );
-            return Mark::create(dir, newest);
+            return FlushMark::create(dir, newest);
         }
-        mark::Found::Missing => "the file FLUSHED is missing",
-        mark::Found::Damaged => "the file FLUSHED cannot be read",
+        flush_mark::Found::Missing => "the file FLUSHED is missing",
+        flush_mark::Found::Damaged => "the file FLUSHED cannot be read",
     };
     Err(OpenError::NoMark {
         dir: dir.to_owned(),

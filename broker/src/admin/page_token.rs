@@ -8,7 +8,7 @@ use prost::Message;
 
 /// The position after which a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct After {
+pub struct PagePosition {
     /// 0 = what is live, 1 = history.
     pub section: u8,
     /// The key of the last row that was looked at.
@@ -16,11 +16,11 @@ pub struct After {
 }
 
 /// The longest key that is accepted back: two ids and some separators.
-const LONGEST_KEY: usize = 600;
+const MAX_KEY_LEN: usize = 600;
 
 /// Makes the token.
 #[must_use]
-pub fn write(kind: wire::Kind, filter: &wire::Filter, after: &After) -> String {
+pub fn write(kind: wire::Kind, filter: &wire::Filter, after: &PagePosition) -> String {
     let mut bytes = vec![after.section];
     bytes.extend_from_slice(after.key.as_bytes());
     let sum = checksum(kind, filter, &bytes);
@@ -33,8 +33,8 @@ pub fn write(kind: wire::Kind, filter: &wire::Filter, after: &After) -> String {
 
 /// Reads a token back; `None` if it is not one of this list.
 #[must_use]
-pub fn read(kind: wire::Kind, filter: &wire::Filter, token: &str) -> Option<After> {
-    if token.len() > 8 + 2 * (LONGEST_KEY + 1) || !token.is_ascii() {
+pub fn read(kind: wire::Kind, filter: &wire::Filter, token: &str) -> Option<PagePosition> {
+    if token.len() > 8 + 2 * (MAX_KEY_LEN + 1) || !token.is_ascii() {
         return None;
     }
     let (sum, rest) = token.split_at_checked(8)?;
@@ -55,7 +55,7 @@ pub fn read(kind: wire::Kind, filter: &wire::Filter, token: &str) -> Option<Afte
         return None;
     }
     let (section, key) = bytes.split_first()?;
-    Some(After {
+    Some(PagePosition {
         section: *section,
         key: String::from_utf8(key.to_vec()).ok()?,
     })
@@ -77,7 +77,7 @@ mod tests {
             role: "ml".to_owned(),
             ..wire::Filter::default()
         };
-        let after = After {
+        let after = PagePosition {
             section: 1,
             key: "größe/train#3".to_owned(),
         };

@@ -1,14 +1,14 @@
 //! Detects replica divergence by comparing state digests at the same log index.
 //!
-//! Pure. Every master checks its own state and reports the result to its peers ([`crate::checks`]).
-//! From these reports the leader decides whether to stop offers and which master should lead
-//! instead.
+//! Pure. Every master checks its own state and reports the result to its peers
+//! ([`crate::state_checks`]). From these reports the leader decides whether to stop offers and
+//! which master should lead instead.
 
 use std::collections::BTreeMap;
 
 /// The last log index that both this master and a peer have checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compared {
+pub struct DigestComparison {
     /// The log index.
     pub index: u64,
     /// The peer's digest at that index.
@@ -19,7 +19,7 @@ pub struct Compared {
 
 /// The state check results of all masters, as one of them knows them.
 #[derive(Clone, Copy, Debug)]
-pub struct Looks<'a> {
+pub struct CheckResults<'a> {
     /// The voters, including this master.
     pub voters: &'a [u64],
     /// This master's state violates an invariant.
@@ -27,20 +27,21 @@ pub struct Looks<'a> {
     /// The responding peers that report a violation, each with the index of its last check.
     pub others_broken: &'a BTreeMap<u64, u64>,
     /// The digest comparison with each peer.
-    pub compared: &'a BTreeMap<u64, Compared>,
+    pub compared: &'a BTreeMap<u64, DigestComparison>,
 }
 
-impl Looks<'_> {
-    fn of_voters(&self) -> impl Iterator<Item = &Compared> {
+impl CheckResults<'_> {
+    fn of_voters(&self) -> impl Iterator<Item = &DigestComparison> {
         let voters = self.voters.iter();
         voters.filter_map(|node| self.compared.get(node))
     }
 
     /// The digest that a majority of voters agrees on, if it differs from this master's.
     #[must_use]
-    pub fn outvoted(&self) -> Option<Compared> {
-        let apart: Vec<Compared> = self.of_voters().filter(|one| !one.same).copied().collect();
-        let alike = |one: &Compared| apart.iter().filter(|other| *other == one).count();
+    pub fn outvoted(&self) -> Option<DigestComparison> {
+        let apart: Vec<DigestComparison> =
+            self.of_voters().filter(|one| !one.same).copied().collect();
+        let alike = |one: &DigestComparison| apart.iter().filter(|other| *other == one).count();
         let right = apart.iter().find(|one| alike(one) > self.voters.len() / 2);
         right.copied()
     }
@@ -95,13 +96,13 @@ mod tests {
 
     const VOTERS: [u64; 3] = [1, 2, 3];
 
-    fn compared(digests: &[(u64, u64)]) -> BTreeMap<u64, Compared> {
+    fn compared(digests: &[(u64, u64)]) -> BTreeMap<u64, DigestComparison> {
         let compared = digests.iter().map(|(node, digest)| {
             let (index, same) = (7, *digest == 0);
             let digest = *digest;
             (
                 *node,
-                Compared {
+                DigestComparison {
                     index,
                     digest,
                     same,
@@ -113,7 +114,7 @@ mod tests {
 
     /// What master 1 makes of it: outvoted, undecided, broken, and whether 2 and 3 are doubtful.
     fn judged(broken: bool, others_broken: &[(u64, u64)], digests: &[(u64, u64)]) -> [bool; 5] {
-        let looks = Looks {
+        let looks = CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken.iter().copied().collect(),
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn who_has_looked_at_the_same_place_and_found_nothing_is_the_sounder_one() {
         let (compared, others_broken) = (compared(&[(2, 0), (3, 0)]), BTreeMap::from([(3, 7)]));
-        let looks = |broken| Looks {
+        let looks = |broken| CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken,

@@ -12,7 +12,7 @@ use crate::event::Event;
 use crate::request::{AcceptLaunch, FrameworkAction, OperatorAction, Request};
 
 /// The fixed overhead counted for each item.
-const LEAST: usize = 256;
+const OVERHEAD_BYTES: usize = 256;
 
 /// A byte budget, shared by its clones.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Budget {
 
 /// Bytes reserved from a [`Budget`], released on drop.
 #[derive(Debug)]
-pub struct Room {
+pub struct BytePermit {
     used: Arc<AtomicUsize>,
     bytes: usize,
 }
@@ -40,7 +40,7 @@ impl Budget {
 
     /// Reserves bytes if they fit. An unused budget admits any size.
     #[must_use]
-    pub fn take(&self, bytes: usize) -> Option<Room> {
+    pub fn take(&self, bytes: usize) -> Option<BytePermit> {
         let used = self.used.load(Ordering::Relaxed);
         let fits = used == 0 || used.saturating_add(bytes) <= self.most;
         fits.then(|| self.take_anyway(bytes))
@@ -48,16 +48,16 @@ impl Budget {
 
     /// Reserves bytes beyond the limit, for an item that was already queued.
     #[must_use]
-    pub fn take_anyway(&self, bytes: usize) -> Room {
+    pub fn take_anyway(&self, bytes: usize) -> BytePermit {
         self.used.fetch_add(bytes, Ordering::Relaxed);
-        Room {
+        BytePermit {
             used: Arc::clone(&self.used),
             bytes,
         }
     }
 }
 
-impl Drop for Room {
+impl Drop for BytePermit {
     fn drop(&mut self) {
         self.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -69,13 +69,12 @@ impl Event {
     pub fn bytes(&self) -> usize {
         let more = match self {
             Self::Call { request, .. } => return request.bytes(),
-            Self::AgentHello { hello, .. } => {
-                inventory(&hello.inventory).saturating_add(hello.held.len().saturating_mul(LEAST))
-            }
+            Self::AgentHello { hello, .. } => inventory(&hello.inventory)
+                .saturating_add(hello.held.len().saturating_mul(OVERHEAD_BYTES)),
             Self::AgentInventory { inventory: has, .. } => inventory(has),
             Self::AgentStatuses { statuses, .. } => statuses
                 .iter()
-                .map(|(_, status)| LEAST.saturating_add(status.message.len()))
+                .map(|(_, status)| OVERHEAD_BYTES.saturating_add(status.message.len()))
                 .fold(0, usize::saturating_add),
             Self::Subscribe { request, .. } => request.settings.roles.len().saturating_mul(64),
             Self::AgentBeacon { .. }
@@ -87,13 +86,13 @@ impl Event {
             | Self::Look(_)
             | Self::Stop => 0,
         };
-        more.saturating_add(LEAST)
+        more.saturating_add(OVERHEAD_BYTES)
     }
 }
 
 fn inventory(inventory: &Inventory) -> usize {
     let devices = inventory.devices.len();
-    devices.saturating_mul(LEAST)
+    devices.saturating_mul(OVERHEAD_BYTES)
 }
 
 impl Request {
@@ -108,7 +107,7 @@ impl Request {
             } => runs.len().saturating_mul(128),
             Self::Operator { .. } | Self::ReadPoint => 0,
         };
-        more.saturating_add(LEAST)
+        more.saturating_add(OVERHEAD_BYTES)
     }
 }
 
@@ -153,7 +152,7 @@ impl FrameworkAction {
                 .containers
                 .len()
                 .saturating_add(size.resources.devices.len())
-                .saturating_mul(LEAST),
+                .saturating_mul(OVERHEAD_BYTES),
             Self::AnswerReclaim { said, .. } => match said {
                 Said::Accept(runs) => runs.len().saturating_mul(64),
                 Said::Counter(agents) => agents.len().saturating_mul(16),
@@ -174,7 +173,7 @@ impl FrameworkAction {
 }
 
 fn claim(claim: &Claim) -> usize {
-    LEAST.saturating_add(texts(&claim.labels))
+    OVERHEAD_BYTES.saturating_add(texts(&claim.labels))
 }
 
 fn launch(launch: &AcceptLaunch) -> usize {
@@ -183,7 +182,9 @@ fn launch(launch: &AcceptLaunch) -> usize {
     let words = spec.command.iter().map(String::len).sum::<usize>();
     let texts = [&launch.environment, &launch.labels, &spec.environment].map(texts);
     let texts = texts.into_iter().sum::<usize>();
-    (2 * LEAST).saturating_add(words).saturating_add(texts)
+    (2 * OVERHEAD_BYTES)
+        .saturating_add(words)
+        .saturating_add(texts)
 }
 
 fn texts(map: &std::collections::BTreeMap<String, String>) -> usize {

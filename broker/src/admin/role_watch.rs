@@ -16,24 +16,24 @@ use mete_state::State;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::edits::{ROOT, is_at_or_below};
 use super::numbers::{raise_waiting, rows, waiting_under_limits};
+use super::role_history::{ROOT, is_at_or_below};
 use super::rows::amounts;
-use super::{Feed, Problem, views};
+use super::{Feed, ReadError, list};
 use crate::handle::Handle;
 use crate::leader::numbers::Numbers;
 
 /// Minimum time between two polls.
-const PAUSE: Duration = Duration::from_millis(200);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The pause after a poll is at least this many times its duration.
-const RARELY: u32 = 20;
+const IDLE_FACTOR: u32 = 20;
 
 /// Size at which a response is split.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// Maximum wait for a log change. Offers come and go without one.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// One watch of a role subtree.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ impl WatchRoles {
         &mut self,
         handle: &Handle,
         feed: &Feed,
-    ) -> Result<wire::WatchRolesResponse, Problem> {
+    ) -> Result<wire::WatchRolesResponse, ReadError> {
         if let Some(part) = self.parts.pop_front() {
             return Ok(part);
         }
@@ -75,14 +75,14 @@ impl WatchRoles {
             if let Some(again) = self.again {
                 tokio::time::sleep_until(again).await;
                 // If the feed has ended, the poll reports it.
-                drop(tokio::time::timeout(PATIENCE, latest.changed()).await);
+                drop(tokio::time::timeout(MAX_IDLE_WAIT, latest.changed()).await);
             }
             latest.mark_unchanged();
             let is_first = self.again.is_none();
             let began = Instant::now();
             let (revision, roles) = self.look(handle, feed).await?;
-            let took = began.elapsed().saturating_mul(RARELY);
-            self.again = Some(Instant::now() + took.max(PAUSE));
+            let took = began.elapsed().saturating_mul(IDLE_FACTOR);
+            self.again = Some(Instant::now() + took.max(MIN_POLL_INTERVAL));
             let mut message = self.differing(roles);
             if is_first || !message.put.is_empty() || !message.removed.is_empty() {
                 message.revision = revision;
@@ -100,7 +100,7 @@ impl WatchRoles {
         &self,
         handle: &Handle,
         feed: &Feed,
-    ) -> Result<(u64, BTreeMap<String, wire::Role>), Problem> {
+    ) -> Result<(u64, BTreeMap<String, wire::Role>), ReadError> {
         let mut request = wire::ListRequest {
             kind: wire::Kind::Role.into(),
             ..wire::ListRequest::default()
@@ -110,7 +110,7 @@ impl WatchRoles {
             roles.insert(ROOT.to_owned(), root(handle).await?);
         }
         loop {
-            let page = views::list(handle, feed, request.clone()).await?;
+            let page = list::list(handle, feed, request.clone()).await?;
             let found = page.objects.into_iter().filter_map(|object| {
                 let Row::Role(role) = object.object? else {
                     return None;
@@ -145,7 +145,7 @@ impl WatchRoles {
 ///
 /// # Errors
 /// `BUSY`; `NO_LEADER`.
-pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
+pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
     let known = handle.read(|master| {
         let leader = master.leader()?;
         Some(master.read_state(|state| {
@@ -168,7 +168,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
     });
     known.await?.ok_or_else(|| {
         let detail = "the leader changed during the request; try again";
-        Problem::refused(Code::NoLeader, detail)
+        ReadError::refused(Code::NoLeader, detail)
     })
 }
 

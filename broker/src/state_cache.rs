@@ -13,14 +13,14 @@ use tokio::time::Instant;
 use crate::request::Refusal;
 
 /// Minimum time between two copies.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a copy stays cached for further readers and pages.
-const KEPT: Duration = Duration::from_secs(1);
+const LIFETIME: Duration = Duration::from_secs(1);
 
 /// The copy that readers share.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
+pub(crate) struct StateCache {
     newest: Arc<Newest>,
     /// When the last copy was requested. Locked by the reader that requests the next one.
     making: tokio::sync::Mutex<Option<Instant>>,
@@ -35,7 +35,7 @@ impl Newest {
     }
 }
 
-impl Copies {
+impl StateCache {
     fn with(&self, revision: u64) -> Option<Arc<State>> {
         let newest = self.newest.lock();
         let state = newest.as_ref()?;
@@ -60,7 +60,7 @@ impl Copies {
             return Ok(copy);
         }
         if let Some(last) = *last {
-            tokio::time::sleep_until(last + PAUSE).await;
+            tokio::time::sleep_until(last + MIN_INTERVAL).await;
         }
         // Set first: the loop pays for the copy even if this reader is cancelled.
         *last = Some(Instant::now());
@@ -76,7 +76,7 @@ impl Copies {
         drop(before);
         let (newest, copy) = (Arc::downgrade(&self.newest), Arc::downgrade(copy));
         tokio::spawn(async move {
-            tokio::time::sleep(KEPT).await;
+            tokio::time::sleep(LIFETIME).await;
             let Some(newest) = newest.upgrade() else {
                 return;
             };
@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn readers_share_a_copy_the_next_one_takes_its_time_and_none_stays() {
-        let copies = Copies::default();
+        let copies = StateCache::default();
         let get = async |revision, made| {
             let copy = copies.get(revision, async || Ok(state(made))).await;
             copy.expect("it is made").revision()
@@ -116,19 +116,19 @@ mod tests {
         // Two at once who need a newer one: one waits and has it made, both get it.
         let (first, second) = tokio::join!(get(8, 9), get(9, 10));
         assert_eq!((first, second), (9, 9));
-        assert_eq!(began.elapsed(), PAUSE);
+        assert_eq!(began.elapsed(), MIN_INTERVAL);
 
         let copy = copies.get(0, async || Ok(state(1))).await;
         let copy = Arc::downgrade(&copy.expect("it is there"));
         assert!(copy.upgrade().is_some());
-        tokio::time::sleep(KEPT + PAUSE).await;
+        tokio::time::sleep(LIFETIME + MIN_INTERVAL).await;
         assert!(copy.upgrade().is_none(), "nobody reads any more");
         assert_eq!(get(0, 11).await, 11);
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_cannot_be_given_a_copy_leaves_the_next_one_his_turn() {
-        let copies = Copies::default();
+        let copies = StateCache::default();
         let refused = async || Err(Refusal::busy("no", mete_model::Span(1)));
         assert!(copies.get(3, refused).await.is_err());
         let copy = copies.get(3, async || Ok(state(3))).await;

@@ -22,7 +22,7 @@ use crate::request::Refusal;
 
 /// What the leader adds to one row.
 #[derive(Clone, Debug)]
-enum Fact {
+enum LeaderFields {
     Node {
         /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
@@ -65,7 +65,7 @@ pub async fn add(
                 numbers: master.read_state(|state| numbers::of_roles(state, leader, &roles)),
             };
             let fact = |change| fact(leader, &roles, change);
-            Some(changes.iter().map(fact).collect::<Vec<Fact>>())
+            Some(changes.iter().map(fact).collect::<Vec<LeaderFields>>())
         })
         .await?;
     for (row, fact) in rows.iter_mut().zip(facts.unwrap_or_default()) {
@@ -118,22 +118,22 @@ fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<Rol
     sums
 }
 
-fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> Fact {
+fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderFields {
     match change {
-        Change::Agent(id) => Fact::Node {
+        Change::Agent(id) => LeaderFields::Node {
             recovering: leader.agent_is_recovering(*id).then(|| leader.began().at),
             offered: leader.book().offered_of_agent(*id).cloned(),
         },
-        Change::Framework(id) => Fact::Framework {
+        Change::Framework(id) => LeaderFields::Framework {
             offers: leader.book().open_of_framework(*id, |_| true).len(),
             counts: leader.book().counts_of(*id),
             launches: leader.launches_of(*id),
         },
-        Change::Role(path) => Fact::Role {
+        Change::Role(path) => LeaderFields::Role {
             offered: roles.offered.get(path).cloned().unwrap_or_default(),
             numbers: roles.numbers.get(path).cloned().unwrap_or_default(),
         },
-        Change::Claim(framework, claim) => Fact::Claim {
+        Change::Claim(framework, claim) => LeaderFields::Claim {
             offered: leader.book().slots_of(*framework, claim),
             reason: leader
                 .reasons()
@@ -141,7 +141,7 @@ fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> Fact {
                 .cloned()
                 .map(Box::new),
         },
-        Change::Run(..) | Change::Master(_) | Change::Ticket(_) => Fact::Nothing,
+        Change::Run(..) | Change::Master(_) | Change::Ticket(_) => LeaderFields::Nothing,
     }
 }
 
@@ -153,11 +153,11 @@ fn launch_counts(counts: LaunchCounts) -> wire::LaunchCounts {
     }
 }
 
-fn apply(row: &mut Row, fact: Fact) {
+fn apply(row: &mut Row, fact: LeaderFields) {
     match (row, fact) {
         (
             Row::Node(node),
-            Fact::Node {
+            LeaderFields::Node {
                 recovering,
                 offered,
             },
@@ -170,7 +170,7 @@ fn apply(row: &mut Row, fact: Fact) {
         }
         (
             Row::Framework(framework),
-            Fact::Framework {
+            LeaderFields::Framework {
                 offers,
                 counts,
                 launches,
@@ -188,15 +188,15 @@ fn apply(row: &mut Row, fact: Fact) {
                 average_hold_ms: counts.average_hold().0,
             });
         }
-        (Row::Role(role), Fact::Role { offered, numbers }) => {
+        (Row::Role(role), LeaderFields::Role { offered, numbers }) => {
             role.offered = Some(amounts(&offered));
             role.numbers = numbers;
         }
-        (Row::Claim(claim), Fact::Claim { offered, reason }) => {
+        (Row::Claim(claim), LeaderFields::Claim { offered, reason }) => {
             claim.offered = offered;
             if let Some(record) = reason {
                 claim.reason = record.reason.to_string();
-                claim.reason_detail = super::sentences::detail_of(&record);
+                claim.reason_detail = super::reason_text::detail_of(&record);
             }
         }
         // Unreachable: rows and their additions are built in the same order.

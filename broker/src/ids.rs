@@ -4,12 +4,12 @@ use mete_model::{AgentId, FrameworkId};
 use uuid::Uuid;
 
 /// A source of ids: random in production, seeded in the simulator.
-pub trait Mint: Send + Sync + std::fmt::Debug {
+pub trait IdSource: Send + Sync + std::fmt::Debug {
     /// An id that was never used.
     fn uuid(&mut self) -> Uuid;
 
     /// A source of the same kind for another term.
-    fn fork(&mut self) -> Box<dyn Mint>;
+    fn fork(&mut self) -> Box<dyn IdSource>;
 
     /// An id for a new agent.
     fn agent(&mut self) -> AgentId {
@@ -24,26 +24,26 @@ pub trait Mint: Send + Sync + std::fmt::Debug {
 
 /// Ids from the system's randomness.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Random;
+pub struct RandomIds;
 
-impl Mint for Random {
+impl IdSource for RandomIds {
     fn uuid(&mut self) -> Uuid {
         Uuid::new_v4()
     }
 
-    fn fork(&mut self) -> Box<dyn Mint> {
+    fn fork(&mut self) -> Box<dyn IdSource> {
         Box::new(Self)
     }
 }
 
 /// Deterministic ids for the simulator and tests.
 #[derive(Clone, Copy, Debug)]
-pub struct Counted {
+pub struct SeededIds {
     seed: u64,
     count: u64,
 }
 
-impl Counted {
+impl SeededIds {
     /// Ids of this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -51,13 +51,13 @@ impl Counted {
     }
 }
 
-impl Mint for Counted {
+impl IdSource for SeededIds {
     fn uuid(&mut self) -> Uuid {
         self.count = self.count.wrapping_add(1);
         Uuid::from_u64_pair(scatter(self.seed), scatter(self.seed ^ self.count))
     }
 
-    fn fork(&mut self) -> Box<dyn Mint> {
+    fn fork(&mut self) -> Box<dyn IdSource> {
         self.count = self.count.wrapping_add(1);
         Box::new(Self::new(scatter(self.seed ^ self.count)))
     }
@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn counted_ids_repeat_by_seed_and_never_within_one() {
-        let (mut first, mut again, mut other) = (Counted::new(7), Counted::new(7), Counted::new(8));
+        let (mut first, mut again, mut other) =
+            (SeededIds::new(7), SeededIds::new(7), SeededIds::new(8));
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..1000 {
             let id = first.uuid();

@@ -49,7 +49,7 @@ pub(super) struct Frame {
 
 /// The open file.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct Wal {
     file: File,
     bytes: u64,
     /// Where the next frame goes.
@@ -58,7 +58,7 @@ pub(super) struct Journal {
     number: u64,
 }
 
-impl Journal {
+impl Wal {
     /// Opens the WAL in `dir`, or makes one of `bytes` bytes. Its name is durable once the
     /// directory is synced.
     pub(super) fn open(dir: &Path, bytes: usize) -> io::Result<Self> {
@@ -112,7 +112,7 @@ impl Journal {
     }
 
     /// Skips ahead to a number that no frame in the file can have, even a damaged one.
-    pub(super) fn go_on_above(&mut self, number: u64) {
+    pub(super) fn skip_numbers_above(&mut self, number: u64) {
         // No file holds as many frames as it has bytes.
         self.number = number.saturating_add(self.bytes);
     }
@@ -221,7 +221,7 @@ mod tests {
         vec![(key, Some(value)), (b"gone".to_vec(), None)]
     }
 
-    fn numbers(journal: &Journal, known: u64) -> Vec<u64> {
+    fn numbers(journal: &Wal, known: u64) -> Vec<u64> {
         let frames = journal.read_after(known).expect("readable");
         for frame in &frames {
             assert_eq!(frame.changes, changes(frame.number));
@@ -230,7 +230,7 @@ mod tests {
         frames.iter().map(|frame| frame.number).collect()
     }
 
-    fn write(journal: &mut Journal) -> bool {
+    fn write(journal: &mut Wal) -> bool {
         let number = journal.number() + 1;
         let written = journal.write(number * 10, &[changes(number)]);
         written.expect("room on the disk")
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn a_round_is_read_as_far_as_it_is_whole_and_what_is_left_of_earlier_ones_is_not() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut journal = Journal::open(dir.path(), 2_000).expect("room");
+        let mut journal = Wal::open(dir.path(), 2_000).expect("room");
         assert_eq!(numbers(&journal, 0), [0; 0]);
         while write(&mut journal) {}
         assert_eq!(numbers(&journal, 0), [1, 2, 3, 4, 5]);
@@ -249,7 +249,7 @@ mod tests {
         assert!(write(&mut journal) && write(&mut journal));
         assert_eq!(numbers(&journal, 5), [6, 7]);
 
-        let mut again = Journal::open(dir.path(), 70).expect("it is there");
+        let mut again = Wal::open(dir.path(), 70).expect("it is there");
         assert_eq!(numbers(&again, 5), [6, 7]);
         let second = encode(6, 60, &[changes(6)]).len() as u64;
         journal
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(numbers(&again, 5), [6]);
 
         // Whoever goes on after damage writes nothing that what is behind it seems to follow.
-        again.go_on_above(5);
+        again.skip_numbers_above(5);
         assert!(write(&mut again));
         assert_eq!(numbers(&again, again.number() - 1), [again.number()]);
     }

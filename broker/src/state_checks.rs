@@ -20,22 +20,22 @@ use crate::guard::run_guarded_here;
 use crate::replica::Encoding;
 
 /// The base interval, in milliseconds of the state's clock.
-const EVERY: u64 = 60_000;
+const INTERVAL_MS: u64 = 60_000;
 
 /// The interval is at least this many times the duration of the last check.
-const PART: u32 = 100;
+const IDLE_FACTOR: u32 = 100;
 
-const SELDOM: u64 = 64;
+const MAX_INTERVAL_MINUTES: u64 = 64;
 
 /// Number of recent digests kept.
-const KEPT: usize = 8;
+const MAX_DIGESTS: usize = 8;
 
 /// Maximum number of violations reported.
-const TOLD: usize = 3;
+const MAX_VIOLATIONS: usize = 3;
 
 /// The digest of the state at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct StateDigest {
     /// The log index.
     pub index: u64,
     /// The digest there.
@@ -44,7 +44,7 @@ pub struct Checked {
 
 /// The results of this master's state checks. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Checks(Arc<Mutex<Inside>>);
+pub struct StateChecks(Arc<Mutex<Inside>>);
 
 #[derive(Debug, Default)]
 struct Inside {
@@ -53,12 +53,12 @@ struct Inside {
     looking: bool,
     /// The current interval: 1, 2, 4 … minutes.
     minutes: u64,
-    done: VecDeque<Checked>,
+    done: VecDeque<StateDigest>,
     /// The violations that the last check found.
     wrong: Option<String>,
 }
 
-impl Checks {
+impl StateChecks {
     fn lock(&self) -> MutexGuard<'_, Inside> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -70,7 +70,7 @@ impl Checks {
 
     /// The result of the last check.
     #[must_use]
-    pub fn newest(&self) -> Option<Checked> {
+    pub fn newest(&self) -> Option<StateDigest> {
         self.lock().done.back().copied()
     }
 
@@ -91,23 +91,23 @@ impl Checks {
 
     /// Whether a check is due after the state's clock moved from `before` to `after`.
     pub(crate) fn is_due(&self, before: Timestamp, after: Timestamp) -> bool {
-        if before.0 / EVERY == after.0 / EVERY {
+        if before.0 / INTERVAL_MS == after.0 / INTERVAL_MS {
             return false;
         }
         let inside = self.lock();
-        let every = EVERY.saturating_mul(inside.minutes.max(1));
+        let every = INTERVAL_MS.saturating_mul(inside.minutes.max(1));
         inside.began && !inside.looking && before.0 / every != after.0 / every
     }
 
     /// Checks a copy of the state at `index`.
     pub(crate) fn look(&self, index: u64, state: State, encoding: Encoding) {
         self.lock().looking = true;
-        let looking = Looking(self.clone());
+        let looking = RunningCheck(self.clone());
         let work = move || {
             // Inline mode must be deterministic, so it does not read the clock.
             let began = (encoding == Encoding::Thread).then(Instant::now);
             // A bug in the check must not stop the master.
-            let looked = run_guarded_here(|| look_through(&state));
+            let looked = run_guarded_here(|| check_state(&state));
             let took = began.map_or(Duration::ZERO, |began| began.elapsed());
             looking.0.note(index, looked, took);
         };
@@ -133,11 +133,15 @@ impl Checks {
         };
         let took = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         tracing::debug!(index, digest, took, "state check finished");
-        if inside.done.len() >= KEPT {
+        if inside.done.len() >= MAX_DIGESTS {
             inside.done.pop_front();
         }
-        inside.done.push_back(Checked { index, digest });
-        let told: Vec<String> = found.iter().take(TOLD).map(Violation::to_string).collect();
+        inside.done.push_back(StateDigest { index, digest });
+        let told: Vec<String> = found
+            .iter()
+            .take(MAX_VIOLATIONS)
+            .map(Violation::to_string)
+            .collect();
         inside.wrong = (!told.is_empty()).then(|| {
             let (told, count) = (told.join("; "), found.len());
             tracing::error!(index, count, %told, "the state violates its invariants");
@@ -147,21 +151,23 @@ impl Checks {
 }
 
 /// Marks the check as finished when dropped.
-struct Looking(Checks);
+struct RunningCheck(StateChecks);
 
-impl Drop for Looking {
+impl Drop for RunningCheck {
     fn drop(&mut self) {
         self.0.lock().looking = false;
     }
 }
 
 fn minutes_after(took: Duration) -> u64 {
-    let rest = took.saturating_mul(PART).as_millis();
-    let minutes = u64::try_from(rest).unwrap_or(u64::MAX).div_ceil(EVERY);
-    minutes.clamp(1, SELDOM).next_power_of_two()
+    let rest = took.saturating_mul(IDLE_FACTOR).as_millis();
+    let minutes = u64::try_from(rest)
+        .unwrap_or(u64::MAX)
+        .div_ceil(INTERVAL_MS);
+    minutes.clamp(1, MAX_INTERVAL_MINUTES).next_power_of_two()
 }
 
-fn look_through(state: &State) -> (u64, Vec<Violation>) {
+fn check_state(state: &State) -> (u64, Vec<Violation>) {
     (format::digest(state.to_parts()), invariants::check(state))
 }
 
@@ -174,9 +180,9 @@ mod tests {
         let after = |milliseconds| minutes_after(Duration::from_millis(milliseconds));
         assert_eq!([0, 600, 601, 3_000, 1 << 40].map(after), [1, 1, 2, 8, 64]);
 
-        let checks = Checks::default();
+        let checks = StateChecks::default();
         let due = |minutes: [u64; 2]| {
-            let [before, after] = minutes.map(|minutes| Timestamp(minutes * EVERY + 5));
+            let [before, after] = minutes.map(|minutes| Timestamp(minutes * INTERVAL_MS + 5));
             checks.is_due(before, after)
         };
         assert!(!due([1, 2]), "not before it has begun");

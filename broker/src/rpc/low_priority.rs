@@ -24,18 +24,18 @@ const LONG_READS: [&str; 3] = [
 
 /// A service whose long reads are answered by other threads.
 #[derive(Clone, Debug)]
-pub(super) struct GiveWay<S> {
+pub(super) struct LowPriority<S> {
     /// The service.
     pub(super) service: S,
     /// Where its long reads run.
     pub(super) readers: Handle,
 }
 
-impl<S: NamedService> NamedService for GiveWay<S> {
+impl<S: NamedService> NamedService for LowPriority<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for GiveWay<S>
+impl<S> Service<Request<Body>> for LowPriority<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,

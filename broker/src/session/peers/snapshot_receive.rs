@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mete_model::{Code, Span};
 use tokio::sync::oneshot;
 
-use super::transfer::PIECE;
+use super::snapshot_send::PIECE;
 use crate::event::{Event, PeerEvent};
 use crate::handle::Handle;
 use crate::replica::Received;
 use crate::request::Refusal;
-use crate::store::{Setback, SnapshotWriter};
+use crate::store::{MaintenanceError, SnapshotWriter};
 
 /// The snapshot that a sender offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,17 +28,17 @@ pub struct Offer {
 
 /// Receives one snapshot at a time; a second transfer would write into the same file.
 #[derive(Clone, Debug)]
-pub struct Arrivals {
+pub struct SnapshotReceiver {
     handle: Handle,
-    kept: Arc<Mutex<Option<Arriving>>>,
+    kept: Arc<Mutex<Option<PartialSnapshot>>>,
     taken: Arc<AtomicBool>,
 }
 
 /// The exclusive right to write the snapshot file, released on drop.
 #[derive(Debug)]
-struct Taken(Arc<AtomicBool>);
+struct WriteLock(Arc<AtomicBool>);
 
-impl Drop for Taken {
+impl Drop for WriteLock {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }
@@ -46,15 +46,15 @@ impl Drop for Taken {
 
 /// A snapshot that has not arrived whole.
 #[derive(Debug)]
-pub struct Arriving {
+pub struct PartialSnapshot {
     offer: Offer,
     writer: Box<dyn SnapshotWriter>,
     bytes: u64,
     /// As long as a call writes it.
-    taken: Option<Taken>,
+    taken: Option<WriteLock>,
 }
 
-impl Arriving {
+impl PartialSnapshot {
     /// All of its content is here.
     #[must_use]
     pub fn is_whole(&self) -> bool {
@@ -69,12 +69,12 @@ impl Arriving {
 }
 
 /// What kept a snapshot from being written, with the cause.
-fn no_room(setback: &Setback) -> Refusal {
-    let Setback { source, .. } = setback;
+fn no_room(setback: &MaintenanceError) -> Refusal {
+    let MaintenanceError { source, .. } = setback;
     Refusal::new(Code::DiskFull, format!("{setback}: {source}"))
 }
 
-impl Arrivals {
+impl SnapshotReceiver {
     /// Creates an idle receiver.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
@@ -85,13 +85,13 @@ impl Arrivals {
         }
     }
 
-    fn hold(&self) -> Result<Taken, Refusal> {
+    fn hold(&self) -> Result<WriteLock, Refusal> {
         let before = self.taken.swap(true, Ordering::Acquire);
         if before {
             let detail = "this master is already receiving a snapshot";
             return Err(Refusal::busy(detail, Span::seconds(1)));
         }
-        Ok(Taken(Arc::clone(&self.taken)))
+        Ok(WriteLock(Arc::clone(&self.taken)))
     }
 
     /// How many bytes of the offered snapshot have been received. Drops any other partial snapshot.
@@ -112,7 +112,7 @@ impl Arrivals {
     /// # Errors
     /// `BUSY` while one arrives, `INVALID` for an offset where nothing ends or a false
     /// announcement, `DISK_FULL`.
-    pub async fn begin(&self, offer: Offer) -> Result<Arriving, Refusal> {
+    pub async fn begin(&self, offer: Offer) -> Result<PartialSnapshot, Refusal> {
         let taken = self.hold()?;
         let mut arriving = self.open(&offer).await?;
         if arriving.bytes != offer.offset {
@@ -128,14 +128,14 @@ impl Arrivals {
     }
 
     /// What is here of it, in this process or on the disk, or a new file.
-    async fn open(&self, offer: &Offer) -> Result<Arriving, Refusal> {
+    async fn open(&self, offer: &Offer) -> Result<PartialSnapshot, Refusal> {
         if let Some(arriving) = self.take(offer) {
             return Ok(arriving);
         }
         let (mut writer, offer) = (self.writer(offer).await?, offer.clone());
         let resumed = tokio::task::spawn_blocking(move || {
             let bytes = writer.resume(offer.bytes, offer.digest)?;
-            Ok(Arriving {
+            Ok(PartialSnapshot {
                 offer,
                 writer,
                 bytes,
@@ -165,10 +165,10 @@ impl Arrivals {
     /// `INVALID` for a damaged piece, `DISK_FULL`, `INTERNAL`.
     pub async fn write(
         &self,
-        arriving: Arriving,
+        arriving: PartialSnapshot,
         content: Vec<u8>,
         checksum: u32,
-    ) -> Result<Arriving, Refusal> {
+    ) -> Result<PartialSnapshot, Refusal> {
         let length = content.len() as u64;
         let fits = content.len() <= PIECE && arriving.bytes + length <= arriving.offer.bytes;
         if !fits || crc32c::crc32c(&content) != checksum {
@@ -189,14 +189,14 @@ impl Arrivals {
     }
 
     /// Keeps what has arrived for the next attempt.
-    pub fn keep(&self, mut arriving: Option<Arriving>) {
+    pub fn keep(&self, mut arriving: Option<PartialSnapshot>) {
         // Release the lock only after the transfer is stored.
         let _taken = arriving.as_mut().and_then(|arriving| arriving.taken.take());
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         *kept = arriving;
     }
 
-    fn take(&self, offer: &Offer) -> Option<Arriving> {
+    fn take(&self, offer: &Offer) -> Option<PartialSnapshot> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         kept.take().filter(|arriving| arriving.is(offer))
     }
@@ -205,8 +205,8 @@ impl Arrivals {
     ///
     /// # Errors
     /// `DISK_FULL`, `NO_LEADER` when the loop ends, `INTERNAL`.
-    pub async fn finish(&self, arriving: Arriving) -> Result<(), Refusal> {
-        let Arriving {
+    pub async fn finish(&self, arriving: PartialSnapshot) -> Result<(), Refusal> {
+        let PartialSnapshot {
             offer,
             writer,
             taken: _taken,

@@ -5,13 +5,13 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::convert::write_topology;
 use mete_state::Change;
 
-use super::edits::ROOT;
+use super::role_history::ROOT;
 use super::rows::{self, RoleSums};
-use super::{Feed, Problem, find, roles, soft, views};
+use super::{Feed, ReadError, find, leader_state, list, role_watch};
 use crate::handle::Handle;
 
 /// Maximum number of runs that a response lists as being killed.
-const KILLING: usize = 10_000;
+const MAX_KILLING: usize = 10_000;
 
 /// The row of the object of `kind` that `name` means.
 ///
@@ -24,13 +24,13 @@ pub async fn get(
     kind: wire::Kind,
     name: &str,
     strict: bool,
-) -> Result<wire::GetResponse, Problem> {
-    views::at_present(handle).await?;
+) -> Result<wire::GetResponse, ReadError> {
+    list::read_barrier(handle).await?;
     if matches!(kind, wire::Kind::Offer | wire::Kind::EndedOffer) {
         return offer(handle, name).await;
     }
     if kind == wire::Kind::Role && name == ROOT {
-        let root = roles::root(handle).await?;
+        let root = role_watch::root(handle).await?;
         let revision = handle.state().revision();
         let object = Some(wire::object::Object::Role(root));
         return Ok(wire::GetResponse {
@@ -52,7 +52,7 @@ pub async fn get(
             RoleSums::default()
         };
         let mut object = rows::resolve(&state, feed, &change, &sums)
-            .ok_or_else(|| Problem::not_found(find::word(kind), name))?;
+            .ok_or_else(|| ReadError::not_found(find::word(kind), name))?;
         if let (Change::Agent(id), Some(wire::object::Object::Node(node))) =
             (&change, &mut object.object)
         {
@@ -64,7 +64,7 @@ pub async fn get(
         (change, object, state.revision())
     };
     let mut objects = [object];
-    soft::add(handle, vec![change], &mut objects).await?;
+    leader_state::add(handle, vec![change], &mut objects).await?;
     let [object] = objects;
     Ok(wire::GetResponse {
         revision,
@@ -72,12 +72,12 @@ pub async fn get(
     })
 }
 
-async fn offer(handle: &Handle, name: &str) -> Result<wire::GetResponse, Problem> {
+async fn offer(handle: &Handle, name: &str) -> Result<wire::GetResponse, ReadError> {
     let id: OfferId = name
         .parse()
-        .map_err(|error: mete_model::text::BadText| Problem::field("name", error.to_string()))?;
-    let Some(object) = soft::offer(handle, id).await? else {
-        return Err(Problem::not_found("offer", name));
+        .map_err(|error: mete_model::text::BadText| ReadError::field("name", error.to_string()))?;
+    let Some(object) = leader_state::offer(handle, id).await? else {
+        return Err(ReadError::not_found("offer", name));
     };
     Ok(wire::GetResponse {
         revision: object.revision,
@@ -89,7 +89,7 @@ async fn offer(handle: &Handle, name: &str) -> Result<wire::GetResponse, Problem
 ///
 /// # Errors
 /// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` when nothing is given.
-pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId, Problem> {
+pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId, ReadError> {
     let word = find::word(wire::Kind::Framework);
     match named(handle, wire::Kind::Framework, field, name)? {
         Change::Framework(framework) => Ok(framework),
@@ -98,7 +98,7 @@ pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId
         | Change::Claim(..)
         | Change::Run(..)
         | Change::Master(_)
-        | Change::Ticket(_) => Err(Problem::not_found(word, name)),
+        | Change::Ticket(_) => Err(ReadError::not_found(word, name)),
     }
 }
 
@@ -106,7 +106,7 @@ pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId
 ///
 /// # Errors
 /// As [`framework`].
-pub fn node(handle: &Handle, field: &str, name: &str) -> Result<AgentId, Problem> {
+pub fn node(handle: &Handle, field: &str, name: &str) -> Result<AgentId, ReadError> {
     match named(handle, wire::Kind::Node, field, name)? {
         Change::Agent(agent) => Ok(agent),
         Change::Framework(_)
@@ -114,13 +114,13 @@ pub fn node(handle: &Handle, field: &str, name: &str) -> Result<AgentId, Problem
         | Change::Claim(..)
         | Change::Run(..)
         | Change::Master(_)
-        | Change::Ticket(_) => Err(Problem::not_found(find::word(wire::Kind::Node), name)),
+        | Change::Ticket(_) => Err(ReadError::not_found(find::word(wire::Kind::Node), name)),
     }
 }
 
-fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<Change, Problem> {
+fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<Change, ReadError> {
     if name.is_empty() {
-        return Err(Problem::field(field, "must be given"));
+        return Err(ReadError::field(field, "must be given"));
     }
     find::find_strict(&handle.state(), kind, name)
 }
@@ -130,7 +130,7 @@ fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<C
 pub fn still_ending(handle: &Handle, framework: FrameworkId) -> Vec<RunId> {
     let state = handle.state();
     let live = state.runs(framework).filter(|run| !run.phase.is_terminal());
-    live.map(|run| run.id.clone()).take(KILLING).collect()
+    live.map(|run| run.id.clone()).take(MAX_KILLING).collect()
 }
 
 /// How many runs on a node have not ended.

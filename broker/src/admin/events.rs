@@ -14,17 +14,17 @@ use mete_state::{
     Agent, AgentCondition, Change, Command, Outcome, Seat, State, TicketPhase, Verdict,
 };
 
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 
 /// One event; several may share a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Happened {
+pub struct ClusterEvent {
     /// Position inside the revision.
     pub number: u32,
     /// The leader's timestamp of the command.
     pub at: Timestamp,
     /// The kind of event and its subject.
-    pub what: What,
+    pub what: EventKind,
 }
 
 /// The kind of an event, with its subject.
@@ -33,7 +33,7 @@ pub struct Happened {
     missing_docs,
     reason = "the kinds and their texts stand together in `write` below"
 )]
-pub enum What {
+pub enum EventKind {
     NodeAdmitted(AgentId),
     NodeReturned(AgentId),
     NodeReady(AgentId),
@@ -69,7 +69,7 @@ pub enum What {
 
 /// The events of an applied command, in order. `state` is the state after its batch.
 #[must_use]
-pub fn happened(done: &Done, outcome: &Outcome, state: &State) -> Vec<Happened> {
+pub fn events(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<ClusterEvent> {
     // A repeated call changes nothing and produces no second event.
     if outcome.changes.is_empty() || outcome.revision != done.revision {
         return Vec::new();
@@ -80,25 +80,25 @@ pub fn happened(done: &Done, outcome: &Outcome, state: &State) -> Vec<Happened> 
     list.extend(tickets(done, outcome, state));
     (0..)
         .zip(list)
-        .map(|(number, what)| Happened { number, at, what })
+        .map(|(number, what)| ClusterEvent { number, at, what })
         .collect()
 }
 
-fn launched<'a>(launch: &'a Launch, outcome: &'a Outcome) -> impl Iterator<Item = What> + 'a {
+fn launched<'a>(launch: &'a Launch, outcome: &'a Outcome) -> impl Iterator<Item = EventKind> + 'a {
     let framework = launch.caller.framework;
     let passed = launch.tasks.iter().filter(move |task| {
         let change = Change::Run(framework, task.run.clone());
         outcome.changes.binary_search(&change).is_ok()
     });
-    passed.map(move |task| What::TaskLaunched(framework, task.run.clone(), launch.agent))
+    passed.map(move |task| EventKind::TaskLaunched(framework, task.run.clone(), launch.agent))
 }
 
 fn roles_changed(
     change: &mete_state::ChangeRoles,
     outcome: &Outcome,
-    done: &Done,
+    done: &AppliedCommand,
     state: &State,
-) -> Vec<What> {
+) -> Vec<EventKind> {
     let changed = outcome.changes.iter().filter_map(|changed| {
         let Change::Role(path) = changed else {
             return None;
@@ -108,43 +108,43 @@ fn roles_changed(
             Some(patch) => {
                 let role = state.role(path);
                 let created = role.is_some_and(|role| role.created == done.at);
-                What::RoleSet(path.clone(), patch.weight_milli, created, actor)
+                EventKind::RoleSet(path.clone(), patch.weight_milli, created, actor)
             }
-            None => What::RoleRemoved(path.clone(), actor),
+            None => EventKind::RoleRemoved(path.clone(), actor),
         })
     });
     changed.collect()
 }
 
-fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
+fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
     match &done.command {
         Command::AdmitAgent(_) => admitted(&outcome.verdict, state, done.at),
         Command::SetAgentCondition { agent, condition } => vec![match condition {
-            AgentCondition::Ready => What::NodeReady(*agent),
-            AgentCondition::Unreachable => What::NodeUnreachable(*agent),
-            AgentCondition::Gone => What::NodeRemoved(*agent, "".into()),
+            AgentCondition::Ready => EventKind::NodeReady(*agent),
+            AgentCondition::Unreachable => EventKind::NodeUnreachable(*agent),
+            AgentCondition::Gone => EventKind::NodeRemoved(*agent, "".into()),
         }],
         Command::RemoveAgent { agent, actor } => {
-            vec![What::NodeRemoved(*agent, actor.as_str().into())]
+            vec![EventKind::NodeRemoved(*agent, actor.as_str().into())]
         }
         Command::DeactivateAgent { agent, actor, .. } => {
             let why = state.agent(*agent).and_then(Agent::deactivation);
             let why = why.map_or_else(String::new, ToString::to_string);
-            vec![What::NodeDeactivated(
+            vec![EventKind::NodeDeactivated(
                 *agent,
                 why.into(),
                 actor.as_str().into(),
             )]
         }
         Command::ReactivateAgent { agent, actor } => {
-            vec![What::NodeReactivated(*agent, actor.as_str().into())]
+            vec![EventKind::NodeReactivated(*agent, actor.as_str().into())]
         }
         Command::Subscribe(_) => match &outcome.verdict {
             Verdict::Subscribed {
                 framework,
                 incarnation,
                 ..
-            } => vec![What::FrameworkConnected(*framework, *incarnation)],
+            } => vec![EventKind::FrameworkConnected(*framework, *incarnation)],
             Verdict::Done
             | Verdict::Admitted { .. }
             | Verdict::Launched(_)
@@ -157,14 +157,16 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
             | Verdict::ReclaimAnswered(_)
             | Verdict::RoleSet { .. } => Vec::new(),
         },
-        Command::Disconnect { framework, .. } => vec![What::FrameworkDisconnected(*framework)],
-        Command::UpdateFramework { caller, .. } => vec![What::FrameworkChanged(caller.framework)],
+        Command::Disconnect { framework, .. } => vec![EventKind::FrameworkDisconnected(*framework)],
+        Command::UpdateFramework { caller, .. } => {
+            vec![EventKind::FrameworkChanged(caller.framework)]
+        }
         Command::UpdateDemand {
             caller,
             upsert,
             remove,
             ..
-        } => vec![What::DemandChanged(
+        } => vec![EventKind::DemandChanged(
             caller.framework,
             count(upsert.len()),
             count(remove.len()),
@@ -216,15 +218,18 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
             kills(runs, reason, actor, outcome)
         }
         Command::Teardown { caller } => {
-            vec![What::FrameworkTornDown(caller.framework, "".into())]
+            vec![EventKind::FrameworkTornDown(caller.framework, "".into())]
         }
         Command::RemoveFramework { framework, actor } => {
-            vec![What::FrameworkTornDown(*framework, actor.as_str().into())]
+            vec![EventKind::FrameworkTornDown(
+                *framework,
+                actor.as_str().into(),
+            )]
         }
         Command::ExpireFramework { framework, .. } => {
             let actor = mete_state::due::FAILOVER_TIMEOUT.into();
             let ended = matches!(outcome.verdict, Verdict::TornDown(_));
-            let what = ended.then_some(What::FrameworkTornDown(*framework, actor));
+            let what = ended.then_some(EventKind::FrameworkTornDown(*framework, actor));
             what.into_iter().collect()
         }
         Command::SetRole {
@@ -234,10 +239,15 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         } => {
             let created = matches!(outcome.verdict, Verdict::RoleSet { created: true });
             let actor = actor.as_str().into();
-            vec![What::RoleSet(path.clone(), *weight_milli, created, actor)]
+            vec![EventKind::RoleSet(
+                path.clone(),
+                *weight_milli,
+                created,
+                actor,
+            )]
         }
         Command::ChangeRoles(change) => roles_changed(change, outcome, done, state),
-        Command::EvictTicket { ticket } => vec![What::TicketEvicts(*ticket)],
+        Command::EvictTicket { ticket } => vec![EventKind::TicketEvicts(*ticket)],
         // `tickets` reports these through their effect on the ticket.
         Command::OpenTicket(_)
         | Command::ExpireTicket { .. }
@@ -246,25 +256,25 @@ fn by_command(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
         | Command::RecordTimeLimit { .. }
         | Command::AnswerReclaim { .. } => Vec::new(),
         Command::DrainAgent { agent, actor, .. } => {
-            vec![What::NodeDrained(*agent, true, actor.as_str().into())]
+            vec![EventKind::NodeDrained(*agent, true, actor.as_str().into())]
         }
         Command::EndDrain { agent, actor } => {
-            vec![What::NodeDrained(*agent, false, actor.as_str().into())]
+            vec![EventKind::NodeDrained(*agent, false, actor.as_str().into())]
         }
         Command::RemoveRole { path, actor } => {
-            vec![What::RoleRemoved(path.clone(), actor.as_str().into())]
+            vec![EventKind::RoleRemoved(path.clone(), actor.as_str().into())]
         }
         Command::AddMaster(add) => masters_set(outcome, &add.actor, state),
         // Recording a store's birth id is not an event.
         Command::SetMaster(set) if set.birth.is_some() => Vec::new(),
         Command::SetMaster(set) => masters_set(outcome, &set.actor, state),
         Command::RemoveMaster { node, actor } => {
-            vec![What::MasterRemoved(*node, actor.as_str().into())]
+            vec![EventKind::MasterRemoved(*node, actor.as_str().into())]
         }
         Command::MarkReplaceable { agent } => {
             let runs = outcome.changes.iter();
             let runs = runs.filter(|change| matches!(change, Change::Run(..)));
-            vec![What::TasksReplaceable(*agent, count(runs.count()))]
+            vec![EventKind::TasksReplaceable(*agent, count(runs.count()))]
         }
         Command::RecordStatuses { .. }
         | Command::Acknowledge { .. }
@@ -278,7 +288,7 @@ fn count(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<What> {
+fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<EventKind> {
     let Verdict::Admitted { agent, .. } = verdict else {
         return Vec::new();
     };
@@ -286,14 +296,14 @@ fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<What> {
         .agent(*agent)
         .is_some_and(|known| known.admitted == at);
     vec![if new {
-        What::NodeAdmitted(*agent)
+        EventKind::NodeAdmitted(*agent)
     } else {
-        What::NodeReturned(*agent)
+        EventKind::NodeReturned(*agent)
     }]
 }
 
 /// Masters that a command has named or changed, as they are now.
-fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<What> {
+fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<EventKind> {
     let changed = outcome.changes.iter().filter_map(|change| match change {
         Change::Master(node) => state.master(*node),
         Change::Agent(_)
@@ -306,7 +316,7 @@ fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<What> {
     changed
         .map(|master| {
             let address = master.address.as_str().into();
-            What::MasterSet(master.node, address, master.seat, actor.into())
+            EventKind::MasterSet(master.node, address, master.seat, actor.into())
         })
         .collect()
 }
@@ -316,7 +326,7 @@ fn suppressed_roles(
     roles: &[RolePath],
     suppressed: bool,
     actor: &str,
-) -> Option<What> {
+) -> Option<EventKind> {
     let roles: Vec<&str> = roles.iter().map(RolePath::as_str).collect();
     let roles = if roles.is_empty() {
         "all".to_owned()
@@ -324,9 +334,9 @@ fn suppressed_roles(
         roles.join(" ")
     };
     Some(if suppressed {
-        What::RolesSuppressed(framework, roles.into(), actor.into())
+        EventKind::RolesSuppressed(framework, roles.into(), actor.into())
     } else {
-        What::RolesRevived(framework, roles.into(), actor.into())
+        EventKind::RolesRevived(framework, roles.into(), actor.into())
     })
 }
 
@@ -335,19 +345,19 @@ fn kills<'a>(
     reason: &str,
     actor: &str,
     outcome: &Outcome,
-) -> Vec<What> {
+) -> Vec<EventKind> {
     runs.filter(|(framework, run)| {
         let change = Change::Run(*framework, (*run).clone());
         outcome.changes.binary_search(&change).is_ok()
     })
     .map(|(framework, run)| {
-        What::TaskKillAsked(framework, run.clone(), reason.into(), actor.into())
+        EventKind::TaskKillAsked(framework, run.clone(), reason.into(), actor.into())
     })
     .collect()
 }
 
 /// Tickets that this command opened or closed, directly or as a side effect.
-fn tickets(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
+fn tickets(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
     let actor = if let Command::CancelTicket { actor, .. } = &done.command {
         actor.as_str()
     } else {
@@ -360,23 +370,23 @@ fn tickets(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
             continue;
         };
         if ticket.opened == done.at {
-            list.push(What::TicketOpened(*id, ticket.cause));
+            list.push(EventKind::TicketOpened(*id, ticket.cause));
         }
         if ticket.ended == Some(done.at) {
-            list.push(What::TicketOver(*id, ticket.phase, actor.into()));
+            list.push(EventKind::TicketOver(*id, ticket.phase, actor.into()));
         }
     }
     list
 }
 
 /// Runs that this command ended, through an agent's status or a decision of the master.
-fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
+fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
     let ended = |framework: FrameworkId, id: &RunId| {
         let run = state
             .run(framework, id)
             .or_else(|| state.past_run(framework, id))?;
         let end = run.end().filter(|_| run.ended == Some(done.at))?;
-        let what = What::TaskEnded(framework, id.clone(), run.phase, end.reason, end.exit);
+        let what = EventKind::TaskEnded(framework, id.clone(), run.phase, end.reason, end.exit);
         Some((what, end.source))
     };
     let changed = outcome.changes.iter().filter_map(|change| match change {
@@ -442,7 +452,7 @@ fn ends(done: &Done, outcome: &Outcome, state: &State) -> Vec<What> {
     }
 }
 
-impl Happened {
+impl ClusterEvent {
     /// The event as it is sent; `names` gives what people call an agent or a framework.
     #[must_use]
     pub fn write(&self, revision: u64, names: &dyn Names) -> wire::Event {
@@ -469,79 +479,79 @@ impl Happened {
             }
         };
         match &self.what {
-            What::NodeAdmitted(id) => (
+            EventKind::NodeAdmitted(id) => (
                 "node_admitted",
                 names.node(*id),
                 "admitted for the first time".to_owned(),
                 "",
             ),
-            What::NodeReturned(id) => (
+            EventKind::NodeReturned(id) => (
                 "node_returned",
                 names.node(*id),
                 "re-registered after a restart or a change".to_owned(),
                 "",
             ),
-            What::NodeReady(id) => (
+            EventKind::NodeReady(id) => (
                 "node_ready",
                 names.node(*id),
                 "is reachable again".to_owned(),
                 "",
             ),
-            What::NodeUnreachable(id) => (
+            EventKind::NodeUnreachable(id) => (
                 "node_unreachable",
                 names.node(*id),
                 "missed its heartbeats; its tasks may still be running".to_owned(),
                 "",
             ),
-            What::TasksReplaceable(id, tasks) => (
+            EventKind::TasksReplaceable(id, tasks) => (
                 "tasks_replaceable",
                 names.node(*id),
                 format!("unreachable for so long that {tasks} of its tasks may be replaced"),
                 "",
             ),
-            What::NodeRemoved(id, actor) => {
+            EventKind::NodeRemoved(id, actor) => {
                 let text = format!("declared gone{}: its tasks are lost", by(actor));
                 ("node_removed", names.node(*id), text, actor)
             }
-            What::NodeDeactivated(id, why, actor) => {
+            EventKind::NodeDeactivated(id, why, actor) => {
                 let text = format!("{why}; it gets no new tasks, and running tasks continue");
                 ("node_deactivated", names.node(*id), text, actor)
             }
-            What::NodeReactivated(id, actor) => {
+            EventKind::NodeReactivated(id, actor) => {
                 let text = format!("reactivated{}", by(actor));
                 ("node_reactivated", names.node(*id), text, actor)
             }
-            What::FrameworkConnected(id, incarnation) => {
+            EventKind::FrameworkConnected(id, incarnation) => {
                 let text = format!("connected, incarnation {incarnation}");
                 ("framework_connected", framework(*id), text, "")
             }
-            What::FrameworkDisconnected(id) => {
+            EventKind::FrameworkDisconnected(id) => {
                 let text = "disconnected; its tasks keep running".to_owned();
                 ("framework_disconnected", framework(*id), text, "")
             }
-            What::FrameworkChanged(id) => (
+            EventKind::FrameworkChanged(id) => (
                 "framework_changed",
                 framework(*id),
                 "changed its settings".to_owned(),
                 "",
             ),
-            What::FrameworkTornDown(id, actor) => {
+            EventKind::FrameworkTornDown(id, actor) => {
                 let text = format!("torn down{}: its tasks are being killed", by(actor));
                 ("framework_torn_down", framework(*id), text, actor)
             }
-            What::DemandChanged(id, put, removed) => {
+            EventKind::DemandChanged(id, put, removed) => {
                 let text = format!("{put} claims declared or changed, {removed} withdrawn");
                 ("demand_changed", framework(*id), text, "")
             }
-            What::RolesSuppressed(id, roles, actor) => {
+            EventKind::RolesSuppressed(id, roles, actor) => {
                 let text = format!("offers suppressed for {roles}{}", by(actor));
                 ("roles_suppressed", framework(*id), text, actor)
             }
-            What::RolesRevived(id, roles, actor) => {
+            EventKind::RolesRevived(id, roles, actor) => {
                 let text = format!("offers revived for {roles}{}", by(actor));
                 ("roles_revived", framework(*id), text, actor)
             }
-            What::RoleSet(path, weight, created, actor) => {
+            EventKind::RoleSet(path, weight, created, actor) => {
                 let what = if *created { "created" } else { "changed" };
                 let weight = weight.map_or(String::new(), |weight| {
                     format!(", weight {}", mete_model::MilliCpu(u64::from(weight)))
@@ -549,19 +559,19 @@ impl Happened {
                 let text = format!("{what}{}{weight}", by(actor));
                 ("role_set", path.to_string(), text, actor)
             }
-            What::TicketOpened(id, cause) => {
+            EventKind::TicketOpened(id, cause) => {
                 let text = format!("preempts tasks: {}", cause.label());
                 ("ticket_opened", id.to_string(), text, "")
             }
-            What::TicketEvicts(id) => {
+            EventKind::TicketEvicts(id) => {
                 let text = "its deadline has passed: the remaining victims are evicted".to_owned();
                 ("ticket_evicts", id.to_string(), text, "")
             }
-            What::TicketOver(id, phase, actor) => {
+            EventKind::TicketOver(id, phase, actor) => {
                 let text = format!("is {}{}", phase.word(), by(actor));
                 ("ticket_over", id.to_string(), text, actor)
             }
-            What::NodeDrained(id, begins, actor) => {
+            EventKind::NodeDrained(id, begins, actor) => {
                 let what = if *begins {
                     "drain started"
                 } else {
@@ -574,17 +584,17 @@ impl Happened {
                     actor,
                 )
             }
-            What::RoleRemoved(path, actor) => (
+            EventKind::RoleRemoved(path, actor) => (
                 "role_removed",
                 path.to_string(),
                 format!("removed{}", by(actor)),
                 actor,
             ),
-            What::TaskLaunched(id, run, agent) => {
+            EventKind::TaskLaunched(id, run, agent) => {
                 let text = format!("launched on {}", names.node(*agent));
                 ("task_launched", task(names, *id, run), text, "")
             }
-            What::TaskKillAsked(id, run, reason, actor) => {
+            EventKind::TaskKillAsked(id, run, reason, actor) => {
                 let reason = if reason.is_empty() {
                     String::new()
                 } else {
@@ -593,16 +603,16 @@ impl Happened {
                 let text = format!("kill requested{}{reason}", by(actor));
                 ("task_kill_asked", task(names, *id, run), text, actor)
             }
-            What::TaskEnded(id, run, phase, reason, exit) => {
+            EventKind::TaskEnded(id, run, phase, reason, exit) => {
                 let reason = reason.map_or(String::new(), |reason| format!(" ({reason})"));
                 let text = format!("{phase}{}{reason}", exit_text(*exit));
                 ("task_ended", task(names, *id, run), text, "")
             }
-            What::MasterSet(node, address, seat, actor) => {
+            EventKind::MasterSet(node, address, seat, actor) => {
                 let text = format!("at {address}, {}{}", seat_text(*seat), by(actor));
                 ("master_set", master(*node), text, actor)
             }
-            What::MasterRemoved(node, actor) => {
+            EventKind::MasterRemoved(node, actor) => {
                 let text = format!("removed from the cluster{}", by(actor));
                 ("master_removed", master(*node), text, actor)
             }
@@ -615,50 +625,50 @@ impl Happened {
             facts.insert(name.to_owned(), value);
         };
         match &self.what {
-            What::NodeAdmitted(id)
-            | What::NodeReturned(id)
-            | What::NodeReady(id)
-            | What::NodeUnreachable(id)
-            | What::TasksReplaceable(id, _)
-            | What::NodeRemoved(id, _)
-            | What::NodeDeactivated(id, ..)
-            | What::NodeReactivated(id, _) => add("agent_id", id.to_string()),
-            What::FrameworkConnected(id, incarnation) => {
+            EventKind::NodeAdmitted(id)
+            | EventKind::NodeReturned(id)
+            | EventKind::NodeReady(id)
+            | EventKind::NodeUnreachable(id)
+            | EventKind::TasksReplaceable(id, _)
+            | EventKind::NodeRemoved(id, _)
+            | EventKind::NodeDeactivated(id, ..)
+            | EventKind::NodeReactivated(id, _) => add("agent_id", id.to_string()),
+            EventKind::FrameworkConnected(id, incarnation) => {
                 add("framework_id", id.to_string());
                 add("incarnation", incarnation.to_string());
             }
-            What::FrameworkDisconnected(id)
-            | What::FrameworkChanged(id)
-            | What::FrameworkTornDown(id, _)
-            | What::DemandChanged(id, ..)
-            | What::RolesSuppressed(id, ..)
-            | What::RolesRevived(id, ..) => add("framework_id", id.to_string()),
-            What::RoleSet(_, weight, created, _) => {
+            EventKind::FrameworkDisconnected(id)
+            | EventKind::FrameworkChanged(id)
+            | EventKind::FrameworkTornDown(id, _)
+            | EventKind::DemandChanged(id, ..)
+            | EventKind::RolesSuppressed(id, ..)
+            | EventKind::RolesRevived(id, ..) => add("framework_id", id.to_string()),
+            EventKind::RoleSet(_, weight, created, _) => {
                 add("created", created.to_string());
                 if let Some(weight) = weight {
                     add("weight_milli", weight.to_string());
                 }
             }
-            What::RoleRemoved(..)
-            | What::TicketOpened(..)
-            | What::TicketEvicts(_)
-            | What::TicketOver(..) => {}
-            What::NodeDrained(id, ..) => add("agent_id", id.to_string()),
-            What::MasterSet(node, address, ..) => {
+            EventKind::RoleRemoved(..)
+            | EventKind::TicketOpened(..)
+            | EventKind::TicketEvicts(_)
+            | EventKind::TicketOver(..) => {}
+            EventKind::NodeDrained(id, ..) => add("agent_id", id.to_string()),
+            EventKind::MasterSet(node, address, ..) => {
                 add("node_id", node.to_string());
                 add("address", address.to_string());
             }
-            What::MasterRemoved(node, _) => add("node_id", node.to_string()),
-            What::TaskLaunched(id, run, agent) => {
+            EventKind::MasterRemoved(node, _) => add("node_id", node.to_string()),
+            EventKind::TaskLaunched(id, run, agent) => {
                 add("framework_id", id.to_string());
                 add("run", run.to_string());
                 add("agent_id", agent.to_string());
             }
-            What::TaskKillAsked(id, run, ..) => {
+            EventKind::TaskKillAsked(id, run, ..) => {
                 add("framework_id", id.to_string());
                 add("run", run.to_string());
             }
-            What::TaskEnded(id, run, phase, reason, exit) => {
+            EventKind::TaskEnded(id, run, phase, reason, exit) => {
                 add("framework_id", id.to_string());
                 add("run", run.to_string());
                 add("phase", phase.to_string());

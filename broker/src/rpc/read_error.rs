@@ -5,14 +5,14 @@ use tonic::Status;
 
 use super::refusal::to_status;
 use super::status;
-use crate::admin::Problem;
+use crate::admin::ReadError;
 
 /// The status of a refused read.
 #[must_use]
-pub fn from_problem(problem: &Problem) -> Status {
+pub fn from_read_error(problem: &ReadError) -> Status {
     match problem {
-        Problem::Refused(refusal) => to_status(refusal),
-        Problem::Compacted { asked, oldest } => status::with_facts(
+        ReadError::Refused(refusal) => to_status(refusal),
+        ReadError::Compacted { asked, oldest } => status::with_facts(
             Code::Compacted,
             format!(
                 "changes after revision {asked} were compacted, and the oldest revision to watch \
@@ -20,12 +20,12 @@ pub fn from_problem(problem: &Problem) -> Status {
             ),
             &[("oldest_revision", oldest.to_string())],
         ),
-        Problem::Slow { resume } => status::with_facts(
+        ReadError::Slow { resume } => status::with_facts(
             Code::Busy,
             format!("this watch fell behind and was closed; resume from revision {resume}"),
             &[("resume_revision", resume.to_string())],
         ),
-        Problem::Ambiguous { name, candidates } => {
+        ReadError::Ambiguous { name, candidates } => {
             let list = candidates.join(", ");
             status::with_facts(
                 Code::Ambiguous,

@@ -12,7 +12,7 @@ use crate::event::PeerHealth;
 use crate::replica::membership::{Change, Members};
 
 /// A peer's flushes must be this many times faster to justify a leadership transfer.
-const MUCH_FASTER: u32 = 4;
+const MIN_SPEEDUP: u32 = 4;
 
 /// What the leader knows about another master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Peer {
 
 /// The desired and the current membership, with the status of each peer.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct MembershipView<'a> {
     /// The leader's node id. The leader always counts as responding and caught up.
     pub own: u64,
     /// The desired membership.
@@ -99,7 +99,7 @@ impl std::fmt::Display for Quorum {
     }
 }
 
-impl Facts<'_> {
+impl MembershipView<'_> {
     /// The quorum with these voters.
     fn quorum(&self, voters: impl Iterator<Item = u64>) -> Quorum {
         let mut quorum = Quorum {
@@ -211,7 +211,7 @@ impl Facts<'_> {
                 ..
             } = self.health(*transferee);
             let known = flush_us > 0;
-            !space_low && !disk_slow && known && flush_us.saturating_mul(MUCH_FASTER) <= own
+            !space_low && !disk_slow && known && flush_us.saturating_mul(MIN_SPEEDUP) <= own
         };
         let transferees = self
             .transferees()
@@ -245,7 +245,7 @@ impl Facts<'_> {
 
 /// The next step, or `None` if the membership is as desired or has to wait.
 #[must_use]
-pub fn next_step(facts: &Facts<'_>) -> Option<Step> {
+pub fn next_step(facts: &MembershipView<'_>) -> Option<Step> {
     if facts.members.changing {
         return facts.stuck.then_some(Step::Change(Change::Settle));
     }
@@ -253,7 +253,7 @@ pub fn next_step(facts: &Facts<'_>) -> Option<Step> {
     masters.find_map(|master| step_of(facts, master))
 }
 
-fn step_of(facts: &Facts<'_>, master: &Master) -> Option<Step> {
+fn step_of(facts: &MembershipView<'_>, master: &Master) -> Option<Step> {
     let (node, members) = (master.node, facts.members);
     let (votes, leaves) = (members.voters.contains(&node), facts.leaves(node));
     if !members.has(node) {
@@ -292,7 +292,7 @@ fn step_of(facts: &Facts<'_>, master: &Master) -> Option<Step> {
 
 /// What a master reports about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Said<'a> {
+pub struct MemberReport<'a> {
     /// Its node id.
     pub node: u64,
     /// Where it is dialled; empty where that is not known.
@@ -307,9 +307,13 @@ pub struct Said<'a> {
 /// the level that all members support. `level` is the state's level, and `said` includes the
 /// leader's own report.
 #[must_use]
-pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Command> {
+pub fn corrections(
+    facts: &MembershipView<'_>,
+    said: &[MemberReport<'_>],
+    level: u32,
+) -> Vec<Command> {
     let record = |node: u64| facts.masters.iter().find(|master| master.node == node);
-    let corrected = |said: &Said<'_>| {
+    let corrected = |said: &MemberReport<'_>| {
         let record = record(said.node);
         let own = said.node == facts.own && facts.members.has(said.node);
         let (is_new, moved) = match record {
@@ -329,9 +333,9 @@ pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Comm
         })
     };
     // Recording the store id bars any other store from using this node id. A joining master that
-    // holds nothing may still start over (`same_again`), and a single master has no peer to check
-    // it.
-    let born = |said: &Said<'_>| {
+    // holds nothing may still start over (`repeated_join`), and a single master has no peer to
+    // check it.
+    let born = |said: &MemberReport<'_>| {
         let unknown = record(said.node).is_some_and(|record| record.birth == 0);
         let votes = facts.members.voters.contains(&said.node);
         let holds = votes || facts.peer(said.node).is_some_and(|peer| peer.matched > 0);
@@ -368,7 +372,7 @@ pub fn corrections(facts: &Facts<'_>, said: &[Said<'_>], level: u32) -> Vec<Comm
 ///
 /// # Errors
 /// A message with the voter counts.
-pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
+pub fn may_leave(facts: &MembershipView<'_>, node: u64) -> Result<(), String> {
     if !facts.members.voters.contains(&node) {
         return Ok(());
     }
@@ -410,7 +414,11 @@ pub fn may_leave(facts: &Facts<'_>, node: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// A message, if that master may have voted or acknowledged entries.
-pub fn same_again(facts: &Facts<'_>, address: &str, replaces: u64) -> Result<Option<u64>, String> {
+pub fn repeated_join(
+    facts: &MembershipView<'_>,
+    address: &str,
+    replaces: u64,
+) -> Result<Option<u64>, String> {
     let mut masters = facts.masters.iter();
     let Some(known) = masters.find(|master| master.address == address) else {
         return Ok(None);

@@ -47,14 +47,14 @@ pub(super) enum Found {
 
 /// The open file.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct FlushMark {
     file: File,
     path: PathBuf,
     newest: u64,
     slot: u64,
 }
 
-impl Mark {
+impl FlushMark {
     /// Makes the mark, both slots written, and syncs it. Its name is durable once the directory is
     /// synced.
     pub(super) fn create(dir: &Path, sequence: u64) -> Result<Self, OpenError> {
@@ -155,27 +155,33 @@ mod tests {
     #[test]
     fn the_newest_note_is_read_again_and_a_torn_one_falls_back_to_the_one_before() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut mark = Mark::create(dir.path(), 0).expect("room");
+        let mut mark = FlushMark::create(dir.path(), 0).expect("room");
         assert_eq!(look(dir.path()).expect("it is there"), Found::Noted(0));
         for sequence in [7, 8, 9] {
             mark.note(sequence).expect("room");
         }
-        assert_eq!(Mark::open(dir.path()).expect("it is there").newest(), 9);
+        assert_eq!(
+            FlushMark::open(dir.path()).expect("it is there").newest(),
+            9
+        );
 
         // The third note went into the first slot again.
         mark.file.write_all_at(b"torn", 0).expect("room");
-        assert_eq!(Mark::open(dir.path()).expect("it is there").newest(), 8);
+        assert_eq!(
+            FlushMark::open(dir.path()).expect("it is there").newest(),
+            8
+        );
     }
 
     #[test]
     fn the_slot_that_holds_is_never_the_one_that_is_written() {
         for torn in [0, SLOT_STRIDE] {
             let dir = tempfile::tempdir().expect("a temporary directory");
-            let mut mark = Mark::create(dir.path(), 7).expect("room");
+            let mut mark = FlushMark::create(dir.path(), 7).expect("room");
             mark.note(8).expect("room");
             // All of a sector of 4 KiB.
             mark.file.write_all_at(&[0xff; 4096], torn).expect("room");
-            let mut mark = Mark::open(dir.path()).expect("it is there");
+            let mut mark = FlushMark::open(dir.path()).expect("it is there");
             let before = mark.newest();
             mark.note(9).expect("room");
             // As if that write had been torn too.
@@ -194,7 +200,7 @@ mod tests {
             fs::write(dir.path().join(NAME), former).expect("room");
             let newest = first.max(second);
             assert_eq!(look(dir.path()).expect("it is there"), Found::Noted(newest));
-            let mut mark = Mark::open(dir.path()).expect("it is there");
+            let mut mark = FlushMark::open(dir.path()).expect("it is there");
             for sequence in 10..14 {
                 mark.note(sequence).expect("room");
                 let noted = Found::Noted(sequence);
@@ -214,7 +220,7 @@ mod tests {
         }
         fs::write(dir.path().join(NAME), format!("{ACCEPT}\n")).expect("room");
         assert_eq!(look(), Found::Accepted);
-        Mark::create(dir.path(), 12).expect("room");
+        FlushMark::create(dir.path(), 12).expect("room");
         assert_eq!(look(), Found::Noted(12));
     }
 }
