@@ -1,16 +1,15 @@
-//! Backups: the replicated state as a file for another day.
+//! Backup files: a header followed by a snapshot of the replicated state.
 //!
 //! ```text
 //! head       magic "metebkup", version, length, BackupHead, CRC32C
 //! snapshot   as the store keeps it: header, pieces, footer, every byte under a checksum
 //! ```
 //!
-//! [`write()`] makes one from the copy that a snapshot is made from too; [`read`] checks everything
-//! and gives the state; [`restore`] begins a new cluster with it. What the new cluster has in
-//! common with the old one, and what not, stands in `mete_state::refound`.
+//! [`write()`] encodes a copy of the state, [`read`] verifies and decodes a file, and [`restore`]
+//! bootstraps a new cluster from it. `mete_state::refound` defines what the new cluster inherits.
 //!
-//! What it deliberately does not do: it never writes into a directory that holds something, and it
-//! does not look whether the old cluster is still there.
+//! A restore never writes into a non-empty directory. The caller must check that the old cluster is
+//! stopped.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
@@ -27,25 +26,24 @@ use uuid::Uuid;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
 use crate::format::{self, FormatError, PartsReader, SnapshotError};
+use crate::ids::{IdSource, RandomIds};
 use crate::machine::{StateImage, StateMachine};
 use crate::master::Master;
-use crate::mint::{Mint, Random};
 use crate::replica::{Image, highest_member, refound};
 use crate::store::{Applied, ClusterId, Framed, Settings, SledStore, SnapshotReader};
 
 const MAGIC: &[u8; 8] = b"metebkup";
 const VERSION: u8 = 1;
 
-/// What this binary says of itself.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Bounds what a damaged head can make a reader allocate.
 const HEAD_LIMIT: u32 = 64 << 10;
 
-/// How far terms jump, so that offers of the old cluster are no offers of the new one.
+/// How far a restore advances the term, so that offer ids of the old cluster stay invalid.
 const RESTORE_TERMS: u64 = 1_000_000;
 
-/// What a backup says of itself.
+/// The header of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The cluster it is from.
@@ -54,7 +52,7 @@ pub struct Head {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The level of the commands before it.
+    /// The cluster's level at that index.
     pub level: u32,
     /// Release of the master that made it.
     pub release: String,
@@ -62,7 +60,7 @@ pub struct Head {
     pub taken: Timestamp,
     /// That master's node id.
     pub node: u64,
-    /// It led when it made it.
+    /// Whether that master was the leader.
     pub led: bool,
 }
 
@@ -96,11 +94,11 @@ impl Head {
     }
 }
 
-/// Why a file is no backup that this release can use.
+/// Why a backup cannot be read.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The file system said no.
-    #[error("{action} {path}", path = path.display())]
+    /// An I/O error.
+    #[error("cannot {action} {path}", path = path.display())]
     Io {
         /// What was tried.
         action: &'static str,
@@ -110,15 +108,15 @@ pub enum BackupError {
         #[source]
         source: io::Error,
     },
-    /// It was whole once: cut, or changed since.
+    /// The file is truncated or corrupt.
     #[error("{path} is a damaged backup: {what}", path = path.display())]
     Damaged {
         /// Which file.
         path: PathBuf,
-        /// What does not hold.
+        /// The check that failed.
         what: String,
     },
-    /// It is something else, or of a release that knows more than this one.
+    /// The file is not a backup, or a newer release wrote it.
     #[error("{path} cannot be read as a backup: {what}", path = path.display())]
     Foreign {
         /// Which file.
@@ -141,9 +139,11 @@ impl BackupError {
 
     fn next(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "look at the file and its directory",
-            Self::Damaged { .. } => "take another copy of it, or an older backup",
-            Self::Foreign { .. } => "take a file of mete admin snapshot save, or a newer release",
+            Self::Io { .. } => "check the file's path and permissions",
+            Self::Damaged { .. } => "use another copy of this backup, or an older backup",
+            Self::Foreign { .. } => {
+                "use a file written by mete admin snapshot save, or a newer release"
+            }
         }
     }
 }
@@ -164,21 +164,21 @@ impl From<BackupError> for RunError {
     }
 }
 
-/// The copy of one moment, to be written out while the master goes on.
+/// A point-in-time copy of the state, written out while the master keeps running.
 #[derive(Debug)]
-pub struct Taken {
-    /// What the backup will say of itself.
+pub struct StateCopy {
+    /// The backup's header.
     pub head: Head,
     /// Entries that this master knows to be committed and has not applied.
     pub behind: u64,
-    /// How many milliseconds ago it heard a leader; `None` = it knows none, or leads itself.
+    /// Milliseconds since it heard from the leader; `None` if it knows none or is the leader.
     pub leader_heard: Option<u64>,
     image: StateImage,
     at: Applied,
 }
 
-impl Taken {
-    /// Takes it; cheap, on the loop's thread.
+impl StateCopy {
+    /// Takes the copy. Cheap enough for the event loop.
     #[must_use]
     pub fn of(master: &Master) -> Self {
         let replica = master.replica();
@@ -204,7 +204,7 @@ impl Taken {
         }
     }
 
-    /// Of a master that joins and has received nothing yet: not even the cluster's first state.
+    /// True on a joining master that has not received any state yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.at.index == 0
@@ -250,7 +250,7 @@ fn write_head(head: &Head, out: &mut impl Write) -> io::Result<()> {
 /// A backup that was read whole, with every checksum and the digest checked.
 #[derive(Debug)]
 pub struct Backup {
-    /// What it says of itself.
+    /// The backup's header.
     pub head: Head,
     /// The membership at its index, as a replica stores it.
     membership: Vec<u8>,
@@ -271,7 +271,7 @@ pub struct Backup {
 pub fn read(path: &Path) -> Result<Backup, BackupError> {
     let failed = |action| move |source| from_io(action, path, source);
     let file = File::open(path).map_err(failed("open"))?;
-    let mut input = Summed {
+    let mut input = ChecksumReader {
         input: BufReader::with_capacity(1 << 16, file),
         bytes: 0,
         checksum: 0,
@@ -284,35 +284,35 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
         what,
     };
     if (snapshot.cluster(), at.index, at.term) != (&head.cluster, head.index, head.term) {
-        return Err(damaged("its head speaks of another snapshot".to_owned()));
+        return Err(damaged("its header does not match its snapshot".to_owned()));
     }
     let state = read_state(&mut snapshot, path)?;
     let mut beyond = [0_u8; 1];
     if snapshot.read(&mut beyond).map_err(failed("read"))? != 0 {
-        return Err(damaged("something follows its records".to_owned()));
+        return Err(damaged("it has trailing data after its records".to_owned()));
     }
     let (written, found) = (
         snapshot.digest().unwrap_or_default(),
         format::digest(state.to_parts()),
     );
-    if !format::knows_form(written) {
-        // As with a snapshot of a later release: the checksums hold, what is not known was refused.
+    if !format::knows_digest_version(written) {
+        // A later release wrote it. The checksums passed, and unknown records were rejected.
         tracing::warn!(
             written,
-            "the digest of the backup has a form that is not known here"
+            "the backup's digest has an unknown version and is not checked"
         );
     } else if written != found {
         let what = format!(
-            "its records have digest {found:016x}, not {written:016x} as when it was written"
+            "its records have digest {found:016x}, but it was written with digest {written:016x}"
         );
         if head.release == RELEASE {
             return Err(damaged(what));
         }
-        // Every checksum holds, so nothing is damaged: it says something that is not known here.
+        // The checksums passed, so the file is intact but holds fields that this release ignores.
         return Err(BackupError::Foreign {
             path: path.to_owned(),
             what: format!(
-                "{what}, by release {}; this is {RELEASE}, take that one",
+                "{what} by release {}; this is {RELEASE}, so restore it with that release",
                 head.release
             ),
         });
@@ -334,13 +334,13 @@ pub fn checksum(before: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Counts and sums what is read through it.
-struct Summed<R> {
+struct ChecksumReader<R> {
     input: R,
     bytes: u64,
     checksum: u32,
 }
 
-impl<R: Read> Read for Summed<R> {
+impl<R: Read> Read for ChecksumReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let taken = self.input.read(buffer)?;
         self.bytes = self.bytes.saturating_add(taken as u64);
@@ -355,7 +355,7 @@ fn from_io(action: &'static str, path: &Path, source: io::Error) -> BackupError 
     if kind == io::ErrorKind::InvalidData {
         BackupError::Damaged { path, what }
     } else if kind == io::ErrorKind::UnexpectedEof {
-        let what = "it ends too early".to_owned();
+        let what = "it is truncated".to_owned();
         BackupError::Damaged { path, what }
     } else if kind == io::ErrorKind::Unsupported {
         BackupError::Foreign { path, what }
@@ -380,12 +380,12 @@ fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
     let mut start = [0_u8; MAGIC.len()];
     match input.read_exact(&mut start) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(foreign("it is shorter than the beginning of one"));
+            return Err(foreign("it is shorter than a backup header"));
         }
         result => result.map_err(|source| from_io("read", path, source))?,
     }
     if start != *MAGIC {
-        return Err(foreign("it does not begin as one"));
+        return Err(foreign("it has no backup header"));
     }
     let mut read = |buffer: &mut [u8]| {
         let result = input.read_exact(buffer);
@@ -396,25 +396,25 @@ fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
     if version != [VERSION] {
         let [version] = version;
         return Err(foreign(&format!(
-            "it has version {version}, and this release knows version {VERSION}"
+            "it has format version {version}, and this release reads version {VERSION}"
         )));
     }
     read(&mut length)?;
     let length = u32::from_le_bytes(length);
     if length > HEAD_LIMIT {
-        return Err(damaged("its head has a wrong length"));
+        return Err(damaged("its header has an invalid length"));
     }
     let mut body = vec![0; length as usize];
     read(&mut body)?;
     read(&mut crc)?;
     if crc32c::crc32c(&body) != u32::from_le_bytes(crc) {
-        return Err(damaged("the checksum of its head does not hold"));
+        return Err(damaged("its header has a checksum mismatch"));
     }
-    let head = Head::from_bytes(&body).ok_or_else(|| damaged("its head makes no sense"))?;
+    let head = Head::from_bytes(&body).ok_or_else(|| damaged("its header is malformed"))?;
     if head.level > LEVEL {
         return Err(foreign(&format!(
-            "its cluster has reached level {}, and this release knows levels up to {LEVEL}; take \
-             release {} or a later one",
+            "its cluster has reached level {}, and this release supports levels up to {LEVEL}; \
+             use release {} or a later one",
             head.level, head.release
         )));
     }
@@ -452,7 +452,7 @@ fn read_state(source: impl Read, path: &Path) -> Result<State, BackupError> {
     }
 }
 
-/// A cluster that begins with a backup.
+/// The identity of a restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Founded {
     /// The id of the new cluster.
@@ -463,7 +463,7 @@ pub struct Founded {
     pub index: u64,
 }
 
-/// Founds a cluster of one master in an empty directory, with what `backup` holds.
+/// Bootstraps a single-master cluster from `backup` in an empty directory.
 ///
 /// # Errors
 /// [`RunError`]: `STATE_DIRECTORY` when something is there already. After any other error the
@@ -476,8 +476,8 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         ..
     } = backup;
     let above = highest_member(&membership).map_err(|why| {
-        let detail = format!("read the membership in the backup: {why}");
-        RunError::new(Code::SnapshotDamaged, detail, "take an older backup")
+        let detail = format!("cannot read the Raft membership in the backup: {why}");
+        RunError::new(Code::SnapshotDamaged, detail, "use an older backup")
     })?;
     let state = state.refounded(&Refounding {
         cluster: head.cluster,
@@ -485,7 +485,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         above,
     });
     let founded = Founded {
-        cluster: Random.uuid(),
+        cluster: RandomIds.uuid(),
         node: state.last_master().saturating_add(1),
         index: head
             .index
@@ -497,14 +497,14 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     let machine = StateMachine::of(state);
     refound(&mut store, &machine, founded.node, (founded.index, term))?;
     drop((store, machine));
-    // As a start does it: reads everything back, compares the digest, and leads.
+    // Verify the result with a normal startup, which reads everything and checks the digest.
     let mut config = Config::single(Storage::Directory {
         path: directory.to_owned(),
         found: false,
     });
     config.founders = Vec::new();
     let store = Box::new(SledStore::open(settings())?);
-    let opened = crate::server::open_on(&config, store, Box::new(Random))?;
+    let opened = crate::server::open_on(&config, store, Box::new(RandomIds))?;
     opened.close()?;
     Ok(founded)
 }

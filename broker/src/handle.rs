@@ -1,9 +1,8 @@
-//! The door to the loop: cheap to clone, all that services hold.
+//! The handle through which the gRPC services reach the master's event loop.
 //!
-//! A call goes through one bounded queue and comes back through a channel of its own. One object is
-//! read from the shared state directly: the loop is its only writer, and a reader holds it for a
-//! moment only. Lists are read from a copy ([`Handle::copy`]). A full queue is waited for briefly
-//! and then answered with `BUSY`; it never blocks the thread that asks.
+//! A call goes through a bounded queue and is answered on a oneshot channel. If the queue stays
+//! full, the call fails with `BUSY`; it never blocks the calling thread. Short reads lock the
+//! shared state directly, and long reads use a copy ([`Handle::copy`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -13,19 +12,19 @@ use mete_model::{Code, FrameworkId, Span};
 use mete_state::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
-use crate::copies::Copies;
 use crate::event::{Event, LinkId, Look, StreamId, SubscribeRequest};
 use crate::master::Master;
 use crate::request::{FrameworkAction, Leader, Refusal, Reply, Request};
 use crate::session::agent::AgentOutbox;
 use crate::session::framework::FrameworkOutbox;
 use crate::session::outbox::Listener;
+use crate::state_cache::StateCache;
 
 /// How long a full queue is waited for.
 const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
-/// When to come again after `BUSY`.
-const BUSY_AGAIN: Span = Span(500);
+/// The retry delay suggested with `BUSY`.
+const BUSY_RETRY_DELAY: Span = Span(500);
 
 /// The state, shared between the loop and readers.
 pub type SharedState = Arc<RwLock<State>>;
@@ -33,21 +32,20 @@ pub type SharedState = Arc<RwLock<State>>;
 /// Kibibytes of events that may wait for the loop.
 const QUEUE_KIBIBYTES: u32 = 256 << 10;
 
-/// Streams of agents that one turn takes in. Thousands come at once after a change of leader, and
-/// each costs some ten microseconds: nobody else, and no heartbeat, may wait for all of them.
-pub(crate) const ARRIVALS_OF_A_TURN: usize = 256;
+/// Agent registrations per loop iteration. Thousands arrive at once after a failover, each costs
+/// some ten microseconds, and heartbeats must not wait for all of them.
+pub(crate) const MAX_REGISTRATIONS_PER_TURN: usize = 256;
 
-/// How long an agent's stream waits for an election, and for room behind others that came back.
-const ARRIVAL_WAIT: Duration = Duration::from_secs(5);
+/// How long a registering agent waits for an election, and then for space in the queue.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Hellos of agents that are read at once. The others wait where they cost nothing: whoever else
-/// calls is not behind all of them.
-const READ_AT_ONCE: usize = 256;
+/// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
+const MAX_CONCURRENT_HELLOS: usize = 256;
 
-/// Who leads, as the loop last said.
+/// The current leader, as the event loop last published it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Leads {
-    /// Nobody, as far as is known here.
+pub enum KnownLeader {
+    /// No leader is known.
     #[default]
     Nobody,
     /// This master.
@@ -56,10 +54,10 @@ pub enum Leads {
     There(Leader),
 }
 
-/// An event in the queue, with what it takes of the room in there.
+/// A queued event with its share of the queue's byte budget.
 type Queued = (Event, OwnedSemaphorePermit);
 
-/// The door to the loop.
+/// A cheaply cloned handle to the event loop.
 #[derive(Clone, Debug)]
 pub struct Handle {
     inside: Arc<Inside>,
@@ -68,31 +66,31 @@ pub struct Handle {
 #[derive(Debug)]
 struct Inside {
     events: mpsc::Sender<Queued>,
-    /// What other masters say: before all others.
+    /// Events from other masters: the highest priority.
     peers: mpsc::Sender<Queued>,
-    /// Hellos of agents: a queue of their own, behind all others.
+    /// Agent hellos: the lowest priority.
     arrivals: mpsc::Sender<Queued>,
     /// Kibibytes that may wait in the queue.
     room: Arc<Semaphore>,
     most_kibibytes: u32,
-    /// Ends and drains of streams: noted by readers that must not wait, at most two for each
-    /// stream, and taken by the loop at every turn. They wake nobody: a turn comes with every tick.
+    /// Close and drain notices of streams, at most two per stream. Their senders cannot wait. They
+    /// do not wake the loop, which collects them at the latest on its next tick.
     notes: Mutex<Vec<Event>>,
     state: SharedState,
-    copies: Copies,
-    /// Readers of long lists that may be at work at once.
+    copies: StateCache,
+    /// Limits concurrent long reads.
     readers: Semaphore,
     last_stream: AtomicU64,
     stopped: AtomicBool,
     advertised: Mutex<String>,
-    leads: watch::Sender<Leads>,
-    /// For hellos of agents.
+    leads: watch::Sender<KnownLeader>,
+    /// Limits the agent hellos that are read concurrently.
     arriving: Semaphore,
 }
 
-/// The loop's end of the door.
+/// The event loop's end of a [`Handle`].
 #[derive(Debug)]
-pub struct Inlet {
+pub struct Inbox {
     events: mpsc::Receiver<Queued>,
     peers: mpsc::Receiver<Queued>,
     arrivals: mpsc::Receiver<Queued>,
@@ -100,22 +98,22 @@ pub struct Inlet {
     handle: Handle,
 }
 
-/// Long reads at a time: half of the cores make lists.
-pub(crate) fn readers_at_once() -> usize {
+/// Long reads may use half of the cores.
+pub(crate) fn max_readers() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).max(1)
 }
 
-/// Makes a door whose queue holds `size` events.
+/// Creates a handle whose queue holds `size` events, and its receiving end.
 #[must_use]
-pub fn door(size: usize, state: SharedState) -> (Handle, Inlet) {
-    door_for(size, QUEUE_KIBIBYTES, state)
+pub fn channel(size: usize, state: SharedState) -> (Handle, Inbox) {
+    channel_with_budget(size, QUEUE_KIBIBYTES, state)
 }
 
-fn door_for(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, Inlet) {
+fn channel_with_budget(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, Inbox) {
     let (sender, receiver) = mpsc::channel(size);
     let (peers, from_peers) = mpsc::channel(size);
-    let (arrivals, arriving) = mpsc::channel(ARRIVALS_OF_A_TURN);
+    let (arrivals, arriving) = mpsc::channel(MAX_REGISTRATIONS_PER_TURN);
     let handle = Handle {
         inside: Arc::new(Inside {
             events: sender,
@@ -125,16 +123,16 @@ fn door_for(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, In
             most_kibibytes,
             notes: Mutex::new(Vec::new()),
             state,
-            copies: Copies::default(),
-            readers: Semaphore::new(readers_at_once()),
+            copies: StateCache::default(),
+            readers: Semaphore::new(max_readers()),
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             advertised: Mutex::new(String::new()),
             leads: watch::Sender::default(),
-            arriving: Semaphore::new(READ_AT_ONCE),
+            arriving: Semaphore::new(MAX_CONCURRENT_HELLOS),
         }),
     };
-    let inlet = Inlet {
+    let inlet = Inbox {
         events: receiver,
         peers: from_peers,
         arrivals: arriving,
@@ -148,9 +146,9 @@ impl Handle {
     /// Asks the loop and waits for its answer.
     ///
     /// # Errors
-    /// The [`Refusal`]: nothing was done, except for `UNKNOWN`, which says that nobody can tell.
+    /// A [`Refusal`] means that nothing was done, except `UNKNOWN`, where the outcome is unknown.
     pub async fn call(&self, request: Request) -> Result<Reply, Refusal> {
-        // Acknowledgements are never told to come again: they are what makes room.
+        // Acknowledgements are never refused with `BUSY`, because they free resources.
         let patient = matches!(
             request,
             Request::Framework {
@@ -168,7 +166,7 @@ impl Handle {
         answer.await.unwrap_or_else(|_| Err(Refusal::unknown()))
     }
 
-    /// Looks at the loop between two turns; keep it short, everything waits meanwhile.
+    /// Runs a query on the event loop. Keep it short: it blocks the loop.
     ///
     /// # Errors
     /// `BUSY`, or `UNKNOWN` when the loop ended.
@@ -185,8 +183,7 @@ impl Handle {
         answer.await.map_err(|_| Refusal::unknown())
     }
 
-    /// The applied state. Hold it for a moment only: the loop waits for it. Who reads much reads a
-    /// copy ([`Handle::copy`]).
+    /// Locks the applied state, which blocks the event loop. Use [`Handle::copy`] for long reads.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
         self.inside
             .state
@@ -194,8 +191,7 @@ impl Handle {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A copy of the state that has `revision`, for who reads much: whoever holds it holds up
-    /// nobody. Shared with other readers; with 0, up to a second old.
+    /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
     ///
     /// # Errors
     /// `BUSY` when the loop does not get to it.
@@ -208,26 +204,25 @@ impl Handle {
     ///
     /// # Errors
     /// `BUSY` when the loop does not get to it.
-    pub async fn present_copy(&self) -> Result<Arc<State>, Refusal> {
-        // By the loop: whoever gives way is not to hold the lock for a moment either.
+    pub async fn current_copy(&self) -> Result<Arc<State>, Refusal> {
+        // Ask the loop: a low-priority thread must not hold the lock even briefly.
         let present = self.read(|master| master.read_state(State::revision));
         self.copy(present.await?).await
     }
 
-    /// Waits for a turn to read much: as many make lists at once as half of the cores, however many
-    /// ask. Give it back before anything is sent.
-    pub async fn turn_to_read(&self) -> Option<SemaphorePermit<'_>> {
+    /// Waits for a permit for a long read. Release it before sending the response.
+    pub async fn read_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.readers.acquire().await.ok()
     }
 
-    /// The state itself, for rooms that keep it.
+    /// The shared state, for callers that keep a reference.
     #[must_use]
     pub fn shared_state(&self) -> SharedState {
         Arc::clone(&self.inside.state)
     }
 
-    /// That master was taken out of the cluster, as far as is known here.
+    /// Whether that master was removed from the cluster.
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
         self.state().has_left(master)
@@ -246,11 +241,11 @@ impl Handle {
         address.clone_into(&mut advertised.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// A number for a new stream of an agent, and who is told of its end.
+    /// Allocates an id for an agent's stream, and the listener for its outbox.
     #[must_use]
     pub fn new_link(&self) -> (LinkId, Arc<dyn Listener>) {
         let link = LinkId(self.next_stream());
-        let listener = Notes {
+        let listener = StreamListener {
             inside: Arc::clone(&self.inside),
             drained: move || Event::AgentDrained { link },
             closed: move || Event::AgentClosed { link },
@@ -258,11 +253,11 @@ impl Handle {
         (link, Arc::new(listener))
     }
 
-    /// A number for a new stream of a framework, and who is told of its end.
+    /// Allocates an id for a framework's stream, and the listener for its outbox.
     #[must_use]
     pub fn new_stream(&self) -> (StreamId, Arc<dyn Listener>) {
         let stream = StreamId(self.next_stream());
-        let listener = Notes {
+        let listener = StreamListener {
             inside: Arc::clone(&self.inside),
             drained: move || Event::StreamDrained { stream },
             closed: move || Event::StreamClosed { stream },
@@ -291,46 +286,47 @@ impl Handle {
         answer.await.unwrap_or_else(|_| Err(Refusal::unknown()))
     }
 
-    /// Says who leads; by the loop.
-    pub fn tell_leader(&self, leads: Leads) {
+    /// Publishes the current leader. Called by the event loop.
+    pub fn publish_leader(&self, leads: KnownLeader) {
         self.inside.leads.send_replace(leads);
     }
 
-    /// Waits until this master leads. After a change of leader thousands of agents ask at once, and
-    /// to send them on, or to let them wait, must cost the loop nothing.
+    /// Waits until a leader is known, and succeeds if it is this master. It bypasses the event
+    /// loop, because thousands of agents call it at once after a failover.
     ///
     /// # Errors
     /// `NOT_LEADER` with who leads, `NO_LEADER` when nobody does for long.
     pub async fn wait_to_lead(&self) -> Result<(), Refusal> {
         let mut leads = self.inside.leads.subscribe();
-        let known = leads.wait_for(|leads| *leads != Leads::Nobody);
-        let known = tokio::time::timeout(ARRIVAL_WAIT, known).await;
+        let known = leads.wait_for(|leads| *leads != KnownLeader::Nobody);
+        let known = tokio::time::timeout(REGISTRATION_TIMEOUT, known).await;
         let known = known.map(|known| known.map(|leads| leads.clone()));
         match known {
-            Ok(Ok(Leads::Here)) => Ok(()),
-            Ok(Ok(Leads::There(leader))) => {
+            Ok(Ok(KnownLeader::Here)) => Ok(()),
+            Ok(Ok(KnownLeader::There(leader))) => {
                 let Leader { address, term } = &leader;
-                let detail =
-                    format!("this master does not lead; the leader of term {term} is {address}");
+                let detail = format!(
+                    "this master is not the leader; the leader of term {term} is {address}"
+                );
                 Err(Refusal {
                     leader: Some(leader),
                     ..Refusal::new(Code::NotLeader, detail)
                 })
             }
-            Ok(Ok(Leads::Nobody) | Err(_)) | Err(_) => {
-                let detail = format!("no master leads, and none did for {ARRIVAL_WAIT:?}");
+            Ok(Ok(KnownLeader::Nobody) | Err(_)) | Err(_) => {
+                let detail = format!("no leader was elected within {REGISTRATION_TIMEOUT:?}");
                 Err(Refusal::new(Code::NoLeader, detail))
             }
         }
     }
 
-    /// Waits for a turn to read an agent's hello; to be kept until it is attached.
-    pub async fn turn_to_arrive(&self) -> Option<SemaphorePermit<'_>> {
+    /// Waits for a permit to read an agent's hello. Hold it until the agent is attached.
+    pub async fn registration_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.inside.arriving.acquire().await.ok()
     }
 
-    /// Attaches an agent's stream; how it goes on stands in the outbox.
+    /// Attaches an agent's stream. The answer arrives through the outbox.
     ///
     /// # Errors
     /// `BUSY`, or `NO_LEADER` when the loop ended.
@@ -345,16 +341,16 @@ impl Handle {
             hello: Box::new(hello),
             outbox,
         };
-        // Whoever is sent away comes again, which costs more than to wait.
-        let sent = tokio::time::timeout(ARRIVAL_WAIT, self.send_patiently(event)).await;
+        // A refused agent would retry, which costs more than waiting.
+        let sent = tokio::time::timeout(REGISTRATION_TIMEOUT, self.send_patiently(event)).await;
         sent.unwrap_or_else(|_| {
-            let detail = "more agents come back at once than this master takes in; come again";
-            Err(Refusal::busy(detail, BUSY_AGAIN))
+            let detail = "too many agents are registering with this master; try again";
+            Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
         })
     }
 
-    /// Hands over what came on a stream. Waits for room: the stream's own flow control then holds
-    /// its sender back.
+    /// Queues an event and waits for space without a timeout, which applies backpressure to the
+    /// stream.
     ///
     /// # Errors
     /// `NO_LEADER` when the loop ended.
@@ -409,13 +405,13 @@ impl Handle {
         };
         let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_patiently(queued)).await;
         sent.unwrap_or_else(|_| {
-            let detail = "more calls wait for this master than it holds; come again";
-            Err(Refusal::busy(detail, BUSY_AGAIN))
+            let detail = "this master's request queue is full; try again";
+            Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
         })
     }
 
-    /// What an event takes of the room in the queue: no more than there is, and nothing if it is
-    /// small, so that what masters say to each other waits for no call. Small ones are counted.
+    /// An event's share of the byte budget, capped at the whole budget. Events under 1 KiB count as
+    /// zero, so peer messages never wait for large calls; the queue's length bounds them.
     fn kibibytes(&self, event: &Event) -> u32 {
         let most = self.inside.most_kibibytes;
         let whole = event.bytes() / 1024;
@@ -430,11 +426,11 @@ impl Handle {
 fn ended() -> Refusal {
     Refusal::new(
         Code::NoLeader,
-        "this master is ending; try again, or another master",
+        "this master is shutting down; try again, or use another master",
     )
 }
 
-impl Inlet {
+impl Inbox {
     /// Waits until something is there, then takes what waits, at most `most` events.
     pub async fn receive(&mut self, into: &mut Vec<Event>, most: usize) -> usize {
         tokio::select! {
@@ -450,7 +446,7 @@ impl Inlet {
     }
 
     fn take_arrivals(&mut self, into: &mut Vec<Event>) {
-        for _ in 0..ARRIVALS_OF_A_TURN {
+        for _ in 0..MAX_REGISTRATIONS_PER_TURN {
             let Ok((event, _)) = self.arrivals.try_recv() else {
                 break;
             };
@@ -472,40 +468,39 @@ impl Inlet {
         self.take_arrivals(into);
     }
 
-    /// Ends and drains of streams since the last call. To be taken after the events, so that what
-    /// a stream brought before its end comes before it in the same turn.
+    /// Takes the close and drain notices of streams. Call it after taking the events, so that a
+    /// stream's events precede its close.
     ///
-    /// With more waiting than a turn takes, an end may still overtake what its stream brought.
-    /// That loses nothing: a beginning looks whether its outbox is closed, when it enters and when
-    /// it has applied; statuses and inventories of a stream that is over are passed over, and the
-    /// agent, which keeps them until they are confirmed, brings them again on its next stream. A
-    /// drain only makes the loop look at what is owed, so it may come at any time, and twice.
+    /// If more events wait than one iteration takes, a close can still overtake them. That is safe:
+    /// a new stream checks whether its outbox is closed, both on entry and after its command
+    /// applies, and an agent resends unconfirmed statuses and inventories on its next stream. A
+    /// drain notice only triggers a resend, so it may come at any time or twice.
     pub fn take_notes(&mut self, into: &mut Vec<Event>) {
         let notes = self.handle.inside.notes.lock();
         into.append(&mut notes.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The door.
+    /// The sending end.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 }
 
-struct Notes<D, C> {
+struct StreamListener<D, C> {
     inside: Arc<Inside>,
     drained: D,
     closed: C,
 }
 
-impl<D, C> Notes<D, C> {
+impl<D, C> StreamListener<D, C> {
     fn note(&self, event: Event) {
         let notes = self.inside.notes.lock();
         notes.unwrap_or_else(PoisonError::into_inner).push(event);
     }
 }
 
-impl<D, C> Listener for Notes<D, C>
+impl<D, C> Listener for StreamListener<D, C>
 where
     D: Fn() -> Event + Send + Sync,
     C: Fn() -> Event + Send + Sync,
@@ -546,7 +541,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_calls_wait_within_bytes_and_small_ones_pass() {
-        let (handle, mut inlet) = door_for(1000, 64, SharedState::default());
+        let (handle, mut inlet) = channel_with_budget(1000, 64, SharedState::default());
         let call = |bytes| {
             let handle = handle.clone();
             tokio::spawn(async move { handle.call(write(bytes)).await })
@@ -574,7 +569,7 @@ mod tests {
 
     #[tokio::test]
     async fn agents_that_come_back_by_the_thousand_hold_up_nobody_else() {
-        let (handle, mut inlet) = door_for(2000, 64, SharedState::default());
+        let (handle, mut inlet) = channel_with_budget(2000, 64, SharedState::default());
         for number in 0..1000_u128 {
             let hello = mete_state::command::AdmitAgent {
                 agent: mete_model::AgentId(uuid::Uuid::nil()),
@@ -591,7 +586,7 @@ mod tests {
             let handle = handle.clone();
             tokio::spawn(async move { handle.attach_agent(link, hello, outbox).await });
         }
-        while inlet.arrivals.len() < ARRIVALS_OF_A_TURN {
+        while inlet.arrivals.len() < MAX_REGISTRATIONS_PER_TURN {
             tokio::task::yield_now().await;
         }
         handle.send(Event::Stop).await.expect("room");
@@ -600,11 +595,11 @@ mod tests {
         inlet.receive(&mut events, 4096).await;
 
         assert!(matches!(events.first(), Some(Event::Stop)));
-        assert_eq!(events.len(), 1 + ARRIVALS_OF_A_TURN);
+        assert_eq!(events.len(), 1 + MAX_REGISTRATIONS_PER_TURN);
         while events.len() < 1001 {
             let before = events.len();
             inlet.receive(&mut events, 4096).await;
-            assert!(events.len() - before <= 1 + ARRIVALS_OF_A_TURN);
+            assert!(events.len() - before <= 1 + MAX_REGISTRATIONS_PER_TURN);
         }
     }
 }

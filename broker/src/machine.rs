@@ -1,9 +1,8 @@
-//! The state machine as the replica drives it: bytes in, outcomes out.
+//! Adapts the replicated [`State`] to the replica's [`Machine`] trait.
 //!
-//! The only writer of the shared state. Readers hold it for an object or two, so a command waits
-//! for microseconds at the most. An entry that cannot be decoded ends the process: a replica that
-//! skips a committed command is no replica any more. A level of commands that this release does not
-//! know is an error, with nothing applied.
+//! This is the only writer of the shared state. An entry that cannot be decoded ends the process,
+//! because a replica that skipped a committed command would diverge. A command that raises the
+//! level beyond this release is an error and is not applied.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -12,22 +11,22 @@ use std::sync::{Arc, PoisonError, RwLock};
 use mete_model::Timestamp;
 use mete_state::{Command, LEVEL, Outcome, Part, Rejection, State};
 
-use crate::checks::Checks;
 use crate::format;
 use crate::handle::SharedState;
 use crate::replica::{Encoding, Image, Machine, RestoreError};
+use crate::state_checks::StateChecks;
 use crate::store::TooNew;
 
-/// One applied command and what came of it.
+/// An applied command and its outcome.
 #[derive(Clone, Debug)]
-pub struct Done {
-    /// Its place in the log.
+pub struct AppliedCommand {
+    /// Its log index.
     pub revision: u64,
-    /// When it counts as done.
+    /// The state's clock after it.
     pub at: Timestamp,
-    /// What it was.
+    /// The command.
     pub command: Command,
-    /// What came of it.
+    /// Its outcome, or the rejection.
     pub result: Result<Outcome, Rejection>,
 }
 
@@ -37,8 +36,8 @@ pub struct StateMachine {
     state: SharedState,
     /// The highest level of commands that it applies.
     knows: u32,
-    checks: Checks,
-    /// Where the state is looked through.
+    checks: StateChecks,
+    /// Whether state checks run on a thread or inline.
     encoding: Encoding,
 }
 
@@ -49,8 +48,8 @@ impl StateMachine {
         Self::of(State::new())
     }
 
-    /// The machine of a new cluster whose founders are known by address: the same on all of them.
-    /// On a store that is not new it is replaced by what is there.
+    /// The initial machine of a new cluster, identical on all founders. An existing store replaces
+    /// it.
     #[must_use]
     pub fn founding(founders: &BTreeMap<u64, String>) -> Self {
         Self::of(State::founded(founders))
@@ -62,18 +61,18 @@ impl StateMachine {
         Self {
             state: Arc::new(RwLock::new(state)),
             knows: LEVEL,
-            checks: Checks::default(),
+            checks: StateChecks::default(),
             encoding: Encoding::Thread,
         }
     }
 
-    /// The same that looks through its state where snapshots are encoded.
+    /// Sets whether state checks run on a thread or inline.
     #[must_use]
     pub fn encoding(self, encoding: Encoding) -> Self {
         Self { encoding, ..self }
     }
 
-    /// The same for a release that knows commands up to `level`.
+    /// Sets the highest level that the machine applies.
     #[must_use]
     pub fn knowing(self, level: u32) -> Self {
         Self {
@@ -82,9 +81,9 @@ impl StateMachine {
         }
     }
 
-    /// What looks through the state have found.
+    /// The results of the state checks.
     #[must_use]
-    pub fn checks(&self) -> Checks {
+    pub fn checks(&self) -> StateChecks {
         self.checks.clone()
     }
 
@@ -102,11 +101,16 @@ impl Default for StateMachine {
 }
 
 impl Machine for StateMachine {
-    /// Passed from hand to hand, and large.
-    type Outcome = Box<Done>;
+    /// Boxed, because it is large and moved often.
+    type Outcome = Box<AppliedCommand>;
     type Image = StateImage;
 
-    fn apply(&mut self, index: u64, _term: u64, command: &[u8]) -> Result<Box<Done>, TooNew> {
+    fn apply(
+        &mut self,
+        index: u64,
+        _term: u64,
+        command: &[u8],
+    ) -> Result<Box<AppliedCommand>, TooNew> {
         let stamped = match format::decode_command(command) {
             Ok(stamped) => stamped,
             Err(error) => panic!("entry {index} of the log cannot be applied: {error}"),
@@ -123,7 +127,7 @@ impl Machine for StateMachine {
             drop(state);
             self.checks.look(index, copy, self.encoding);
         }
-        Ok(Box::new(Done {
+        Ok(Box::new(AppliedCommand {
             revision: index,
             at,
             command: stamped.command,
@@ -148,8 +152,8 @@ impl Machine for StateMachine {
         format::digest(state.to_parts())
     }
 
-    fn knows_form(&self, digest: u64) -> bool {
-        format::knows_form(digest)
+    fn knows_digest_version(&self, digest: u64) -> bool {
+        format::knows_digest_version(digest)
     }
 }
 
@@ -178,7 +182,7 @@ fn restore(source: &mut dyn Read, knows: u32) -> Result<State, RestoreError> {
     let mut failed: Option<RestoreError> = None;
     let parts = format::PartsReader::new(source).map_while(|part| {
         let read = part.map_err(|error| RestoreError::Content(error.to_string()));
-        // The first of all: nothing that a later release wrote is judged by this one's rules.
+        // The meta record comes first, so the level is checked before any newer record is read.
         let judged = read.and_then(|part| {
             if let Part::Meta(meta) = &part {
                 known(meta.level, knows)?;

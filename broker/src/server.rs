@@ -1,8 +1,8 @@
-//! From settings to a running master: the only file that starts threads and tasks.
+//! Starts a master: opens the store, spawns its threads and serves the listeners.
 //!
-//! One thread of its own drives the loop with real clocks ([`spawn_thread`]); tests drive the same
-//! loop as a task, where tokio's paused clock is the only one ([`run_loop`]). Services are given
-//! the [`Handle`] and nothing else.
+//! A dedicated thread drives the event loop on real clocks ([`spawn_thread`]). Tests run the same
+//! loop as a task on tokio's paused clock ([`run_loop`]). Services reach the loop only through a
+//! [`Handle`].
 
 use std::future::Future;
 use std::path::Path;
@@ -27,28 +27,28 @@ use tonic::transport::server::Connected;
 use uuid::Uuid;
 
 use crate::admin::Feed;
-use crate::background::give_way;
+use crate::background::lower_priority;
 use crate::config::{Config, Storage};
 use crate::error::RunError;
-use crate::event::{Event, Monotonic, PeerFacts, Turn};
-use crate::handle::{Handle, Inlet, door, readers_at_once};
+use crate::event::{Event, Monotonic, PeerIdentity, Turn};
+use crate::handle::{Handle, Inbox, channel, max_readers};
+use crate::ids::{IdSource, RandomIds};
 use crate::machine::StateMachine;
 use crate::master::Master;
-use crate::mint::{Mint, Random};
 use crate::output::Output;
 use crate::replica::Replica;
 use crate::rpc;
-use crate::session::peers::{Links, PeerDial, Sorted, Way, sort};
+use crate::session::peers::{Links, PeerContext, PeerDial, Sorted, sort};
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 
 /// Events that one turn takes in: all of them share one flush.
-const EVENTS_OF_A_TURN: usize = 4_096;
+const MAX_EVENTS_PER_TURN: usize = 4_096;
 
 /// How long a connection to another master may take to open.
-const PEER_CONNECT: Duration = Duration::from_millis(500);
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long open calls may take to end when the process ends.
-const FAREWELL: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The largest message that is taken or sent.
 pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
@@ -89,13 +89,13 @@ fn milliseconds(duration: Duration) -> u64 {
 #[derive(Debug)]
 pub struct Opened {
     master: Master,
-    inlet: Inlet,
+    inlet: Inbox,
     handle: Handle,
     feed: Arc<Feed>,
 }
 
 impl Opened {
-    /// The door to the loop; calls wait until it runs.
+    /// A handle to the event loop. Calls wait until the loop runs.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
@@ -107,7 +107,7 @@ impl Opened {
         self.master.replica()
     }
 
-    /// Ends again without having run: everything is flushed.
+    /// Flushes and closes a master that has not run.
     ///
     /// # Errors
     /// [`Fault`] when the disk refuses.
@@ -115,16 +115,15 @@ impl Opened {
         close(self.master)
     }
 
-    /// Opens ways to the other masters, whose messages are carried on `runtime`, and whose
-    /// snapshots on the present one.
+    /// Starts the peer transport. Messages use `runtime`, and snapshots the current runtime.
     ///
     /// # Panics
     /// Outside of a runtime.
     pub fn connect(&mut self, runtime: tokio::runtime::Handle) {
         // Between masters a dead address must not hold up the dialling of the right one.
-        let connect_timeout = PEER_CONNECT;
+        let connect_timeout = PEER_CONNECT_TIMEOUT;
         let identity = self.master.replica().identity();
-        let way = Way {
+        let context = PeerContext {
             handle: self.handle.clone(),
             dial: Arc::new(PeerDial { connect_timeout }),
             bulk: Arc::new(TcpDial {
@@ -132,7 +131,7 @@ impl Opened {
                 ..TcpDial::default()
             }),
             cluster: identity.cluster,
-            own: PeerFacts {
+            own: PeerIdentity {
                 node: identity.node,
                 address: self.master.advertised().to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -141,7 +140,7 @@ impl Opened {
             },
             health: Arc::default(),
         };
-        let links = Links::new(way, runtime, tokio::runtime::Handle::current());
+        let links = Links::new(context, runtime, tokio::runtime::Handle::current());
         self.master.connect(Box::new(links));
     }
 
@@ -157,7 +156,7 @@ impl Opened {
 ///
 /// # Errors
 /// [`RunError`] with a code and what to do.
-pub fn open(config: &Config, mint: Box<dyn Mint>) -> Result<Opened, RunError> {
+pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError> {
     config.check()?;
     let store = open_store(config)?;
     open_on(config, store, mint)
@@ -170,13 +169,13 @@ pub fn open(config: &Config, mint: Box<dyn Mint>) -> Result<Opened, RunError> {
 pub fn open_on(
     config: &Config,
     store: Box<dyn LogStore>,
-    mint: Box<dyn Mint>,
+    mint: Box<dyn IdSource>,
 ) -> Result<Opened, RunError> {
     config.check()?;
     let mut master = Master::open(config, store, mint, config.advertise.clone())?;
     let (feed, follower) = Feed::new(config.changes);
     master.follow_with_log(Box::new(follower));
-    let (handle, inlet) = door(config.queue, master.shared_state());
+    let (handle, inlet) = channel(config.queue, master.shared_state());
     handle.set_advertised(&config.advertise);
     Ok(Opened {
         master,
@@ -186,18 +185,18 @@ pub fn open_on(
     })
 }
 
-/// Founds a cluster in the directory of `config`, or this founder's part of one that the others
-/// found with the same settings and the same `cluster`. Gives the cluster's id.
+/// Bootstraps this founder's store in the directory of `config` and returns the cluster id. All
+/// founders must use the same settings and the same `cluster`.
 ///
 /// # Errors
 /// [`RunError`]: `STATE_DIRECTORY` when something is there already.
 pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     config.check()?;
-    let cluster = cluster.unwrap_or_else(|| Random.uuid());
+    let cluster = cluster.unwrap_or_else(|| RandomIds.uuid());
     if let Storage::Directory { path, .. } = &config.storage {
         let store = SledStore::found(Settings::new(path), cluster.into_bytes(), config.node)?;
-        // The first snapshot is part of the founding: from here on the store says who is in it.
-        let opened = open_on(config, Box::new(store), Box::new(Random))?;
+        // Opening writes the first snapshot, which records the membership.
+        let opened = open_on(config, Box::new(store), Box::new(RandomIds))?;
         opened.close()?;
         drop(SledStore::open(Settings::new(path))?);
     }
@@ -217,7 +216,7 @@ pub fn join(path: &Path, cluster: Uuid, node: u64) -> Result<(), RunError> {
 }
 
 fn open_store(config: &Config) -> Result<Box<dyn LogStore>, RunError> {
-    let cluster = Random.uuid().into_bytes();
+    let cluster = RandomIds.uuid().into_bytes();
     match &config.storage {
         Storage::Memory => {
             let disk = MemoryDisk::new();
@@ -269,11 +268,11 @@ async fn run_until(
     {
         config.advertise = first.to_string();
     }
-    let opening = tokio::task::spawn_blocking(move || open(&config, Box::new(Random)));
+    let opening = tokio::task::spawn_blocking(move || open(&config, Box::new(RandomIds)));
     let mut opened = opening.await.map_err(|error| {
         RunError::new(
             Code::Internal,
-            format!("open the store: {error}"),
+            format!("cannot open the store: {error}"),
             "please report this",
         )
     })??;
@@ -290,7 +289,6 @@ async fn run_until(
             others,
             accepting,
         } = urgent.sort(listener)?;
-        // That it has ended says all there is to say.
         servers.spawn(async {
             let _ = accepting.await;
             Ok(())
@@ -314,8 +312,11 @@ async fn run_until(
     let joined = tokio::task::spawn_blocking(move || thread.join()).await;
     end.send_replace(true);
     let farewell = async { while servers.join_next().await.is_some() {} };
-    if tokio::time::timeout(FAREWELL, farewell).await.is_err() {
-        tracing::warn!("some calls did not end in time and were cut off");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, farewell)
+        .await
+        .is_err()
+    {
+        tracing::warn!("aborted the calls that were still open at shutdown");
     }
     how_it_ended(joined.ok().and_then(Result::ok), failed)
 }
@@ -323,7 +324,7 @@ async fn run_until(
 /// What a served listener gives when it ends.
 type Served = Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>;
 
-/// What the end of the loop (`None` = its thread failed) and of a listener mean together.
+/// Combines the results of the event loop (`None` if its thread failed) and of a listener.
 fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunError> {
     let internal = |detail: String| {
         let advice = "see the master's log";
@@ -332,18 +333,18 @@ fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunE
     match ended {
         Some(Ended::Stopped) => {}
         Some(Ended::Removed { by }) => {
-            let says = by.map_or_else(String::new, |by| format!(", says master {by}"));
+            let says = by.map_or_else(String::new, |by| format!(", according to master {by}"));
             return Err(RunError::new(
                 Code::MasterRemoved,
-                format!("this master is no member of its cluster any more{says}"),
-                "the log says why; see mete help MASTER_REMOVED",
+                format!("this master is not a member of its cluster any more{says}"),
+                "see the master's log for the reason, and mete help MASTER_REMOVED",
             ));
         }
-        None => return internal("the loop's thread failed".to_owned()),
+        None => return internal("the event loop thread failed".to_owned()),
     }
     match failed {
-        Some(Ok(Err(error))) => internal(format!("serve a listener: {error}")),
-        Some(Ok(Ok(())) | Err(_)) => internal("a listener ended by itself".to_owned()),
+        Some(Ok(Err(error))) => internal(format!("a listener failed: {error}")),
+        Some(Ok(Ok(())) | Err(_)) => internal("a listener stopped unexpectedly".to_owned()),
         None => Ok(()),
     }
 }
@@ -356,15 +357,18 @@ fn check_listeners(
     for listener in &listeners.grpc {
         let address = listener.local_addr().map_err(|error| RunError {
             code: Code::File,
-            detail: "read the address of a listener".to_owned(),
+            detail: "cannot read the address of a listener".to_owned(),
             next: "bind it again".to_owned(),
             source: Some(Box::new(error)),
         })?;
         if !insecure && !address.ip().is_loopback() {
             return Err(RunError::new(
                 Code::NotLoopback,
-                format!("listen on {address}: it is not loopback, and nothing is encrypted yet"),
-                "listen on 127.0.0.1 or ::1, or say --insecure",
+                format!(
+                    "cannot listen on {address}: it is not loopback, and connections are not \
+                     encrypted"
+                ),
+                "listen on 127.0.0.1 or ::1, or pass --insecure",
             ));
         }
         addresses.push(address);
@@ -372,18 +376,18 @@ fn check_listeners(
     Ok(addresses)
 }
 
-/// Threads beside those that serve everybody else.
+/// A dedicated tokio runtime.
 struct Threads(Option<Runtime>);
 
 impl Threads {
-    /// One for what masters say to each other, and for nothing else.
+    /// One thread reserved for peer traffic.
     fn for_peers() -> Result<Self, RunError> {
         Self::start("mete-peers", 1, || {})
     }
 
-    /// Those that make long lists.
+    /// Low-priority threads for long reads.
     fn for_readers() -> Result<Self, RunError> {
-        Self::start("mete-readers", readers_at_once(), give_way)
+        Self::start("mete-readers", max_readers(), lower_priority)
     }
 
     fn start(name: &str, count: usize, begins: fn()) -> Result<Self, RunError> {
@@ -395,8 +399,8 @@ impl Threads {
             .build();
         let runtime = runtime.map_err(|error| RunError {
             code: Code::Internal,
-            detail: format!("start the threads {name}"),
-            next: "see the limits of this user and machine".to_owned(),
+            detail: format!("cannot start the {name} threads"),
+            next: "check the resource limits of this user and machine".to_owned(),
             source: Some(Box::new(error)),
         })?;
         Ok(Self(Some(runtime)))
@@ -407,15 +411,15 @@ impl Threads {
         runtime.map_or_else(tokio::runtime::Handle::current, |it| it.handle().clone())
     }
 
-    /// Accepts connections there.
+    /// Accepts connections on this runtime and separates peers from clients.
     fn sort(&self, listener: TcpListener) -> Result<Sorted, RunError> {
         let handle = self.handle();
         let _here = handle.enter();
         let listener = listener.into_std().and_then(TcpListener::from_std);
         let listener = listener.map_err(|error| RunError {
             code: Code::File,
-            detail: "hand a listener to another thread".to_owned(),
-            next: "see the limits of this user and machine".to_owned(),
+            detail: "cannot move a listener to the peer thread".to_owned(),
+            next: "check the resource limits of this user and machine".to_owned(),
             source: Some(Box::new(error)),
         })?;
         Ok(sort(listener))
@@ -424,7 +428,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // It may be dropped where nobody may wait.
+        // A blocking shutdown would panic in an async context.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -457,8 +461,8 @@ where
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
         .max_concurrent_streams(4_096)
-        // Under load many a caller gives up before its call is looked at; that must not end the
-        // connection for all others on it. Bounded all the same: a flood of resets costs time.
+        // Under load, many callers cancel before their call is accepted, which must not close the
+        // shared connection. The bound limits the cost of a reset flood.
         .http2_max_pending_accept_reset_streams(Some(1_024))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, shutdown)
@@ -476,8 +480,8 @@ pub fn spawn_thread(
 ) -> Result<(JoinHandle<Ended>, oneshot::Receiver<()>), RunError> {
     let failed = |error: std::io::Error| RunError {
         code: Code::Internal,
-        detail: "start the loop's thread".to_owned(),
-        next: "see the limits of this user and machine".to_owned(),
+        detail: "cannot start the event loop thread".to_owned(),
+        next: "check the resource limits of this user and machine".to_owned(),
         source: Some(Box::new(error)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -487,7 +491,7 @@ pub fn spawn_thread(
     let (ends, ended) = oneshot::channel();
     let body = move || {
         let _end_with_a_panic = AbortOnPanic;
-        // Dropped at the end, which is all that is told.
+        // Dropping the sender signals that the loop has ended.
         let _ends: oneshot::Sender<()> = ends;
         let Opened { master, inlet, .. } = opened;
         match runtime.block_on(run_loop(master, inlet, Clocks::Real)) {
@@ -517,7 +521,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
     ended
 }
 
-/// The loop itself: dropped, it ends as by a power cut, and nothing is flushed.
+/// Runs the event loop. Dropping the future flushes nothing, like a power cut.
 ///
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
@@ -531,7 +535,7 @@ struct AbortOnPanic;
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(fatal = true, "the loop has panicked; this master ends");
+            tracing::error!(fatal = true, "the event loop panicked; aborting");
             std::process::abort();
         }
     }
@@ -545,7 +549,7 @@ fn end_process(fault: &Fault) -> ! {
         text.push_str(&below.to_string());
         cause = below.source();
     }
-    tracing::error!(fatal = true, fault = %text, "this master cannot go on and ends");
+    tracing::error!(fatal = true, fault = %text, "unrecoverable error; aborting");
     std::process::abort();
 }
 
@@ -556,7 +560,7 @@ fn end_process(fault: &Fault) -> ! {
 /// [`Fault`] when the disk fails. Final.
 pub async fn run_loop(
     mut master: Master,
-    mut inlet: Inlet,
+    mut inlet: Inbox,
     clocks: Clocks,
 ) -> Result<Ended, Fault> {
     let start = Instant::now();
@@ -566,17 +570,17 @@ pub async fn run_loop(
     loop {
         let led_by = master.led_by();
         if led_by != told {
-            inlet.handle().tell_leader(master.leads());
+            inlet.handle().publish_leader(master.leads());
             told = led_by;
         }
         let mut events: Vec<Event> = Vec::new();
         let tick = tokio::select! {
             biased;
             _ = ticks.tick() => {
-                inlet.take(&mut events, EVENTS_OF_A_TURN);
+                inlet.take(&mut events, MAX_EVENTS_PER_TURN);
                 true
             }
-            _ = inlet.receive(&mut events, EVENTS_OF_A_TURN) => false,
+            _ = inlet.receive(&mut events, MAX_EVENTS_PER_TURN) => false,
         };
         inlet.take_notes(&mut events);
         let since_start = start.elapsed();
@@ -605,14 +609,14 @@ fn close(master: Master) -> Result<(), Fault> {
     Ok(())
 }
 
-/// How a loop has ended; of two ends the later one in this order says more.
+/// How the event loop ended. If both apply, the greater value wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ended {
-    /// It was told to.
+    /// It was asked to stop.
     Stopped,
     /// This master was taken out of its cluster.
     Removed {
-        /// The member that says so; `None` = its own log does.
+        /// The peer that reported it; `None` if its own log did.
         by: Option<u64>,
     },
 }

@@ -1,4 +1,4 @@
-//! The cluster at a glance, and its masters.
+//! Builds the cluster summary (`mete status`) and the Raft status of the masters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,28 +10,28 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{Agent, AgentCondition, Seat, State};
 
 use super::rows::{add_amounts, amounts, standing};
-use super::{Feed, Problem, freshness, soft, views};
+use super::{Feed, ReadError, freshness, leader_state, list};
 use crate::event::PeerHealth;
-use crate::handle::{Handle, Leads};
+use crate::handle::{Handle, KnownLeader};
 use crate::master::Master;
-use crate::replica::{Role, Trouble};
+use crate::reconfiguration::Quorum;
+use crate::replica::{MaintenanceFailure, Role};
 use crate::request::Refusal;
-use crate::seats::Quorum;
 
-/// Nodes named in warnings.
-const NAMED: usize = 5;
+/// Maximum number of nodes named in warnings.
+const MAX_NAMED: usize = 5;
 
-/// Nodes of which the loop is asked at once.
-const NODES_AT_ONCE: usize = 500;
+/// Nodes per query to the event loop.
+const NODES_PER_QUERY: usize = 500;
 
-/// What the loop says of itself.
-struct Loop {
+/// The values that only the event loop knows.
+struct LoopStatus {
     cluster: String,
     leader: u64,
     leads: bool,
     term: u64,
     quorum: Quorum,
-    /// Where the one that leads is dialled, as far as that is known.
+    /// Empty if no leader is known.
     leader_address: String,
     since: u64,
     offers: usize,
@@ -44,7 +44,7 @@ struct Loop {
     counters: BTreeMap<String, u64>,
 }
 
-impl Loop {
+impl LoopStatus {
     fn of(master: &Master) -> Self {
         let standing = master.replica().standing();
         let mut offered = Charge::default();
@@ -62,9 +62,9 @@ impl Loop {
             term: standing.term,
             quorum: master.read_seats(|facts| facts.present()),
             leader_address: match master.leads() {
-                Leads::There(leader) => leader.address,
-                Leads::Here => master.advertised().to_owned(),
-                Leads::Nobody => String::new(),
+                KnownLeader::There(leader) => leader.address,
+                KnownLeader::Here => master.advertised().to_owned(),
+                KnownLeader::Nobody => String::new(),
             },
             since: leader.map_or(0, |leader| leader.began().at.0),
             offers: leader.map_or(0, |leader| leader.book().len()),
@@ -79,12 +79,12 @@ impl Loop {
     }
 }
 
-/// What is wrong with this master, and with the others as they say themselves.
+/// Warnings about this master and about the health that its peers report.
 pub(crate) fn troubles(master: &Master) -> Vec<String> {
     let (node, tick) = (master.replica().identity().node, master.timing().tick);
     let troubles = master.replica().troubles().into_iter();
     let said = troubles.map(|trouble| {
-        let Trouble {
+        let MaintenanceFailure {
             what,
             why,
             failures,
@@ -92,8 +92,8 @@ pub(crate) fn troubles(master: &Master) -> Vec<String> {
         } = trouble;
         let wait = Span(tick.0.saturating_mul(again_in));
         format!(
-            "master {node} could not {what}, {failures} times in a row ({why}): it goes on, its \
-             log grows meanwhile, and it tries again in {wait}"
+            "master {node} could not {what}, {failures} times in a row ({why}): its log keeps \
+             growing, and it retries in {wait}"
         )
     });
     let others = master.replica().members().voters.iter();
@@ -116,24 +116,24 @@ fn slow_disk(master: &Master) -> Option<String> {
     times.slow.then(|| {
         let (count, median, longest) = (times.count, ms(times.median), ms(times.longest));
         format!(
-            "the disk of this master is slow: half of its last {count} flushes took {median} ms or \
-             more, the longest {longest} ms, and every change waits for one"
+            "the disk of this master is slow: its last {count} flushes took a median of {median} \
+             ms and up to {longest} ms, and every write waits for a flush"
         )
     })
 }
 
-/// The worst of what another master says of itself.
+/// The most serious problem that a peer reports.
 fn trouble_of(health: PeerHealth) -> Option<String> {
     let what = if health.takes_no_entries {
-        "its disk is full: it takes nothing of the log until there is room; free space there"
+        "its disk is full: it accepts no log entries; free space there"
     } else if health.space_low {
-        "its disk is nearly full: it does not lead while another one can; free space there"
+        "its disk is nearly full: it does not lead if another master can; free space there"
     } else if health.upkeep_fails {
-        "a snapshot or other upkeep has failed there and is tried again; see its log"
+        "a snapshot or log compaction failed there and will be retried; see its log"
     } else if health.disk_slow {
         let median = ms(health.flush_us);
         return Some(format!(
-            "its disk is slow: half of its recent flushes took {median} ms or more"
+            "its disk is slow: its recent flushes took a median of {median} ms"
         ));
     } else {
         return None;
@@ -141,7 +141,7 @@ fn trouble_of(health: PeerHealth) -> Option<String> {
     Some(what.to_owned())
 }
 
-/// Microseconds in whole milliseconds, for people.
+/// Microseconds in whole milliseconds.
 fn ms(microseconds: u32) -> u32 {
     microseconds.div_ceil(1_000)
 }
@@ -187,29 +187,29 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The nodes in sums.
+/// Totals over all nodes.
 #[derive(Default)]
 struct Nodes {
     by_state: BTreeMap<String, u32>,
     /// Of those that are ready.
     total: Charge,
     unreachable: Vec<String>,
-    /// The first few that were taken in under older rules, each as a warning.
+    /// Warnings for the first few nodes that registered under older validation rules.
     outdated: Vec<String>,
 }
 
 impl Nodes {
-    /// Walks over all agents, a page at a time: the loop is asked of each page.
+    /// Queries the event loop one page of agents at a time.
     async fn of(handle: &Handle, state: &State) -> Result<Self, Refusal> {
         let mut nodes = Self::default();
         let mut from = Bound::Unbounded;
         loop {
-            let agents = state.agents_from(from).take(NODES_AT_ONCE);
+            let agents = state.agents_from(from).take(NODES_PER_QUERY);
             let page: Vec<AgentId> = agents.map(|agent| agent.id).collect();
             let Some(last) = page.last().copied() else {
                 return Ok(nodes);
             };
-            let recovering = soft::recovering(handle, page.clone()).await?;
+            let recovering = leader_state::recovering(handle, page.clone()).await?;
             for agent in page.iter().filter_map(|id| state.agent(*id)) {
                 nodes.see(state, agent, recovering.contains(&agent.id));
             }
@@ -233,17 +233,17 @@ impl Nodes {
             self.unreachable.push(name.clone());
         }
         if is_ready
-            && self.outdated.len() < NAMED
+            && self.outdated.len() < MAX_NAMED
             && let Some(why) = agent.outdated()
         {
             self.outdated.push(format!(
-                "node {name} was taken in under older rules and would be refused now: {why}"
+                "node {name} registered under older rules and would be rejected today: {why}"
             ));
         }
     }
 }
 
-/// The cluster at a glance.
+/// Answers `GetStatus`.
 ///
 /// # Errors
 /// `NOT_LEADER` unless `local`; `BUSY` when the loop does not get to it.
@@ -251,16 +251,16 @@ pub async fn status(
     handle: &Handle,
     feed: &Feed,
     local: bool,
-) -> Result<wire::GetStatusResponse, Problem> {
+) -> Result<wire::GetStatusResponse, ReadError> {
     if !local {
-        views::at_present(handle).await?;
+        list::read_barrier(handle).await?;
     }
-    let now = handle.read(Loop::of).await?;
+    let now = handle.read(LoopStatus::of).await?;
     let told = feed.revision();
-    let state = &*handle.present_copy().await?;
-    let _turn = handle.turn_to_read().await;
+    let state = &*handle.current_copy().await?;
+    let _turn = handle.read_permit().await;
     let mut nodes = Nodes::of(handle, state).await?;
-    let tasks = views::tasks_by_phase(state).await;
+    let tasks = list::tasks_by_phase(state).await;
     let connected = state
         .frameworks()
         .filter(|framework| framework.away.is_none())
@@ -292,51 +292,55 @@ pub async fn status(
     })
 }
 
-fn warnings(unreachable: &[String], (lost, agents): (usize, usize), now: &Loop) -> Vec<String> {
+fn warnings(
+    unreachable: &[String],
+    (lost, agents): (usize, usize),
+    now: &LoopStatus,
+) -> Vec<String> {
     let mut list = Vec::new();
     if now.leader == 0 {
-        list.push("no master leads: nothing can change".to_owned());
+        list.push("the cluster has no leader and accepts no changes".to_owned());
     }
     let Quorum { voters, answering } = now.quorum;
     if now.leads && answering < voters {
         let (silent, lose) = (voters - answering, now.quorum.can_lose());
         list.push(format!(
-            "{silent} of {voters} masters do not answer, and {lose} more may be lost: mete admin \
-             raft status"
+            "{silent} of {voters} masters do not answer, and the cluster can lose {lose} more: \
+             mete admin raft status"
         ));
     }
     if now.space_low {
         let what = if now.takes_no_entries {
-            "is full: it takes nothing of the log until there is room"
+            "is full: it accepts no log entries"
         } else if now.leads {
-            "is nearly full: nothing new is logged"
+            "is nearly full: it refuses new writes"
         } else {
-            "is nearly full: it does not lead while another one can"
+            "is nearly full: it does not lead if another master can"
         };
         list.push(format!("the disk of this master {what}"));
     }
     list.extend(now.troubles.iter().cloned());
     if crate::leader::replacements::is_held(lost, agents) {
         list.push(format!(
-            "{lost} of {agents} nodes are unreachable: no task is replaced until more are back, or \
-             were removed for good"
+            "{lost} of {agents} nodes are unreachable: task replacement is suspended until more \
+             nodes return or are removed"
         ));
     }
-    for name in unreachable.iter().take(NAMED) {
+    for name in unreachable.iter().take(MAX_NAMED) {
         list.push(format!("node {name} is unreachable: mete why node {name}"));
     }
-    if unreachable.len() > NAMED {
-        let more = unreachable.len() - NAMED;
+    if unreachable.len() > MAX_NAMED {
+        let more = unreachable.len() - MAX_NAMED;
         list.push(format!("{more} more nodes are unreachable: mete node list"));
     }
     list
 }
 
-/// The masters, as this one sees them.
+/// The Raft membership as this master sees it.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
-pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, Problem> {
+pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, ReadError> {
     Ok(handle.read(masters).await?)
 }
 
@@ -410,7 +414,7 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
     }
 }
 
-/// Where a master is dialled; one that has just been taken in stands in the state only.
+/// A master that has just joined has its address only in the replicated state.
 fn address_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> String {
     let recorded = record.map(|record| record.address.as_str());
     let known = master.address_of(id).or(recorded);

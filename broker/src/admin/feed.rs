@@ -1,9 +1,9 @@
-//! What changed and what happened, newest last, bounded: the memory behind every watch.
+//! The change feed behind all watches: bounded ring buffers of changed object ids and of events.
 //!
-//! The loop tells it of every applied command ([`FeedFollower`]), right after the batch: the state
-//! may be ahead of the feed for a moment, never behind it. Objects are named, not copied. An entry
-//! is held as long and until as many newer ones have come as [`Changes`] says; the newest [`LEAST`]
-//! stay however old they are.
+//! The event loop appends each applied command through [`FeedFollower`] right after its batch, so
+//! the state may briefly be ahead of the feed but never behind it. Entries name objects and do not
+//! copy them. [`Changes`] bounds their age and number; the newest [`MIN_ENTRIES`] are kept
+//! regardless of age.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,15 +13,15 @@ use mete_state::{Change, Command, State};
 use tokio::sync::watch;
 
 use crate::config::Changes;
-use crate::machine::Done;
+use crate::machine::AppliedCommand;
 use crate::master::Follower;
 
-use super::happened::{Happened, happened};
+use super::events::{ClusterEvent, events};
 
-/// Entries held at the least, whatever their age.
-pub const LEAST: usize = 10_000;
+/// Minimum number of entries kept, regardless of age.
+pub const MIN_ENTRIES: usize = 10_000;
 
-/// The changes of this process's lifetime, as far as they are held.
+/// The retained changes and events since this process started.
 #[derive(Debug)]
 pub struct Feed {
     inside: Mutex<Inside>,
@@ -32,24 +32,24 @@ pub struct Feed {
 #[derive(Debug, Default)]
 struct Inside {
     changes: Ring<Change>,
-    happened: Ring<Happened>,
-    /// The revision of the last change of everything but runs, which know theirs themselves.
+    events: Ring<ClusterEvent>,
+    /// The revision of each object's last change. Runs are left out: they store their own.
     last: BTreeMap<Change, u64>,
     /// Names of agents, for rows that are gone.
     names: HashMap<AgentId, Arc<str>>,
-    /// Agents that are gone, by when: their names are kept as long as anything older is held.
+    /// Removed agents by revision. Their names are kept while an older entry may refer to them.
     gone: VecDeque<(u64, AgentId)>,
     revision: u64,
     clock: Timestamp,
 }
 
-/// Entries in order of their revision; each has a place that never changes.
+/// Entries in revision order. An entry's position never changes.
 #[derive(Debug)]
 struct Ring<T> {
     entries: VecDeque<(u64, Timestamp, T)>,
     /// Entries that are no longer held.
     dropped: u64,
-    /// Everything after this revision is held.
+    /// The ring holds every entry after this revision.
     floor: u64,
 }
 
@@ -63,29 +63,29 @@ impl<T> Default for Ring<T> {
     }
 }
 
-/// Where a reader is in the feed.
+/// A reader's position in the feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place(u64);
+pub struct Cursor(u64);
 
-/// Entries from before this are no longer held; a read may begin after this revision.
+/// The requested entries were dropped. Holds the oldest revision that a read can start after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted(pub u64);
 
 /// Some entries, in order.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Batch<T> {
-    /// Revision and what it is about.
+    /// Each entry with its revision.
     pub entries: Vec<(u64, T)>,
-    /// Where to go on.
-    pub next: Place,
+    /// Where the next read starts.
+    pub next: Cursor,
     /// All entries up to this revision have been given, in this batch or before.
     pub complete: u64,
-    /// Nothing was held beyond the batch.
+    /// The batch reaches the end of the feed.
     pub at_end: bool,
 }
 
 impl<T: Clone> Ring<T> {
-    /// Nothing is held any more, and who was anywhere in it must begin again.
+    /// An empty ring in which every earlier cursor is invalid.
     fn anew(&self, floor: u64) -> Self {
         Self {
             dropped: self.place_of(self.entries.len()).saturating_add(1),
@@ -98,9 +98,9 @@ impl<T: Clone> Ring<T> {
         self.entries.push_back((revision, at, entry));
     }
 
-    /// Drops what need not be held; gives it to `dropped`.
+    /// Drops expired and surplus entries and passes each to `dropped`.
     fn trim(&mut self, held: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
-        while self.entries.len() > LEAST {
+        while self.entries.len() > MIN_ENTRIES {
             let old = self
                 .entries
                 .front()
@@ -116,12 +116,12 @@ impl<T: Clone> Ring<T> {
         }
     }
 
-    fn place_after(&self, revision: u64) -> Result<Place, Compacted> {
+    fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         if revision < self.floor {
             return Err(Compacted(self.floor));
         }
         let index = self.entries.partition_point(|(at, _, _)| *at <= revision);
-        Ok(Place(self.place_of(index)))
+        Ok(Cursor(self.place_of(index)))
     }
 
     fn place_of(&self, index: usize) -> u64 {
@@ -129,7 +129,7 @@ impl<T: Clone> Ring<T> {
             .saturating_add(u64::try_from(index).unwrap_or(u64::MAX))
     }
 
-    fn take(&self, place: Place, most: usize, latest: u64) -> Result<Batch<T>, Compacted> {
+    fn take(&self, place: Cursor, most: usize, latest: u64) -> Result<Batch<T>, Compacted> {
         let index = place
             .0
             .checked_sub(self.dropped)
@@ -149,7 +149,7 @@ impl<T: Clone> Ring<T> {
         };
         Ok(Batch {
             entries,
-            next: Place(self.place_of(end)),
+            next: Cursor(self.place_of(end)),
             complete,
             at_end: end == self.entries.len(),
         })
@@ -157,7 +157,7 @@ impl<T: Clone> Ring<T> {
 }
 
 impl Feed {
-    /// An empty feed, and who is to be told of what applies.
+    /// Creates an empty feed and the follower that fills it.
     #[must_use]
     pub fn new(held: Changes) -> (Arc<Self>, FeedFollower) {
         let feed = Arc::new(Self {
@@ -168,18 +168,17 @@ impl Feed {
         (Arc::clone(&feed), FeedFollower(feed))
     }
 
-    /// The state was replaced by a snapshot, or is that of a start whose log begins after
-    /// `revision`: everything before it is compacted.
+    /// Compacts everything up to `revision`, after a snapshot restore or at startup.
     fn restart(&self, state: &State, revision: u64) {
         let mut inside = self.inside();
-        // The log's index may be ahead of the last command: nothing has changed in between, and a
-        // list says the state's revision.
+        // The log index may be ahead of the last command. Nothing changed in between, and lists
+        // report the state's revision.
         let floor = state.revision().min(revision);
         *inside = Inside {
             revision,
             clock: state.clock(),
             changes: inside.changes.anew(floor),
-            happened: inside.happened.anew(floor),
+            events: inside.events.anew(floor),
             ..Inside::default()
         };
         inside.names = state
@@ -191,7 +190,7 @@ impl Feed {
     }
 
     /// Notes what an applied command did; `state` is that after the whole batch.
-    fn applied(&self, state: &State, done: &Done) {
+    fn applied(&self, state: &State, done: &AppliedCommand) {
         let Ok(outcome) = &done.result else {
             return;
         };
@@ -205,8 +204,8 @@ impl Feed {
         for change in tasks_of_agents(state, done, &outcome.changes) {
             inside.changes.push(revision, at, change);
         }
-        for what in happened(done, outcome, state) {
-            inside.happened.push(revision, at, what);
+        for what in events(done, outcome, state) {
+            inside.events.push(revision, at, what);
         }
         let last = &mut inside.last;
         inside.changes.trim(self.held, at, |revision, change| {
@@ -214,7 +213,7 @@ impl Feed {
                 last.remove(change);
             }
         });
-        inside.happened.trim(self.held, at, |_, _| {});
+        inside.events.trim(self.held, at, |_, _| {});
         inside.forget_names(state);
     }
 
@@ -239,16 +238,16 @@ impl Feed {
     ///
     /// # Errors
     /// [`Compacted`] with the oldest revision that a watch may begin after.
-    pub fn place_after(&self, revision: u64) -> Result<Place, Compacted> {
+    pub fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         self.inside().changes.place_after(revision)
     }
 
-    /// Changes from `place` on; at most `most` of them, and not those whose object is known to
-    /// change again later. Of runs the reader tells that itself, by their revision.
+    /// Up to `most` changes from `place` on, without those that a later change of the same object
+    /// supersedes. For runs, the reader has to check that by the run's revision.
     ///
     /// # Errors
     /// [`Compacted`] when the place is no longer held.
-    pub fn changes(&self, place: Place, most: usize) -> Result<Batch<Change>, Compacted> {
+    pub fn changes(&self, place: Cursor, most: usize) -> Result<Batch<Change>, Compacted> {
         let inside = self.inside();
         let mut batch = inside.changes.take(place, most, inside.revision)?;
         batch.entries.retain(|(revision, change)| {
@@ -261,28 +260,28 @@ impl Feed {
     ///
     /// # Errors
     /// [`Compacted`] with the oldest revision that a watch may begin after.
-    pub fn events_after(&self, revision: u64) -> Result<Place, Compacted> {
-        self.inside().happened.place_after(revision)
+    pub fn events_after(&self, revision: u64) -> Result<Cursor, Compacted> {
+        self.inside().events.place_after(revision)
     }
 
     /// Where events not older than `span` begin; as far back as they are held.
     #[must_use]
-    pub fn events_since(&self, span: Span, now: Timestamp) -> Place {
+    pub fn events_since(&self, span: Span, now: Timestamp) -> Cursor {
         let inside = self.inside();
-        let ring = &inside.happened;
+        let ring = &inside.events;
         let index = ring
             .entries
             .partition_point(|(_, at, _)| now.since(*at) > span);
-        Place(ring.place_of(index))
+        Cursor(ring.place_of(index))
     }
 
     /// Events from `place` on, at most `most` of them.
     ///
     /// # Errors
     /// [`Compacted`] when the place is no longer held.
-    pub fn events(&self, place: Place, most: usize) -> Result<Batch<Happened>, Compacted> {
+    pub fn events(&self, place: Cursor, most: usize) -> Result<Batch<ClusterEvent>, Compacted> {
         let inside = self.inside();
-        inside.happened.take(place, most, inside.revision)
+        inside.events.take(place, most, inside.revision)
     }
 
     /// The revision of an object's last change, as far as it is held; else 0.
@@ -302,8 +301,8 @@ impl Feed {
     }
 }
 
-/// Live runs whose agent is another one than before: their rows show how it is.
-fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change> {
+/// The live runs of changed agents. Task rows show their agent's state, so they change too.
+fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> Vec<Change> {
     let is_about_agents = matches!(
         done.command,
         Command::AdmitAgent(_)
@@ -324,12 +323,12 @@ fn tasks_of_agents(state: &State, done: &Done, changes: &[Change]) -> Vec<Change
     runs.filter(|run| !told.contains(run)).collect()
 }
 
-/// The loop's end of a [`Feed`].
+/// Fills a [`Feed`] from the event loop.
 #[derive(Debug)]
 pub struct FeedFollower(Arc<Feed>);
 
 impl Follower for FeedFollower {
-    fn applied(&mut self, state: &State, done: &Done) {
+    fn applied(&mut self, state: &State, done: &AppliedCommand) {
         self.0.applied(state, done);
     }
 
@@ -362,9 +361,9 @@ impl Inside {
         self.last.insert(change.clone(), revision);
     }
 
-    /// Names of agents that nothing is held about any more.
+    /// Drops the names of removed agents that no entry refers to.
     fn forget_names(&mut self, state: &State) {
-        let oldest = self.changes.floor.min(self.happened.floor);
+        let oldest = self.changes.floor.min(self.events.floor);
         while let Some((revision, agent)) = self.gone.front().copied()
             && revision <= oldest
         {
@@ -399,7 +398,7 @@ mod tests {
             command,
         };
         let result = state.apply(revision, &stamped);
-        let done = Done {
+        let done = AppliedCommand {
             revision,
             at: state.clock(),
             command: stamped.command,
@@ -414,7 +413,7 @@ mod tests {
         let mut state = State::new();
         let (feed, mut follower) = Feed::new(Changes::default());
         follower.restored(&state, 0);
-        for number in 0..LEAST {
+        for number in 0..MIN_ENTRIES {
             set_role(&mut state, &mut follower, &format!("r{number}"), 1);
         }
         let start = feed.place_after(0).expect("nothing is too old yet");
@@ -486,13 +485,13 @@ mod tests {
         ring.trim(Changes::default(), Timestamp(HELD), |_, _| {});
         assert_eq!(ring.entries.len(), 20_000, "not older than they may be");
         ring.trim(Changes::default(), Timestamp(HELD + 1), |_, _| {});
-        assert_eq!(ring.entries.len(), LEAST);
+        assert_eq!(ring.entries.len(), MIN_ENTRIES);
         assert_eq!(ring.place_after(9_999), Err(Compacted(10_000)));
         let place = ring.place_after(10_000).expect("the floor itself is fine");
         assert_eq!(
             ring.take(place, 1, 20_000).expect("held").entries[0].0,
             10_001
         );
-        assert_eq!(ring.take(Place(17), 1, 20_000), Err(Compacted(10_000)));
+        assert_eq!(ring.take(Cursor(17), 1, 20_000), Err(Compacted(10_000)));
     }
 }

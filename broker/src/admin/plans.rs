@@ -1,10 +1,10 @@
-//! Plans of the quota: what a change of roles would come to, kept until somebody makes it.
+//! Quota plans: dry runs of a change to the role tree that can be applied later.
 //!
-//! One is worked out at a time, beside the loop, which only says who takes part in the rehearsal. A
-//! plan is remembered by the leader that made it. When it is carried out, it is worked out again if
-//! anything has happened since: nobody has to make room whom the plan has not named.
+//! Plans are computed one at a time, off the event loop, and kept in the leader's memory. If the
+//! state has changed when a plan is applied, the plan is computed again and refused if it would
+//! preempt more from any role than it announced.
 
-mod told;
+mod render;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -17,23 +17,23 @@ use mete_proto::admin::v1 as wire;
 use mete_state::{ChangeRoles, Rejection};
 use tokio::time::Instant;
 
-use super::{Problem, views};
+use super::{ReadError, list};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
 use crate::leader::rehearsal::{Cast, Leaving, Outlook, rehearse};
 use crate::request::{OperatorAction, Refusal};
 
-/// Plans that are remembered.
-const MOST: usize = 100;
+/// Maximum number of stored plans.
+const MAX_PLANS: usize = 100;
 
-/// For how long.
+/// How long a plan is stored.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// How long the plans of others are waited for.
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+/// How long a request waits for other plans to finish.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When to come again after that.
-const AGAIN: Span = Span(1_000);
+/// The retry delay suggested after that.
+const RETRY_DELAY: Span = Span(1_000);
 
 /// A change of the role tree.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct Change {
     pub extras: ExtrasChange,
 }
 
-/// `p-41-7`: of a leader's term, so that it never means another leader's plan.
+/// A plan id such as `p-41-7`. It includes the term, so two leaders never share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Id {
     term: u64,
@@ -67,29 +67,29 @@ struct Plan {
     revision: u64,
     change: Change,
     edits: Vec<wire::RoleEdit>,
-    takes: Takes,
+    takes: PreemptedByRole,
 }
 
-/// What is taken from each role.
-type Takes = BTreeMap<RolePath, Charge>;
+/// The resources preempted from each role.
+type PreemptedByRole = BTreeMap<RolePath, Charge>;
 
 #[derive(Debug, Default)]
-struct Kept {
+struct StoredPlans {
     last: u64,
     plans: VecDeque<Plan>,
 }
 
-/// Makes plans and remembers them.
+/// Computes and stores plans.
 #[derive(Clone, Debug)]
 pub struct Plans {
     handle: Handle,
-    /// Held by the one that is worked out.
+    /// Held while a plan is computed.
     turn: Arc<tokio::sync::Mutex<()>>,
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<StoredPlans>>,
 }
 
 impl Plans {
-    /// With this door to the loop.
+    /// Creates an empty plan store.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -99,11 +99,11 @@ impl Plans {
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, StoredPlans> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says what a change would come to, and remembers it. Changes nothing.
+    /// Computes the effect of a change and stores it as a plan. Changes nothing.
     ///
     /// # Errors
     /// What the change itself would be refused with; `BUSY`; `NOT_LEADER` with where to go.
@@ -111,9 +111,9 @@ impl Plans {
         &self,
         change: Change,
         basis: Option<u64>,
-    ) -> Result<wire::RolePlan, Problem> {
+    ) -> Result<wire::RolePlan, ReadError> {
         let (term, outlook) = self.work_out(change.clone(), basis).await?;
-        let mut told = told::plan(&self.handle.state(), &outlook);
+        let mut told = render::plan(&self.handle.state(), &outlook);
         let mut kept = self.kept();
         kept.last = kept.last.saturating_add(1);
         let plan = Plan {
@@ -129,31 +129,31 @@ impl Plans {
         };
         told.id = plan.id.to_string();
         kept.plans.push_back(plan);
-        if kept.plans.len() > MOST {
+        if kept.plans.len() > MAX_PLANS {
             kept.plans.pop_front();
         }
         Ok(told)
     }
 
-    /// The same for the changes of an earlier plan.
+    /// Plans the changes of an earlier plan again.
     ///
     /// # Errors
     /// `NOT_FOUND`, or as [`Plans::plan`].
-    pub async fn again(&self, id: &str) -> Result<wire::RolePlan, Problem> {
+    pub async fn again(&self, id: &str) -> Result<wire::RolePlan, ReadError> {
         let change = self.find(id)?.change;
         self.plan(change, None).await
     }
 
-    /// What is to be asked of the loop so that a plan is carried out, and what that changes.
+    /// The action that applies a plan, and the edits that it makes.
     ///
     /// # Errors
-    /// `NOT_FOUND`; `CONFLICT` when it would come to something else by now; as [`Plans::plan`].
+    /// `NOT_FOUND`; `CONFLICT` if the plan is outdated; otherwise as [`Plans::plan`].
     pub async fn to_apply(
         &self,
         id: &str,
-    ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), Problem> {
-        // Only the leader remembers plans: this also says who that is.
-        views::at_present(&self.handle).await?;
+    ) -> Result<(OperatorAction, Vec<wire::RoleEdit>), ReadError> {
+        // Only the leader stores plans, so redirect first.
+        list::read_barrier(&self.handle).await?;
         let plan = self.find(id)?;
         let is_as_it_was = self.handle.state().revision() == plan.revision;
         if !is_as_it_was {
@@ -176,17 +176,17 @@ impl Plans {
         Ok((action, plan.edits))
     }
 
-    fn find(&self, id: &str) -> Result<Plan, Problem> {
+    fn find(&self, id: &str) -> Result<Plan, ReadError> {
         let mut kept = self.kept();
         kept.plans.retain(|plan| plan.made.elapsed() < LIFETIME);
         let mut plans = kept.plans.iter();
         let found = plans.find(|plan| plan.id.to_string() == id);
         found.cloned().ok_or_else(|| {
             let detail = format!(
-                "no plan '{id}' is known: the leader that made one remembers it for an hour; plan \
-                 again"
+                "plan '{id}' not found: only the leader that made a plan keeps it, for one hour; \
+                 plan again"
             );
-            Problem::refused(Code::NotFound, detail)
+            ReadError::refused(Code::NotFound, detail)
         })
     }
 
@@ -194,20 +194,20 @@ impl Plans {
         &self,
         change: Change,
         basis: Option<u64>,
-    ) -> Result<(u64, Outlook), Problem> {
-        views::at_present(&self.handle).await?;
-        let turn = tokio::time::timeout(TURN_WITHIN, self.turn.lock());
+    ) -> Result<(u64, Outlook), ReadError> {
+        list::read_barrier(&self.handle).await?;
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, self.turn.lock());
         let Ok(_turn) = turn.await else {
-            let detail = "others plan at this moment; come again";
-            return Err(Refusal::busy(detail, AGAIN).into());
+            let detail = "the leader is computing other quota plans; try again";
+            return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         let cast = self.handle.read(|master| {
             let leader = master.leader()?;
             Some((leader.term(), master.read_state(|state| leader.cast(state))))
         });
         let Some((term, cast)) = cast.await? else {
-            let detail = "the leader has changed meanwhile; ask again";
-            return Err(Problem::refused(Code::NoLeader, detail));
+            let detail = "the leader changed during the request; try again";
+            return Err(ReadError::refused(Code::NoLeader, detail));
         };
         let change = ChangeRoles {
             roles: change.roles,
@@ -217,23 +217,25 @@ impl Plans {
             actor: String::new(),
         };
         let worked_out = tokio::task::spawn_blocking(move || rehearsed(cast, change));
-        let failed = |_| Refusal::new(Code::Internal, "the plan has failed");
+        let failed = |_| Refusal::new(Code::Internal, "computing the quota plan failed");
         let outlook = worked_out.await.map_err(failed)?;
         Ok((term, outlook.map_err(Refusal::from)?))
     }
 }
 
-/// A defect of ours costs a plan, and not the master.
+/// Runs the dry run under a panic guard, so that a bug fails the plan and not the master.
 fn rehearsed(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
     run_guarded_here(|| rehearse(cast, change)).unwrap_or_else(|panic| {
-        tracing::error!(%panic, "a plan of the quota made its rehearsal panic");
-        let detail = format!("a defect of mete: planning this failed ({panic}); please report it");
+        tracing::error!(%panic, "the dry run of a quota plan panicked");
+        let detail = format!(
+            "internal error: computing the quota plan panicked ({panic}); please report it"
+        );
         Err(Rejection::new(Code::Internal, detail))
     })
 }
 
-fn takes(leaves: &[Leaving]) -> Takes {
-    let mut takes = Takes::new();
+fn takes(leaves: &[Leaving]) -> PreemptedByRole {
+    let mut takes = PreemptedByRole::new();
     for leaving in leaves {
         let role = takes.entry(leaving.role.clone()).or_default();
         role.add(&Charge::of(&leaving.resources));
@@ -241,18 +243,18 @@ fn takes(leaves: &[Leaving]) -> Takes {
     takes
 }
 
-/// Refuses what takes more from anybody than was planned.
-fn more(planned: &Takes, now: &Takes) -> Result<(), Problem> {
+/// Refuses if any role would lose more than planned.
+fn more(planned: &PreemptedByRole, now: &PreemptedByRole) -> Result<(), ReadError> {
     for (role, charge) in now {
         for (kind, amount) in charge.iter() {
             let was = planned.get(role).map_or(0, |planned| planned.get(kind));
             if amount > was {
                 let (amount, was) = (kind.amount(amount), kind.amount(was));
                 let detail = format!(
-                    "by now {amount} would be taken from role '{role}', and the plan says {was}; \
-                     plan again"
+                    "the plan is outdated: it would preempt {amount} from role '{role}' instead \
+                     of {was}; plan again"
                 );
-                return Err(Problem::refused(Code::Conflict, detail));
+                return Err(ReadError::refused(Code::Conflict, detail));
             }
         }
     }
@@ -265,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    fn takes_of(role: &str, cpu: u64) -> Takes {
+    fn takes_of(role: &str, cpu: u64) -> PreemptedByRole {
         let charge: Charge = [(Kind::Cpu, cpu)].into_iter().collect();
         [(RolePath::new(role).expect("a role"), charge)].into()
     }
@@ -275,10 +277,10 @@ mod tests {
         let planned = takes_of("a", 3000);
         assert_eq!(more(&planned, &takes_of("a", 3000)), Ok(()));
         assert_eq!(more(&planned, &takes_of("a", 1000)), Ok(()));
-        assert_eq!(more(&planned, &Takes::new()), Ok(()));
+        assert_eq!(more(&planned, &PreemptedByRole::new()), Ok(()));
         for (role, cpu) in [("a", 4000), ("b", 1000)] {
             let refused = more(&planned, &takes_of(role, cpu)).expect_err(role);
-            let Problem::Refused(refusal) = refused else {
+            let ReadError::Refused(refusal) = refused else {
                 panic!("another problem");
             };
             assert_eq!(refusal.code(), Code::Conflict);

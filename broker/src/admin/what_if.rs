@@ -1,8 +1,8 @@
-//! What new claims would get now: the allocator's own rounds on a copy of the leader's view.
+//! Previews what new claims would get, by running allocator rounds on a copy of the leader's view.
 //!
-//! The loop only makes the copy; the rounds run beside it, one preview at a time. All previews
-//! share a copy until it is too old, so that the loop's part is bounded however many ask: with
-//! 10 000 agents a copy takes it 20 to 30 ms (optimised), so it serves for 2 to 3 s.
+//! The event loop only makes the copy; previews run off the loop, one at a time. They share a copy
+//! until it expires, which bounds the loop's cost. With 10,000 agents a copy takes 20 to 30 ms in a
+//! release build and is reused for 2 to 3 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,44 +20,44 @@ use tokio::time::Instant;
 
 use super::why::constraints;
 use super::why::preemption::{self, Finding};
-use super::{Problem, admission, find, views, why};
+use super::{ReadError, admission, find, list, why};
 use crate::guard::run_guarded_here;
 use crate::handle::Handle;
 use crate::leader::rehearsal::forecast;
 use crate::master::Master;
 use crate::request::Refusal;
 
-/// Claims of one preview.
-const CLAIMS: usize = 100;
+/// Maximum claims in one preview.
+const MAX_CLAIMS: usize = 100;
 
 /// Nodes named for one claim.
-const NODES: usize = 100;
+const MAX_NODES: usize = 100;
 
-/// How long the previews of others are waited for.
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+/// How long a request waits for other previews to finish.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When to come again after that.
-const AGAIN: Span = Span(1_000);
+/// The retry delay suggested after that.
+const RETRY_DELAY: Span = Span(1_000);
 
-/// A copy is used for so many times as long as the loop has stood for it: the loop gives about a
-/// hundredth of its time at the most, and in a small cluster every preview is of the present.
-const SERVES: u32 = 100;
+/// A copy is reused for this many times the time it took to make. The loop thus spends at most
+/// about 1% of its time on copies, and previews of a small cluster are always current.
+const REUSE_FACTOR: u32 = 100;
 
-/// However long that was, a copy is not used after this.
-const OLDEST: Duration = Duration::from_secs(20);
+/// Maximum lifetime of a copy.
+const MAX_COPY_AGE: Duration = Duration::from_secs(20);
 
 /// An answer goes out without a preemption forecast that takes longer than this.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leader's view at some moment.
 #[derive(Debug)]
-struct Copied {
+struct CachedView {
     view: View,
     revision: u64,
     until: Instant,
 }
 
-impl Copied {
+impl CachedView {
     fn of(master: &Master) -> Option<Self> {
         let began = Instant::now();
         let view = master.leader()?.view().clone();
@@ -68,7 +68,7 @@ impl Copied {
         })
     }
 
-    /// One that came after the copy was made is not in it, and needs another one.
+    /// A framework that registered after the copy was made needs a new one.
     fn serves(&self, framework: FrameworkId, now: Instant) -> bool {
         now < self.until && self.view.framework(framework).is_some()
     }
@@ -76,21 +76,21 @@ impl Copied {
 
 fn serves_until(began: Instant, ended: Instant) -> Instant {
     let stood = ended.saturating_duration_since(began);
-    ended + stood.saturating_mul(SERVES).min(OLDEST)
+    ended + stood.saturating_mul(REUSE_FACTOR).min(MAX_COPY_AGE)
 }
 
 /// Answers what-if questions.
 #[derive(Clone, Debug)]
 pub struct WhatIf {
     handle: Handle,
-    /// Held by the one preview that is worked out.
-    copied: Arc<Mutex<Option<Copied>>>,
+    /// Locked while a preview runs.
+    copied: Arc<Mutex<Option<CachedView>>>,
     /// Held by the one preemption forecast that runs.
     forecasting: Arc<Mutex<()>>,
 }
 
 impl WhatIf {
-    /// With this door to the loop.
+    /// Creates the service without a cached view.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -146,22 +146,22 @@ impl WhatIf {
         self.preemptions(framework, vec![claim]).await.remove(id)
     }
 
-    /// Puts a new copy where the old one does not serve any more.
+    /// Replaces the copy if it has expired or lacks the framework.
     async fn renew(
         &self,
-        copied: &mut Option<Copied>,
+        copied: &mut Option<CachedView>,
         framework: FrameworkId,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ReadError> {
         let now = Instant::now();
         if copied.as_ref().is_some_and(|it| it.serves(framework, now)) {
             return Ok(());
         }
-        *copied = self.handle.read(Copied::of).await?;
-        let Some(Copied { until, .. }) = copied else {
-            let detail = "the leader has changed meanwhile; ask again";
-            return Err(Problem::refused(Code::NoLeader, detail));
+        *copied = self.handle.read(CachedView::of).await?;
+        let Some(CachedView { until, .. }) = copied else {
+            let detail = "the leader changed during the request; try again";
+            return Err(ReadError::refused(Code::NoLeader, detail));
         };
-        // It may be large: it goes when it is of no more use, also when nobody asks again.
+        // The copy may be large, so free it on expiry even if no other request comes.
         let (until, copied) = (*until, Arc::clone(&self.copied));
         tokio::spawn(async move {
             tokio::time::sleep_until(until).await;
@@ -178,23 +178,26 @@ impl WhatIf {
     pub async fn preview(
         &self,
         request: wire::PreviewRequest,
-    ) -> Result<wire::PreviewResponse, Problem> {
-        if request.claims.is_empty() || request.claims.len() > CLAIMS {
-            return Err(Problem::field("claims", format!("1 to {CLAIMS} claims")));
+    ) -> Result<wire::PreviewResponse, ReadError> {
+        if request.claims.is_empty() || request.claims.len() > MAX_CLAIMS {
+            return Err(ReadError::field(
+                "claims",
+                format!("must hold 1 to {MAX_CLAIMS} claims"),
+            ));
         }
         let claims = whole(|faults| read_claims(request.claims, At::root("claims"), faults))?;
-        // Only the leader decides: this also says who that is.
-        views::at_present(&self.handle).await?;
+        // Only the leader has the allocator's view, so redirect first.
+        list::read_barrier(&self.handle).await?;
         let framework = {
             let state = self.handle.state();
             let framework = find::framework(&state, &request.framework)?;
             check_roles(&state, framework, &claims)?;
             framework
         };
-        let turn = tokio::time::timeout(TURN_WITHIN, Arc::clone(&self.copied).lock_owned());
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.copied).lock_owned());
         let Ok(mut copied) = turn.await else {
-            let detail = "others ask what would happen at this moment; come again";
-            return Err(Refusal::busy(detail, AGAIN).into());
+            let detail = "the leader is computing other previews; try again";
+            return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         self.renew(&mut copied, framework).await?;
         let wanted = claims.clone();
@@ -204,7 +207,7 @@ impl WhatIf {
             let previews = work_out(copied.view.clone(), framework, &wanted, now);
             Some((copied.revision, previews))
         });
-        let failed = || Refusal::new(Code::Internal, "the preview has failed");
+        let failed = || Refusal::new(Code::Internal, "computing the preview failed");
         let previews = previews.await.map_err(|_panicked| failed())?;
         let (revision, previews) = previews.ok_or_else(failed)?;
         let mut waiting = previews.iter().filter_map(|it| it.waiting.as_ref());
@@ -233,18 +236,18 @@ impl WhatIf {
     }
 }
 
-/// What declaring them would refuse, beside the form of each.
-fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), Problem> {
+/// Checks roles and bands as declaring the claims would.
+fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), ReadError> {
     let Some(framework) = state.framework(id) else {
-        return Err(Problem::not_found("framework", &id.to_string()));
+        return Err(ReadError::not_found("framework", &id.to_string()));
     };
     for (at, claim) in claims.iter().enumerate() {
         if !framework.settings.roles.contains(&claim.role) {
             let fault = format!(
-                "framework '{}' does not hold '{}'",
+                "framework '{}' is not subscribed to role '{}'",
                 framework.name, claim.role
             );
-            return Err(Problem::field(&format!("claims[{at}].role"), fault));
+            return Err(ReadError::field(&format!("claims[{at}].role"), fault));
         }
         if claim.terms.band > Band::default() {
             admission::check_band(state, &claim.role, claim.terms.band)?;
@@ -304,7 +307,7 @@ fn told(
         .collect();
     nodes.sort_by(|a, b| (b.tasks, &a.node).cmp(&(a.tasks, &b.node)));
     let nodes_total = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-    nodes.truncate(NODES);
+    nodes.truncate(MAX_NODES);
     let (reason, helps) = preview
         .waiting
         .as_ref()
@@ -343,7 +346,7 @@ mod tests {
         };
         assert_eq!(serves(Duration::from_micros(20)), Duration::from_millis(2));
         assert_eq!(serves(Duration::from_millis(10)), Duration::from_secs(1));
-        assert_eq!(serves(Duration::from_secs(1)), OLDEST);
+        assert_eq!(serves(Duration::from_secs(1)), MAX_COPY_AGE);
     }
 
     #[test]
@@ -362,7 +365,7 @@ mod tests {
         view.patch(Change::Framework(known, Some(framework)));
         let now = Instant::now();
         let until = now + Duration::from_secs(1);
-        let copied = Copied {
+        let copied = CachedView {
             view,
             revision: 1,
             until,

@@ -1,8 +1,8 @@
-//! Why something waits: one dominant reason with its arithmetic, then all others by layer.
+//! Answers `mete why`: the dominant reason with its numbers, then the other reasons by layer.
 //!
-//! Answered by the leader, from what it decided last ([`crate::leader::reasons`]) and what the
-//! state says. Never empty: where nothing is known, that is the answer. A decision is an enum and
-//! numbers; sentences are made here, when somebody asks.
+//! The leader answers from the allocator's last decisions ([`crate::leader::reasons`]) and the
+//! state. Decisions are stored as codes and numbers and rendered on request. An answer always has
+//! at least one reason.
 
 mod claim;
 pub(super) mod constraints;
@@ -19,14 +19,14 @@ use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 
+use super::reason_text::{amount, detail_of, held_back, sentence};
 use super::rows::framework_name;
-use super::sentences::{amount, detail_of, held_back, sentence};
 use super::what_if::WhatIf;
-use super::{Feed, Problem, find, views};
+use super::{Feed, ReadError, find, list};
 use crate::handle::Handle;
 
 /// Longest name that is looked up.
-const LONGEST_NAME: usize = 600;
+const MAX_NAME_LEN: usize = 600;
 
 /// Explains one thing.
 ///
@@ -37,10 +37,10 @@ pub async fn explain(
     feed: &Feed,
     what_if: &WhatIf,
     request: wire::ExplainRequest,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let subject = read(&request)?;
-    // Only the leader knows why: this also says who that is.
-    views::at_present(handle).await?;
+    // Only the leader has the reasons, so redirect first.
+    list::read_barrier(handle).await?;
     let name = request.name.as_str();
     match subject {
         wire::Subject::Job => claim::job(handle, what_if, name, request.nodes).await,
@@ -64,20 +64,20 @@ pub async fn explain(
             let id = find::node(&handle.state(), name)?;
             others::node(handle, feed, id).await
         }
-        wire::Subject::Unspecified => Err(Problem::field("subject", "must be given")),
+        wire::Subject::Unspecified => Err(ReadError::field("subject", "must be given")),
     }
 }
 
-fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
+fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, ReadError> {
     let read = whole(|faults| {
         let subject =
             wire::Subject::try_from(request.subject).unwrap_or(wire::Subject::Unspecified);
         if subject == wire::Subject::Unspecified {
-            let fault = format_args!("{} is not a subject: 1 to 6 are", request.subject);
+            let fault = format_args!("{} is not a subject: expected 1 to 6", request.subject);
             faults.add(At::root("subject"), fault);
         }
-        if request.name.is_empty() || request.name.len() > LONGEST_NAME {
-            let fault = format_args!("must be 1 to {LONGEST_NAME} bytes");
+        if request.name.is_empty() || request.name.len() > MAX_NAME_LEN {
+            let fault = format_args!("must be 1 to {MAX_NAME_LEN} bytes");
             faults.add(At::root("name"), fault);
         }
         Some(subject)
@@ -85,14 +85,12 @@ fn read(request: &wire::ExplainRequest) -> Result<wire::Subject, Problem> {
     Ok(read?)
 }
 
-/// What time it is. The state knows only when something was applied last, and where nothing happens
-/// an age would stand still.
-async fn present(handle: &Handle) -> Result<Timestamp, Problem> {
+/// The current time. The state's clock advances only with commands, so it lags in an idle cluster.
+async fn present(handle: &Handle) -> Result<Timestamp, ReadError> {
     let seen = handle.read(|master| master.now().at).await?;
     Ok(seen.max(handle.state().clock()))
 }
 
-/// One reason.
 fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
     wire::Reason {
         code: code.to_owned(),
@@ -103,7 +101,6 @@ fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
     }
 }
 
-/// One piece of advice.
 fn help(who: &str, text: impl Into<String>, command: impl Into<String>) -> wire::Help {
     wire::Help {
         who: who.to_owned(),
@@ -142,17 +139,17 @@ fn layer(code: Code) -> &'static str {
     }
 }
 
-/// What to ask for in place of what no node can hold.
+/// Advice for a request that no node can hold.
 fn less(short: &Short) -> String {
     if short.kind == "nodes" {
         return "relax its constraints, or tolerate the taint".to_owned();
     }
     if short.kind == "tasks" || short.kind == "sets" {
-        return "start fewer tasks together, or relax its constraints".to_owned();
+        return "use a smaller gang, or relax its constraints".to_owned();
     }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
-        return format!("ask for something else: no node has {none}");
+        return format!("change the request: no node has {none}");
     }
     let most = amount(&short.kind, short.have);
     format!("ask for at most {most} per task")
@@ -197,7 +194,7 @@ pub(super) fn of_waiting(
     )
 }
 
-/// What helps where the quota holds a claim back.
+/// Advice for a claim that the quota holds back.
 fn helps_of_quota(
     state: &State,
     code: Code,
@@ -210,16 +207,28 @@ fn helps_of_quota(
         let holders = format!("mete quota tree --resource count/{name}");
         let is_never = code == Code::Infeasible;
         return Some(vec![if is_never {
-            help("admin", "if there are more by now, say so", more)
+            help(
+                "admin",
+                "raise the cluster's count if more are available",
+                more,
+            )
         } else {
-            help("wait", "tasks that end give theirs back", holders)
+            help(
+                "wait",
+                "running tasks release theirs when they end",
+                holders,
+            )
         }]);
     }
     let (wait, setting, plan) = if code == Code::QuotaLimit {
         let plan = bound.and_then(|bound| quota::raise_limit(state, bound));
-        let wait = "tasks of the role end and make room";
+        let wait = "running tasks of the role free quota when they end";
         let can_fit = bound.is_none_or(|bound| bound.want <= bound.most);
-        let smaller = help("change", "ask for less: it exceeds the limit by itself", "");
+        let smaller = help(
+            "change",
+            "ask for less: the request alone exceeds the limit",
+            "",
+        );
         let wait = if can_fit {
             help("wait", wait, "mete quota tree")
         } else {
@@ -243,7 +252,7 @@ fn helps_of_quota(
     Some([wait].into_iter().chain(raise).collect())
 }
 
-/// What helps against a reason of the part "waiting".
+/// Advice for a waiting reason.
 fn helps(
     state: &State,
     code: Code,
@@ -256,7 +265,7 @@ fn helps(
     let free = || {
         help(
             "wait",
-            "tasks that end make room",
+            "running tasks free capacity when they end",
             "mete task list --state running",
         )
     };
@@ -279,7 +288,7 @@ fn helps(
             free(),
             help(
                 "change",
-                "a smaller shape fits into smaller gaps",
+                "a smaller task may fit in the free capacity",
                 "mete node list",
             ),
             help("admin", "add nodes", "mete agent start --help"),
@@ -297,7 +306,7 @@ fn helps(
         return vec![
             help(
                 "wait",
-                "a framework that comes back is served at once",
+                "the framework gets offers as soon as it reconnects",
                 show,
             ),
             help("admin", "revive the role if it was suppressed", revive),
@@ -307,10 +316,10 @@ fn helps(
         return vec![
             help(
                 "wait",
-                "it is offered again when more frees up or the refusal lapses",
+                "offers resume when more capacity is free or the decline expires",
                 show,
             ),
-            help("admin", "clear the refusals now", revive),
+            help("admin", "clear the framework's declines", revive),
         ];
     }
     if code == Code::NoAgents {
@@ -325,8 +334,8 @@ fn helps(
     }
     if code == Code::Reclaiming || code == Code::Earmarked {
         let (latest, shorter) = (
-            "the ticket says until when at the latest",
-            "a shorter grace of the role brings it sooner",
+            "the ticket shows the preemption deadline",
+            "a shorter grace period for the role speeds up preemption",
         );
         return vec![
             help("wait", latest, "mete ticket list"),
@@ -336,7 +345,11 @@ fn helps(
     if code == Code::LumpBlocked {
         let show = format!("mete quota show {role}");
         return vec![
-            help("wait", "one of the large tasks ends", "mete task list"),
+            help(
+                "wait",
+                "one of the large tasks has to end first",
+                "mete task list",
+            ),
             help(
                 "admin",
                 "give the role a reserve, which is never lent",
@@ -345,7 +358,11 @@ fn helps(
         ];
     }
     if code == Code::Ending {
-        return vec![help("wait", "tasks end by themselves", "mete task list")];
+        return vec![help(
+            "wait",
+            "the tasks will end without preemption",
+            "mete task list",
+        )];
     }
     if layer(code) == "framework" {
         let text = "the job's own settings hold it back";
@@ -366,7 +383,7 @@ fn response(
     reasons: Vec<wire::Reason>,
 ) -> wire::ExplainResponse {
     let reasons = if reasons.is_empty() {
-        let detail = "nothing is known about it beyond what its row shows";
+        let detail = "no reason is recorded for it";
         vec![reason(Code::Unknown.as_str(), "admission", detail)]
     } else {
         reasons

@@ -1,4 +1,5 @@
-//! Launches as stored: 10 000 tasks that share one spec stay far below one message.
+//! The stored form of launches. Specs, claims and resources are deduplicated, so a launch of 10,000
+//! similar tasks stays far below the message limit.
 
 use std::sync::Arc;
 
@@ -49,7 +50,7 @@ pub(super) fn read_together(
         });
     }
     if launches.is_empty() || tasks.next().is_some() {
-        faults.add(list, "do not hold all tasks");
+        faults.add(list, "do not cover all tasks");
         return None;
     }
     let others = launches.split_off(1);

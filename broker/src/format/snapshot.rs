@@ -1,8 +1,7 @@
-//! The state as a stream of bytes and back, piece by piece.
+//! Encodes the state's records as a stream of length-prefixed pieces, and decodes it.
 //!
-//! A piece is its length (4 bytes, little endian) and a message of about [`PIECE`] bytes. The last
-//! piece says how many records there were, so that a stream that stops early never looks whole.
-//! Nothing larger than one piece is held in memory beside the records themselves.
+//! A piece is a length (4 bytes, little endian) and a message of about [`PIECE`] bytes. The last
+//! piece holds the record count, so truncation is detected. Only one piece is buffered at a time.
 
 use std::collections::HashSet;
 use std::io::{self, Read, Write};
@@ -29,7 +28,7 @@ const WHAT: &str = "snapshot piece";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The source failed, or ended in the middle of a piece.
-    #[error("read piece {piece} of the snapshot")]
+    #[error("cannot read piece {piece} of the snapshot")]
     Read {
         /// Counted from 0.
         piece: u64,
@@ -37,7 +36,9 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// A piece says that it is larger than any piece.
-    #[error("piece {piece} of the snapshot claims {size} bytes, at most {LARGEST_PIECE} can be")]
+    #[error(
+        "piece {piece} of the snapshot declares {size} bytes, above the limit of {LARGEST_PIECE}"
+    )]
     TooLarge {
         /// Counted from 0.
         piece: u64,
@@ -104,7 +105,7 @@ impl Piece {
         self.message.total = total;
         let bytes = self.message.encode_to_vec();
         let size = u32::try_from(bytes.len())
-            .map_err(|_| io::Error::other("a piece of the snapshot passes 4 GiB"))?;
+            .map_err(|_| io::Error::other("a snapshot piece exceeds 4 GiB"))?;
         out.write_all(&size.to_le_bytes())?;
         out.write_all(&bytes)
     }

@@ -1,5 +1,4 @@
-//! Forwards the raft crate's log lines to `tracing`, with their keys and values: they carry the
-//! facts.
+//! Forwards the raft crate's `slog` records, with their key-value pairs, to `tracing`.
 
 use std::fmt::Write as _;
 
@@ -13,11 +12,11 @@ impl Drain for Bridge {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        // The crate asks only here, and writes down every message that it sends.
+        // The raft crate does not check the level itself, and it logs every message that it sends.
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut facts = Facts(String::new());
+        let mut facts = KeyValues(String::new());
         // Writing into a string cannot fail; a value that cannot be shown is left out.
         let _ = slog::KV::serialize(&record.kv(), record, &mut facts);
         let _ = slog::KV::serialize(values, record, &mut facts);
@@ -46,9 +45,9 @@ impl Drain for Bridge {
     }
 }
 
-struct Facts(String);
+struct KeyValues(String);
 
-impl Serializer for Facts {
+impl Serializer for KeyValues {
     fn emit_arguments(&mut self, key: slog::Key, value: &std::fmt::Arguments<'_>) -> slog::Result {
         write!(self.0, "{key}={value} ").map_err(slog::Error::from)
     }

@@ -1,8 +1,8 @@
-//! Who belongs to the cluster: the changes that may be proposed and how they apply.
+//! The Raft membership and the changes that may be proposed to it.
 //!
-//! One change at a time, always a learner first: an empty voter would count for the majority at
-//! once. Whether a change makes sense is decided before it is proposed; at apply every replica does
-//! the same with it.
+//! Changes happen one at a time. A node always joins as a learner, because a voter with an empty
+//! log would count towards the majority at once. A change is validated before it is proposed;
+//! applying it is unconditional.
 
 /// One change of the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,14 +13,14 @@ pub enum Change {
     Promote(u64),
     /// Take the node out. Its id is never used again.
     Remove(u64),
-    /// Give a learner its vote and take a voter out, in one step that needs both majorities.
+    /// Promote a learner and remove a voter in one step, by joint consensus.
     Replace {
         /// The learner that has caught up.
         enters: u64,
         /// The voter that goes.
         leaves: u64,
     },
-    /// End a step that needs two majorities and was left open by a leader that is gone.
+    /// Leave a joint configuration that a previous leader did not finish.
     Settle,
 }
 
@@ -29,14 +29,14 @@ pub enum Change {
 pub struct Members {
     /// Those whose votes count, in order of their ids.
     pub voters: Vec<u64>,
-    /// Those who only listen.
+    /// Those that receive the log without voting.
     pub learners: Vec<u64>,
-    /// True in the middle of a change that needs two majorities.
+    /// True during joint consensus.
     pub changing: bool,
 }
 
 impl Members {
-    /// Which voter this node is, from 0 by order of ids; those who are none come after all voters.
+    /// The node's position among the voters by id, from 0. Non-voters rank last.
     #[must_use]
     pub fn rank(&self, node: u64) -> usize {
         self.voters
@@ -60,23 +60,25 @@ impl Members {
         let learner = |node: u64| self.learners.contains(&node);
         let refuse = |refused: bool, why: &'static str| if refused { Err(why) } else { Ok(()) };
         if change == Change::Settle {
-            return refuse(!self.changing, "no change is open");
+            return refuse(!self.changing, "no membership change is in progress");
         }
-        refuse(self.changing, "another change is not finished")?;
+        refuse(self.changing, "another membership change is in progress")?;
         match change {
             Change::AddLearner(node) => {
-                refuse(node == 0, "node id 0 is nobody")?;
+                refuse(node == 0, "0 is not a valid node id")?;
                 let member = voter(node) || learner(node);
-                refuse(member, "that node is a member already")
+                refuse(member, "that node is already a member")
             }
-            Change::Promote(node) => refuse(!learner(node), "only a learner can be given a vote"),
+            Change::Promote(node) => {
+                refuse(!learner(node), "only a learner can be promoted to voter")
+            }
             Change::Remove(node) => {
-                refuse(!voter(node) && !learner(node), "that node is no member")?;
+                refuse(!voter(node) && !learner(node), "that node is not a member")?;
                 let last = voter(node) && self.voters.len() == 1;
                 refuse(last, "the last voter cannot be removed")
             }
             Change::Replace { enters, leaves } => {
-                refuse(!learner(enters), "only a learner can be given a vote")?;
+                refuse(!learner(enters), "only a learner can be promoted to voter")?;
                 refuse(!voter(leaves), "only a voter can be replaced")
             }
             Change::Settle => Ok(()),

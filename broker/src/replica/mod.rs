@@ -1,68 +1,68 @@
-//! One seat of the replicated log: the protocol, the store below it and the machine above it.
+//! One Raft replica: drives the `raft` crate between a [`LogStore`] and a [`Machine`].
 //!
-//! The master's loop calls [`Replica::step`] with everything that waits and carries out what comes
-//! back. The same proposals in one turn share one message and one flush. What the commands mean is
-//! the [`Machine`]'s; what an entry looks like on disk is the store's; who is connected to whom is
-//! nobody's here. No clock: ticks come in. No async, and no thread except the one that encodes a
-//! snapshot.
+//! The event loop calls [`Replica::step`] with all pending input and acts on the result. The
+//! proposals of one step share one message and one flush. The replica is synchronous and has no
+//! clock or network: ticks and frames are inputs. Its only thread encodes snapshots.
 //!
 //! Promises: an outcome is reported only after its command is durable on a majority and applied
-//! here; a proposal that was taken is answered once, if need be with "unknown"; a replica that does
-//! not lead refuses and says who does, it never forwards.
+//! here. Every accepted proposal is answered once, possibly with "unknown". A follower refuses
+//! proposals and names the leader; it never forwards them.
 //!
-//! Upkeep that fails (a snapshot on a full disk) is undone and tried again later; see [`Trouble`].
-//! Any [`Fault`] out of a turn is final: the process ends, memory and disk may disagree. A panic in
-//! here is as final.
+//! Failed maintenance, such as a snapshot on a full disk, is undone and retried; see
+//! [`MaintenanceFailure`]. A [`Fault`] or a panic is fatal, because memory and disk may disagree
+//! afterwards.
 
+mod backoff;
 mod config;
 mod log_bridge;
 mod machine;
 pub mod membership;
 mod open;
+mod pending;
 mod ready;
 mod snapshot;
 mod tail;
 mod turn;
-mod upkeep;
-mod waiting;
 mod wire;
 
+pub use backoff::MaintenanceFailure;
 pub use config::{Config, Encoding, Timers};
 pub use machine::{Image, Machine, RestoreError};
 pub use open::{OpenError, highest_member, refound};
 pub use turn::{
-    Applied, Input, NotLogged, Outgoing, Peer, Progress, Proposal, Received, Replayed, Role,
-    Standing, Token, Transfer,
+    Applied, Input, NotLogged, Outgoing, Peer, Progress, Proposal, RaftStatus, Received, Replayed,
+    Role, Token, Transfer,
 };
-pub use upkeep::Trouble;
 pub use wire::{FRAME_LIMIT, FrameError};
 
 use std::time::Duration;
 
 use raft::{RawNode, StateRole};
 
-use crate::store::{self, Fault, HardState, Identity, LogStore, Manifest, Origin, Setback};
+use crate::store::{
+    self, Fault, HardState, Identity, LogStore, MaintenanceError, Manifest, Origin,
+};
+use backoff::Backoff;
 use membership::{Change, Members};
+use pending::{Proposals, Reads};
 use ready::error_text;
 use snapshot::Snapshots;
 use tail::Tail;
-use upkeep::Upkeep;
-use waiting::{Proposals, Reads};
 
 /// The most proposals that may wait for a majority at once.
-const WAITING_LIMIT: usize = 65_536;
+const MAX_PENDING_PROPOSALS: usize = 65_536;
 
-/// Ticks between two looks at the room on the disk: a second as shipped.
-const LOOK_FOR_ROOM: u64 = 50;
+/// Ticks between two checks of the free disk space: one second by default.
+const SPACE_CHECK_TICKS: u64 = 50;
 
-/// Ticks after which the others have noticed as well that a process has ended.
-const HEARD_BY_ALL: usize = 2;
+/// Ticks until the other replicas have also noticed that a process has ended.
+const DEATH_NOTICE_TICKS: usize = 2;
 
-/// What upkeep is called when people are told that it has failed.
+/// The names of the maintenance tasks in messages.
 const SNAPSHOT: &str = "write a snapshot";
-const TIDY: &str = "move the log to a smaller file";
+const COMPACTION: &str = "compact the log";
 
-/// One replica. See the module's story.
+/// A Raft replica with its store and state machine.
 pub struct Replica<M: Machine> {
     node: RawNode<Tail>,
     store: Box<dyn LogStore>,
@@ -80,18 +80,18 @@ pub struct Replica<M: Machine> {
     change: Option<(u64, u64, Token)>,
     reads: Reads,
     snapshots: Snapshots,
-    standing: Standing,
+    standing: RaftStatus,
     /// Ticks since the start.
     ticks: u64,
-    /// The commit index that followers were told apart from entries.
+    /// The commit index that was last broadcast without entries.
     commit_told: u64,
     /// The last index of the log at the last tick.
     last_at_tick: u64,
-    snapshot_upkeep: Upkeep,
-    tidy_upkeep: Upkeep,
-    /// The last entries of the leader were not taken: no room.
+    snapshot_upkeep: Backoff,
+    tidy_upkeep: Backoff,
+    /// The leader's last entries were dropped because the disk is full.
     takes_no_entries: bool,
-    /// What the start has applied, until somebody takes it.
+    /// The outcomes replayed at startup, until they are taken.
     replayed: Replayed<M::Outcome>,
 }
 
@@ -108,7 +108,7 @@ impl<M: Machine> std::fmt::Debug for Replica<M> {
 }
 
 impl<M: Machine> Replica<M> {
-    /// What the start has applied; nothing when it is asked for again.
+    /// Takes the outcomes replayed at startup.
     pub fn take_replayed(&mut self) -> Replayed<M::Outcome> {
         std::mem::replace(&mut self.replayed, Replayed::begin(self.applied.0))
     }
@@ -147,13 +147,13 @@ impl<M: Machine> Replica<M> {
             finished,
         } in input.transfers
         {
-            // One that was overtaken by a later transfer to the same peer says nothing any more.
+            // Ignore a transfer that a later one to the same peer has replaced.
             if !self.snapshots.transfer_ends(to, index) {
                 continue;
             }
             let status = [raft::SnapshotStatus::Failure, raft::SnapshotStatus::Finish];
             self.node.report_snapshot(to, status[usize::from(finished)]);
-            // What was kept for it may go.
+            // The log that was kept for the transfer can be trimmed.
             self.trim()?;
         }
         for received in input.received {
@@ -172,8 +172,8 @@ impl<M: Machine> Replica<M> {
         let more = self.drain(&mut progress, &mut None, outlet)?;
         self.keep_rank();
         self.reads.serve(self.applied.0, &mut progress.reads);
-        self.keep_house()?;
-        let standing = self.look_at_standing();
+        self.maintain()?;
+        let standing = self.current_status();
         if standing != self.standing {
             self.standing = standing;
             progress.standing = Some(standing);
@@ -181,8 +181,7 @@ impl<M: Machine> Replica<M> {
         Ok((progress, more))
     }
 
-    /// Tells the followers what is committed, at the first tick after which nothing new follows:
-    /// until then the entries themselves tell it.
+    /// Broadcasts the commit index at the first tick without new entries, which otherwise carry it.
     fn tell_commit(&mut self) {
         let (committed, last) = (self.node.raft.raft_log.committed, self.last_index());
         let is_quiet = std::mem::replace(&mut self.last_at_tick, last) == last;
@@ -199,14 +198,14 @@ impl<M: Machine> Replica<M> {
             Ok(message) if wire::announced(&message).is_some() => {
                 "a snapshot was announced without its content".to_owned()
             }
-            // The protocol would take it for a lost log of ours, and end the process.
+            // The raft crate would treat this as a lost log and panic.
             Ok(message) if wire::committed_by(&message) > self.last_index() => {
-                "a heartbeat tells of entries that were never received here".to_owned()
+                "a heartbeat commits entries that this master never received".to_owned()
             }
-            // Lost on the way, as far as the protocol knows: the leader sends it again. Votes and
-            // heartbeats are taken, so this one is back as soon as there is room.
+            // Raft treats this as a lost message and resends it. Votes and heartbeats still pass,
+            // so the replica resumes as soon as there is space.
             Ok(message) if !self.has_room(wire::entry_bytes(&message)) => {
-                "its entries find no room on the disk".to_owned()
+                "the disk has no space for its entries".to_owned()
             }
             Ok(message) => match self.node.step(message) {
                 Ok(()) => return,
@@ -239,7 +238,7 @@ impl<M: Machine> Replica<M> {
             wire::decode_frame(cluster, node, &message).map_err(|error| error.to_string());
         let fits = |message: wire::RaftMessage| match wire::announced(&message) {
             Some(at) if at == manifest.at => Ok(message),
-            Some(_) | None => Err("a snapshot does not fit its announcement".to_owned()),
+            Some(_) | None => Err("a snapshot does not match its announcement".to_owned()),
         };
         let stepped = decoded
             .and_then(fits)
@@ -266,7 +265,7 @@ impl<M: Machine> Replica<M> {
             Some(self.not_leader())
         } else if self.store.space_low() {
             Some(NotLogged::SpaceLow)
-        } else if self.proposals.len() + proposals.len() > WAITING_LIMIT {
+        } else if self.proposals.len() + proposals.len() > MAX_PENDING_PROPOSALS {
             Some(NotLogged::Busy)
         } else {
             None
@@ -338,7 +337,7 @@ impl<M: Machine> Replica<M> {
         if tokens.is_empty() {
             return;
         }
-        // The protocol drops such a request without a word; saying so is our part.
+        // The raft crate would drop these reads silently.
         if !self.leads() || !self.node.raft.commit_to_current_term() {
             progress.reads_dropped.extend(tokens);
             return;
@@ -348,12 +347,12 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Publishes a finished snapshot, trims, begins the next one when it is due.
-    fn keep_house(&mut self) -> Result<(), Fault> {
+    fn maintain(&mut self) -> Result<(), Fault> {
         self.store.settle()?;
         self.take_snapshot()?;
         self.begin_snapshot();
-        if self.ticks.is_multiple_of(LOOK_FOR_ROOM) {
-            // What was given up on a full disk is made again when there is plenty.
+        if self.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
+            // Recreates the disk reserve once there is enough space.
             self.store.room_for(0);
         }
         if self.tidy_upkeep.is_owed(self.ticks) {
@@ -409,14 +408,14 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Gives space back, unless that has failed a moment ago.
+    /// Compacts the store, unless it is backing off after a failure.
     fn tidy(&mut self) -> Result<(), Fault> {
         if self.tidy_upkeep.waits(self.ticks) {
             return Ok(());
         }
         match self.store.tidy()? {
-            None => self.tidy_upkeep.done(TIDY),
-            Some(setback) => self.tidy_upkeep.failed(TIDY, &setback, self.ticks),
+            None => self.tidy_upkeep.done(COMPACTION),
+            Some(setback) => self.tidy_upkeep.failed(COMPACTION, &setback, self.ticks),
         }
         Ok(())
     }
@@ -443,9 +442,9 @@ impl<M: Machine> Replica<M> {
         self.tidy()
     }
 
-    /// Two that stand at once take each other's votes: each waits as its present rank says. The
-    /// protocol's library draws anew whenever its role or term changes, out of one range for all
-    /// time, while ranks change with the members.
+    /// Keeps the election timeout within this node's rank, to avoid split votes. The raft crate
+    /// redraws it from a fixed range on every change of role or term, while ranks follow the
+    /// membership.
     fn keep_rank(&mut self) {
         let rank = self.members.rank(self.identity.node);
         let drawn = self.node.raft.randomized_election_timeout();
@@ -453,9 +452,9 @@ impl<M: Machine> Replica<M> {
         self.node.raft.set_randomized_election_timeout(after);
     }
 
-    /// A peer's process has ended. If it led, its silence counts as long enough at once: others are
-    /// listened to, and the first rank of those who are left stands next. Who stood before others
-    /// had noticed, and was ignored, stands again as soon.
+    /// Handles the death of a peer's process. If it was the leader, the election timeout counts as
+    /// expired, so the first remaining rank campaigns next. A pre-candidate that was ignored
+    /// retries just as early.
     fn miss(&mut self, gone: u64) {
         let (leader, state) = (self.node.raft.leader_id, self.node.raft.state);
         let was_ignored = state == StateRole::PreCandidate;
@@ -466,8 +465,8 @@ impl<M: Machine> Replica<M> {
         let is_before = self.members.rank(gone) < self.members.rank(own);
         let first = usize::from(leader == gone && is_before);
         let (stands, _) = self.config.timers.stand_range(first);
-        // The others hear of it a moment later: whom they ignore now would wait for long.
-        let silent = stands.saturating_sub(HEARD_BY_ALL);
+        // The others notice slightly later; a campaign that they ignore would wait a full timeout.
+        let silent = stands.saturating_sub(DEATH_NOTICE_TICKS);
         let raft = &mut self.node.raft;
         raft.election_elapsed = raft.election_elapsed.max(silent);
     }
@@ -477,11 +476,11 @@ impl<M: Machine> Replica<M> {
     }
 
     fn not_leader(&self) -> NotLogged {
-        let Standing { leader, term, .. } = self.look_at_standing();
+        let RaftStatus { leader, term, .. } = self.current_status();
         NotLogged::NotLeader { leader, term }
     }
 
-    fn look_at_standing(&self) -> Standing {
+    fn current_status(&self) -> RaftStatus {
         let raft = &self.node.raft;
         let role = match raft.state {
             StateRole::Follower => Role::Follower,
@@ -489,7 +488,7 @@ impl<M: Machine> Replica<M> {
             StateRole::Leader => Role::Leader,
         };
         let ready = role == Role::Leader && self.applied.1 == raft.term;
-        Standing {
+        RaftStatus {
             role,
             leader: Some(raft.leader_id).filter(|id| *id != 0),
             term: raft.term,
@@ -499,11 +498,11 @@ impl<M: Machine> Replica<M> {
 
     /// Role, leader and term as they are now.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> RaftStatus {
         self.standing
     }
 
-    /// Who this replica is.
+    /// This replica's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
@@ -515,7 +514,7 @@ impl<M: Machine> Replica<M> {
         &self.members
     }
 
-    /// How far the other members are, as a leader sees it; nothing anywhere else.
+    /// The replication progress of the other members. Empty on a follower.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
         if !self.leads() {
@@ -558,7 +557,7 @@ impl<M: Machine> Replica<M> {
         self.applied.0
     }
 
-    /// The machine as it is now, cheap to take, with where the log is: what a snapshot holds.
+    /// A cheap copy of the machine, with its log position.
     #[must_use]
     pub fn copy(&self) -> (M::Image, store::Applied) {
         (self.machine.image(), self.present())
@@ -599,8 +598,11 @@ impl<M: Machine> Replica<M> {
 
     /// Upkeep that has failed and is tried again later; nothing when all is well.
     #[must_use]
-    pub fn troubles(&self) -> Vec<Trouble> {
-        let kinds = [(SNAPSHOT, &self.snapshot_upkeep), (TIDY, &self.tidy_upkeep)];
+    pub fn troubles(&self) -> Vec<MaintenanceFailure> {
+        let kinds = [
+            (SNAPSHOT, &self.snapshot_upkeep),
+            (COMPACTION, &self.tidy_upkeep),
+        ];
         let troubles = kinds.into_iter();
         troubles
             .filter_map(|(what, upkeep)| upkeep.trouble(what, self.ticks))
@@ -633,15 +635,16 @@ impl<M: Machine> Replica<M> {
     /// to another thread.
     ///
     /// # Errors
-    /// The frame's error as text for the sender; a [`Setback`] when there is no room for it here.
+    /// The frame's error as text for the sender; a [`MaintenanceError`] when there is no space for
+    /// it here.
     pub fn receive_snapshot(
         &self,
         announcement: &[u8],
-    ) -> Result<Result<Box<dyn store::SnapshotWriter>, FrameError>, Setback> {
+    ) -> Result<Result<Box<dyn store::SnapshotWriter>, FrameError>, MaintenanceError> {
         let (cluster, node) = (&self.identity.cluster, self.identity.node);
         let decoded = wire::decode_frame(cluster, node, announcement);
         let at = decoded.and_then(|message| {
-            wire::announced(&message).ok_or(FrameError::Kind("something else than a snapshot"))
+            wire::announced(&message).ok_or(FrameError::Kind("a message that is not a snapshot"))
         });
         match at {
             Ok(at) => self.store.snapshot_writer(&at, Origin::Received).map(Ok),

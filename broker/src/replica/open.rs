@@ -1,16 +1,16 @@
-//! From a store to a running replica: found or load, rebuild the machine, catch up.
+//! Opens a replica: bootstraps or loads the store, restores the snapshot and replays the log.
 
 use raft::RawNode;
 use thiserror::Error;
 
+use crate::replica::backoff::Backoff;
 use crate::replica::config::Config;
 use crate::replica::log_bridge;
 use crate::replica::machine::{Machine, RestoreError};
+use crate::replica::pending::{Proposals, Reads};
 use crate::replica::snapshot::{self, Snapshots};
 use crate::replica::tail::Tail;
-use crate::replica::turn::{Progress, Replayed, Role, Standing};
-use crate::replica::upkeep::Upkeep;
-use crate::replica::waiting::{Proposals, Reads};
+use crate::replica::turn::{Progress, RaftStatus, Replayed, Role};
 use crate::replica::{Replica, wire};
 use crate::store::{Applied, EntryKind, Fault, Loaded, LogStore, TooNew};
 
@@ -18,11 +18,12 @@ use crate::store::{Applied, EntryKind, Fault, Loaded, LogStore, TooNew};
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// The store was used up by an earlier start.
-    #[error("start a replica on a store that was already taken; open the store again")]
+    #[error("cannot start a replica on a store that was already used; open the store again")]
     StoreTaken,
     /// This node is not among the founders.
     #[error(
-        "found a cluster as node {node}: the founders are {founders:?}; name this node among them"
+        "cannot bootstrap a cluster as node {node}: the founders are {founders:?}; add this node \
+         to them"
     )]
     NotAFounder {
         /// This node.
@@ -32,11 +33,11 @@ pub enum OpenError {
     },
     /// The snapshot cannot be used.
     #[error(
-        "restore the machine from {file}; this replica's disk cannot be trusted: keep the \
-         directory as it is. One of several masters: with an empty directory, mete master init \
-         --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. A master that is alone: \
-         mete admin snapshot restore with a backup, or start \
-         on a copy of it that was taken while the master was stopped"
+        "cannot restore the state from {file}; this master's disk cannot be trusted, so keep the \
+         directory as it is. With several masters, rejoin from an empty directory: mete master \
+         init --state-dir DIR --join ANOTHER --advertise OWN --replaces mN. With a single master, \
+         run mete admin snapshot restore with a backup, or start on a copy of the directory that \
+         was taken while the master was stopped"
     )]
     Restore {
         /// The file.
@@ -46,21 +47,23 @@ pub enum OpenError {
         source: RestoreError,
     },
     /// A saved membership cannot be read.
-    #[error("read the saved membership: {0}; start on a saved copy of the state directory")]
+    #[error(
+        "cannot read the saved Raft membership: {0}; start on a saved copy of the state directory"
+    )]
     Membership(String),
     /// The settings contradict each other.
-    #[error("start the protocol: {0}; check the timers and limits in the configuration")]
+    #[error("cannot start Raft: {0}; check the timers and limits in the configuration")]
     Settings(String),
-    /// The cluster has gone on to what only a newer release knows.
+    /// The log needs a newer release.
     #[error(transparent)]
     TooNew(#[from] TooNew),
     /// The disk failed at once.
-    #[error("start the replica")]
+    #[error("cannot start the replica")]
     Fault(#[source] Fault),
 }
 
 impl From<Fault> for OpenError {
-    /// What an applied entry has told says the same whether it was replayed or committed just now.
+    /// Reports `TooNew` the same way for replayed and for newly committed entries.
     fn from(fault: Fault) -> Self {
         match fault {
             Fault::TooNew(found) => Self::TooNew(found),
@@ -72,10 +75,9 @@ impl From<Fault> for OpenError {
 impl<M: Machine> Replica<M> {
     /// Starts a replica on an open store.
     ///
-    /// A new store is founded first, by the same steps for one founder as for three. The machine is
-    /// rebuilt from snapshot and log; whatever is known as committed is applied before this
-    /// returns.
-    /// `machine` must be empty. A replica that is alone leads when this returns.
+    /// An empty store is bootstrapped first. `machine` must be empty; it is rebuilt from the
+    /// snapshot and all entries known to be committed. A single-node replica is the leader on
+    /// return.
     ///
     /// # Errors
     /// [`OpenError`]; the process should end with it.
@@ -125,7 +127,7 @@ impl<M: Machine> Replica<M> {
             change: None,
             reads: Reads::default(),
             snapshots: Snapshots::since_live(behind),
-            standing: Standing {
+            standing: RaftStatus {
                 role: Role::Follower,
                 leader: None,
                 term: 0,
@@ -134,8 +136,8 @@ impl<M: Machine> Replica<M> {
             ticks: 0,
             commit_told: 0,
             last_at_tick: 0,
-            snapshot_upkeep: Upkeep::default(),
-            tidy_upkeep: Upkeep::default(),
+            snapshot_upkeep: Backoff::default(),
+            tidy_upkeep: Backoff::default(),
             takes_no_entries: false,
             replayed,
         };
@@ -143,8 +145,8 @@ impl<M: Machine> Replica<M> {
         Ok(replica)
     }
 
-    /// Applies what is known as committed; a replica that is alone also takes the lead. Outcomes
-    /// answer nobody: whoever asked for them was answered by an earlier life, or asks again.
+    /// Applies the committed entries; a single-node replica also elects itself. Nobody waits for
+    /// the outcomes: their callers were answered before the restart, or will retry.
     fn catch_up(&mut self) -> Result<(), OpenError> {
         if self.members.is_alone(self.identity.node) {
             let stood = self.node.campaign();
@@ -163,7 +165,7 @@ impl<M: Machine> Replica<M> {
                 break;
             }
         }
-        self.standing = self.look_at_standing();
+        self.standing = self.current_status();
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! One task that fills one bounded stream from the feed; the last word always gets through.
+//! A bounded response stream that a spawned task fills. Its final error always reaches the reader.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,11 +9,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Messages that wait for a reader.
-const WAITING: usize = 4;
+/// Capacity of the stream, in messages.
+const CAPACITY: usize = 4;
 
-/// How long a reader may leave a full stream alone.
-pub const SLOW: Duration = Duration::from_secs(10);
+/// How long a send waits on a full stream.
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A stream of answers.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -27,23 +27,23 @@ pub struct Sink<T> {
 
 /// Why a message was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotTaken {
+pub enum SendError {
     /// The reader has gone away.
     Gone,
-    /// The reader left a full stream alone for [`SLOW`].
+    /// The reader left a full stream alone for [`SEND_TIMEOUT`].
     Slow,
 }
 
 impl<T> Sink<T> {
-    /// Puts a message in; waits for room, but not for ever.
+    /// Sends a message, waiting a limited time for space.
     ///
     /// # Errors
-    /// [`NotTaken`].
-    pub async fn send(&self, message: T) -> Result<(), NotTaken> {
+    /// [`SendError`].
+    pub async fn send(&self, message: T) -> Result<(), SendError> {
         match self.sender.send_timeout(Ok(message), self.patience).await {
             Ok(()) => Ok(()),
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(NotTaken::Gone),
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(NotTaken::Slow),
+            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendError::Gone),
+            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendError::Slow),
         }
     }
 
@@ -53,14 +53,13 @@ impl<T> Sink<T> {
     }
 }
 
-/// Runs `feed` as a task of its own until it ends or the reader goes away; what it ends with is the
-/// last word of the stream.
+/// Spawns `feed`, which runs until it returns or the reader goes away. Its error ends the stream.
 pub fn stream<T, F>(feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    patient_stream(SLOW, feed)
+    patient_stream(SEND_TIMEOUT, feed)
 }
 
 fn patient_stream<T, F>(patience: Duration, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
@@ -68,8 +67,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(WAITING + 1);
-    // One place is kept free for the last word: a slow reader hears why it was closed.
+    let (sender, receiver) = mpsc::channel(CAPACITY + 1);
+    // Reserve one slot, so that even a slow reader receives the final error.
     let kept = sender.clone().try_reserve_owned();
     let feeding = feed(Sink { sender, patience });
     tokio::spawn(async move {
@@ -96,8 +95,8 @@ mod tests {
             loop {
                 match sink.send(number).await {
                     Ok(()) => number += 1,
-                    Err(NotTaken::Gone) => return Ok(()),
-                    Err(NotTaken::Slow) => {
+                    Err(SendError::Gone) => return Ok(()),
+                    Err(SendError::Slow) => {
                         slow.send(()).expect("the test waits for it");
                         return Err(status::busy("slow", Duration::ZERO));
                     }

@@ -1,4 +1,4 @@
-//! Frameworks' requests from the wire: every wrong field is named, nothing is silently dropped.
+//! Decodes and validates framework requests. Every invalid field is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::event::SubscribeRequest;
 use crate::leader::accept::OFFERS_OF_AN_ACCEPT;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refuse};
 
-/// How long a framework's tasks live without it when it does not say.
+/// The default failover timeout.
 pub(super) const FAILOVER_TIMEOUT: Span = Span::days(7);
 
-/// Longest text that says why.
-const LONGEST_REASON: usize = 4096;
+/// Maximum length of a reason.
+const MAX_REASON_LEN: usize = 4096;
 
 /// Distinct specs in one accept.
-const SPECS_OF_AN_ACCEPT: usize = TASKS_OF_A_LAUNCH;
+const MAX_SPECS: usize = TASKS_OF_A_LAUNCH;
 
 pub(super) fn header(header: Option<wire::CallHeader>, faults: &mut Faults) -> Option<Caller> {
     let at = At::root("header");
@@ -39,7 +39,7 @@ pub(super) fn header(header: Option<wire::CallHeader>, faults: &mut Faults) -> O
     if header.incarnation == 0 {
         faults.add(
             at.field("incarnation"),
-            "0 is not one: take it from Subscribed",
+            "must not be 0: use the value from Subscribed",
         );
     }
     Some(Caller {
@@ -58,7 +58,8 @@ pub(super) fn subscribe(
         let failover_timeout = match (request.ephemeral, request.failover_timeout_ms) {
             (true, None | Some(0)) => Some(Span::ZERO),
             (true, Some(_)) => {
-                let fault = "an ephemeral framework ends with its last stream; leave it out";
+                let fault =
+                    "must not be set for an ephemeral framework, which ends with its last stream";
                 faults.add(At::root("failover_timeout_ms"), fault);
                 None
             }
@@ -87,10 +88,10 @@ pub(super) fn subscribe(
     })
 }
 
-/// 0 would tear a framework down at its first hiccup: it must be asked for by another name.
+/// A zero timeout would tear the framework down at its first disconnect, so it needs `ephemeral`.
 fn read_timeout(timeout: u64, faults: &mut Faults) -> Option<Span> {
     if timeout == 0 {
-        let fault = "0 is refused: set ephemeral if tasks shall end with the last stream";
+        let fault = "must not be 0: set ephemeral to end the tasks with the last stream";
         faults.add(At::root("failover_timeout_ms"), fault);
         return None;
     }
@@ -174,7 +175,7 @@ pub(super) fn accept(request: wire::AcceptRequest, faults: &mut Faults) -> Optio
     let mode = mode(request.mode, faults);
     let reason = read_text(
         request.unused_reason,
-        LONGEST_REASON,
+        MAX_REASON_LEN,
         At::root("unused_reason"),
         faults,
     );
@@ -191,7 +192,7 @@ pub(super) fn accept(request: wire::AcceptRequest, faults: &mut Faults) -> Optio
 
 fn mode(mode: i32, faults: &mut Faults) -> wire::AcceptMode {
     wire::AcceptMode::try_from(mode).unwrap_or_else(|_| {
-        let fault = format_args!("{mode} is not a mode: 1 and 2 are");
+        let fault = format_args!("{mode} is not an accept mode: expected 1 or 2");
         faults.add(At::root("mode"), fault);
         wire::AcceptMode::Unspecified
     })
@@ -208,14 +209,14 @@ pub(super) fn grant(request: wire::GrantRequest, faults: &mut Faults) -> Option<
     let mut agents = BTreeSet::new();
     for (index, launch) in launches.iter().flatten().enumerate() {
         if launch.agent.is_none() {
-            let fault = "must be given: a direct grant says where each task runs";
+            let fault = "must be given: a direct grant names the agent of each task";
             faults.add(list.index(index).field("agent_id"), fault);
         }
         agents.extend(launch.agent);
     }
     if each_alone && agents.len() > 1 {
-        let fault = "tasks on several agents stand or fall together; leave it out, or send a grant \
-                     for each agent";
+        let fault = "a grant on several agents is all or nothing; leave the mode out, or send one grant \
+             per agent";
         faults.add(At::root("mode"), fault);
     }
     let list = At::root("topology_epochs");
@@ -241,8 +242,8 @@ fn launches(
         too_many("launches", launches.len(), TASKS_OF_A_LAUNCH, faults);
         return None;
     }
-    if specs.len() > SPECS_OF_AN_ACCEPT {
-        too_many("specs", specs.len(), SPECS_OF_AN_ACCEPT, faults);
+    if specs.len() > MAX_SPECS {
+        too_many("specs", specs.len(), MAX_SPECS, faults);
         return None;
     }
     let list = At::root("specs");
@@ -276,7 +277,7 @@ fn launch(
         agent => read_agent(agent, at.field("agent_id"), faults).map(Some),
     };
     let resources = read_resources(launch.resources, at.field("resources"), faults);
-    // What its devices draw, the agent has said.
+    // Device counters come from the agent's inventory, not from the caller.
     let resources = resources.map(|resources| Resources {
         counters: Counters::NONE,
         ..resources
@@ -285,7 +286,7 @@ fn launch(
     let spec = position.and_then(|at| specs.get(at));
     if spec.is_none() {
         let (position, specs) = (launch.spec, specs.len());
-        let fault = format_args!("{position} is no position in the {specs} specs");
+        let fault = format_args!("index {position} is out of range for {specs} specs");
         faults.add(at.field("spec"), fault);
     }
     let environment = read_labels(launch.environment, at.field("environment"), faults);
@@ -308,7 +309,10 @@ fn launch(
 
 fn offers(offers: &[types::OfferId], faults: &mut Faults) -> Option<Vec<mete_model::OfferId>> {
     if offers.is_empty() || offers.len() > OFFERS_OF_AN_ACCEPT {
-        let fault = format_args!("{} are not within 1 to {OFFERS_OF_AN_ACCEPT}", offers.len());
+        let fault = format_args!(
+            "has {} items, but must have 1 to {OFFERS_OF_AN_ACCEPT}",
+            offers.len()
+        );
         faults.add(At::root("offers"), fault);
         return None;
     }
@@ -325,7 +329,7 @@ pub(super) fn decline(
     faults: &mut Faults,
 ) -> Option<FrameworkAction> {
     let offers = offers(&request.offers, faults);
-    let reason = read_text(request.reason, LONGEST_REASON, At::root("reason"), faults);
+    let reason = read_text(request.reason, MAX_REASON_LEN, At::root("reason"), faults);
     let refuse = request.refuse.map_or(Refuse::UntilDemandChanges, |refuse| {
         Refuse::from_milliseconds(refuse.duration_ms)
     });
@@ -363,7 +367,7 @@ pub(super) fn suppress(
 
 pub(super) fn kill(request: wire::KillRequest, faults: &mut Faults) -> Option<FrameworkAction> {
     let runs = runs(request.runs, faults);
-    let reason = read_text(request.reason, LONGEST_REASON, At::root("reason"), faults);
+    let reason = read_text(request.reason, MAX_REASON_LEN, At::root("reason"), faults);
     Some(FrameworkAction::Kill {
         runs: runs?,
         grace: request.grace_ms.map(Span),
@@ -388,7 +392,7 @@ pub(super) fn record_time_limit(
 pub(super) fn resize(request: wire::ResizeRequest, faults: &mut Faults) -> Option<FrameworkAction> {
     let run = read_run(request.run, At::root("run"), faults);
     let mut size = read_size(request.size, At::root("size"), faults)?;
-    // What devices draw is the agent's word, not the caller's.
+    // Device counters come from the agent's inventory, not from the caller.
     size.resources.counters = Counters::NONE;
     Some(FrameworkAction::Resize {
         run: run?,
@@ -420,7 +424,7 @@ pub(super) fn answer_reclaim(
         }
         Some(Answer::Decline(reason)) => Said::Decline(read_text(
             reason,
-            LONGEST_REASON,
+            MAX_REASON_LEN,
             At::root("decline"),
             faults,
         )?),
@@ -481,6 +485,6 @@ pub(super) fn store_write(request: wire::StoreWriteRequest) -> FrameworkAction {
 fn too_many(field: &str, given: usize, most: usize, faults: &mut Faults) {
     faults.add(
         At::root(field),
-        format_args!("{given} are more than the {most} permitted"),
+        format_args!("has {given} items, above the limit of {most}"),
     );
 }

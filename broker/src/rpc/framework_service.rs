@@ -1,4 +1,4 @@
-//! `mete.framework.v1`: decode, ask, encode.
+//! The `mete.framework.v1` service, which frameworks call.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::session::framework::FrameworkQueue;
 use crate::session::outbox::Outbox;
 
 /// Keys of one read of the store.
-const KEYS_OF_A_GET: usize = 8;
+const MAX_GET_KEYS: usize = 8;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Frameworks {
 }
 
 impl Frameworks {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -58,7 +58,7 @@ impl Frameworks {
         match self.ask(caller, action).await? {
             Reply::Applied { revision, verdict } => Ok((revision, verdict)),
             Reply::Offers { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -71,12 +71,12 @@ impl Frameworks {
             .map_err(|refusal| to_status(&refusal))
     }
 
-    /// Compares the fence and finds the point from which the state may be read.
+    /// Checks the caller's incarnation and waits for a read barrier.
     async fn fence(&self, caller: Caller) -> Result<(), Status> {
         match self.ask(caller, FrameworkAction::Read).await? {
             Reply::ReadAt { .. } => Ok(()),
             Reply::Applied { .. } | Reply::Offers { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -84,7 +84,7 @@ impl Frameworks {
 
 fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
     let Verdict::Launched(launches) = applied else {
-        return Err(odd());
+        return Err(wrong_reply());
     };
     let launches = launches.into_iter().map(|launch| wire::LaunchVerdict {
         grant_id: launch.grant.map_or(0, |grant| grant.0),
@@ -93,11 +93,11 @@ fn launched(applied: Verdict) -> Result<Vec<wire::LaunchVerdict>, Status> {
     Ok(launches.collect())
 }
 
-/// The loop answered something that does not belong to the question.
-fn odd() -> Status {
+/// The error for a reply of the wrong kind.
+fn wrong_reply() -> Status {
     status::refuse(
         Code::Internal,
-        "the answer does not fit the call; please report this",
+        "internal error: the reply does not match the request; please report this",
     )
 }
 
@@ -140,7 +140,7 @@ impl FrameworkService for Frameworks {
         let asked = asked.map_err(|faults| status::invalid(&faults))?;
         let outbox = Outbox::new(FrameworkQueue::new(OUTBOX_BYTES));
         let (stream, listener) = self.handle.new_stream();
-        // Before the question: if the caller goes away meanwhile, the loop hears of it.
+        // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
         let subscribed = self.handle.subscribe(stream, asked, outbox).await;
         subscribed.map_err(|refusal| to_status(&refusal))?;
@@ -219,7 +219,7 @@ impl FrameworkService for Frameworks {
                 offers: verdicts(items),
             })),
             Reply::Applied { .. } | Reply::ReadAt { .. } | Reply::LeadershipTransferred { .. } => {
-                Err(odd())
+                Err(wrong_reply())
             }
         }
     }
@@ -262,7 +262,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::kill).await?;
         let Verdict::Killed(items) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::KillResponse {
             revision,
@@ -300,7 +300,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::answer_reclaim).await?;
         let Verdict::ReclaimAnswered(runs) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::AnswerReclaimResponse {
             revision,
@@ -316,7 +316,7 @@ impl FrameworkService for Frameworks {
         let header = request.header.take();
         let (revision, applied) = self.change(header, request, read::acknowledge).await?;
         let Verdict::Acknowledged(items) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::AcknowledgeResponse {
             revision,
@@ -336,7 +336,8 @@ impl FrameworkService for Frameworks {
             Some((caller?, runs?))
         });
         let (caller, runs) = asked.map_err(|faults| status::invalid(&faults))?;
-        let bad_token = || status::invalid_field("page_token", "is not one that was given out");
+        let bad_token =
+            || status::invalid_field("page_token", "is not a token from an earlier response");
         let after: Option<RunId> = match token.as_str() {
             "" => None,
             token if runs.is_empty() => Some(token.parse().map_err(|_| bad_token())?),
@@ -369,8 +370,8 @@ impl FrameworkService for Frameworks {
         let request = request.into_inner();
         let asked = whole(|faults| {
             let count = request.keys.len();
-            if count == 0 || count > KEYS_OF_A_GET {
-                let fault = format_args!("{count} are not within 1 to {KEYS_OF_A_GET}");
+            if count == 0 || count > MAX_GET_KEYS {
+                let fault = format_args!("has {count} items, but must have 1 to {MAX_GET_KEYS}");
                 faults.add(At::root("keys"), fault);
             }
             read::header(request.header, faults)
@@ -396,7 +397,10 @@ impl FrameworkService for Frameworks {
                 token => {
                     let key = pages::key_of(token);
                     if key.is_none() {
-                        faults.add(At::root("page_token"), "is not one that was given out");
+                        faults.add(
+                            At::root("page_token"),
+                            "is not a token from an earlier response",
+                        );
                     }
                     key.map(Some)
                 }
@@ -427,7 +431,7 @@ impl FrameworkService for Frameworks {
         let read = |request, _: &mut Faults| Some(read::store_write(request));
         let (revision, applied) = self.change(header, request, read).await?;
         let Verdict::StoreWritten(written) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(store_response(revision, written)))
     }
@@ -440,7 +444,7 @@ impl FrameworkService for Frameworks {
         let read = |(), _: &mut Faults| Some(FrameworkAction::Teardown);
         let (revision, applied) = self.change(header, (), read).await?;
         let Verdict::TornDown(killing) = applied else {
-            return Err(odd());
+            return Err(wrong_reply());
         };
         Ok(Response::new(wire::TeardownResponse {
             revision,
@@ -456,7 +460,7 @@ impl Frameworks {
             .await
     }
 
-    /// Looks at what only a leader has.
+    /// Runs a query on the leader's in-memory state.
     async fn of_leader<T: Send + 'static>(
         &self,
         look: impl FnOnce(&LeaderTerm, &State) -> T + Send + 'static,
@@ -468,7 +472,7 @@ impl Frameworks {
         let seen = self.handle.read(look).await;
         let seen = seen.map_err(|refusal| to_status(&refusal))?;
         seen.ok_or_else(|| {
-            let detail = "this master stopped leading meanwhile; ask the leader";
+            let detail = "this master lost leadership during the request; ask the new leader";
             to_status(&Refusal::new(Code::NoLeader, detail))
         })
     }
@@ -486,7 +490,7 @@ fn store_response(revision: u64, written: StoreVerdict) -> wire::StoreWriteRespo
             verdict: Some(verdict(
                 Code::Conflict,
                 format!(
-                    "{} keys have another revision than expected; read them again",
+                    "{} keys are not at the expected revision; read them again",
                     keys.len()
                 ),
             )),
@@ -509,8 +513,8 @@ fn store_response(revision: u64, written: StoreVerdict) -> wire::StoreWriteRespo
             verdict: Some(verdict(
                 Code::StoreFull,
                 format!(
-                    "{used} bytes are in use, {wanted} would be, {limit} are permitted; \
-                     delete records first"
+                    "the framework store holds {used} bytes, this write would make it {wanted}, \
+                     and the limit is {limit}; delete records first"
                 ),
             )),
             conflicts: Vec::new(),

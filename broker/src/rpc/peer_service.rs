@@ -1,7 +1,8 @@
-//! `mete.internal.v1.PeerService`: what other masters send comes in here.
+//! `mete.internal.v1.PeerService`: receives Raft messages and snapshots from other masters.
 //!
-//! Every call begins with who is meant. Messages go to the loop as they are: the replica checks
-//! each. A master that was taken out of the cluster is told so, and nothing else.
+//! Every call starts with a hello that names the cluster, the sender and the receiver. Frames go to
+//! the event loop unparsed, and the replica validates them. A removed master gets only
+//! `MASTER_REMOVED`.
 
 use mete_model::Code;
 use mete_proto::internal::v1 as wire;
@@ -10,30 +11,30 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::refusal::to_status;
 use super::status;
-use crate::checks::Checked;
-use crate::event::{Event, PeerEvent, PeerFacts, PeerHealth};
+use crate::event::{Event, PeerEvent, PeerHealth, PeerIdentity};
 use crate::handle::Handle;
-use crate::session::peers::{Arrivals, Arriving, Offer};
+use crate::session::peers::{Offer, PartialSnapshot, SnapshotReceiver};
+use crate::state_checks::StateDigest;
 
 /// The service.
 #[derive(Clone, Debug)]
 pub struct Peers {
     handle: Handle,
-    arrivals: Arrivals,
+    arrivals: SnapshotReceiver,
 }
 
 impl Peers {
-    /// A service behind this door.
+    /// Creates the service.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
-            arrivals: Arrivals::new(handle.clone()),
+            arrivals: SnapshotReceiver::new(handle.clone()),
             handle,
         }
     }
 
-    /// Checks who calls and whom it means.
-    async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerFacts, Status> {
+    /// Checks the cluster, the sender and the receiver that a hello names.
+    async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerIdentity, Status> {
         let hello = hello.ok_or_else(|| status::invalid_field("hello", "is missing"))?;
         let from = hello.from;
         let look = self.handle.read(|master| master.replica().identity());
@@ -45,8 +46,8 @@ impl Peers {
             return Err(status::refuse(
                 Code::Denied,
                 format!(
-                    "master {from} is of cluster {other}, this one is of cluster {own}; check \
-                     the addresses of the masters"
+                    "master {from} belongs to cluster {other}, but this master belongs to \
+                     cluster {own}; check the addresses of the masters"
                 ),
             ));
         }
@@ -55,14 +56,14 @@ impl Peers {
             return Err(status::refuse(
                 Code::Denied,
                 format!(
-                    "master {from} means master {to}, but this is master {node}; check the \
+                    "master {from} dialled master {to}, but this is master {node}; check the \
                      addresses of the masters"
                 ),
             ));
         }
         self.check_left(from)?;
         self.check_birth(&hello)?;
-        Ok(PeerFacts {
+        Ok(PeerIdentity {
             node: from,
             address: hello.address,
             version: hello.version,
@@ -71,7 +72,7 @@ impl Peers {
         })
     }
 
-    /// Tells a master of the cluster that this one was restored from: its place is taken.
+    /// Rejects a master of the cluster from whose backup this one was restored.
     fn check_old(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let state = self.handle.state();
         let restored = state.restored();
@@ -80,37 +81,37 @@ impl Peers {
             return Err(status::refuse(
                 Code::MasterRemoved,
                 format!(
-                    "this cluster was restored from a backup of the one that master {from} \
-                     belongs to, which must not go on beside it"
+                    "this cluster was restored from a backup of the cluster that master {from} \
+                     belongs to; the old cluster must stay stopped"
                 ),
             ));
         }
         Ok(())
     }
 
-    /// Tells a master that was taken out: it hears nothing of the log any more.
+    /// Rejects a master that was removed.
     fn check_left(&self, from: u64) -> Result<(), Status> {
         if self.handle.has_left(from) {
             return Err(status::refuse(
                 Code::MasterRemoved,
-                format!("master {from} was removed from this cluster; it must not go on"),
+                format!("master {from} was removed from this cluster and must stop"),
             ));
         }
         Ok(())
     }
 
-    /// Tells a master that has the node id of one with another store: that one may have voted and
-    /// acknowledged what this one has forgotten.
+    /// Rejects a known node id with a different store, which may have forgotten votes and
+    /// acknowledgements.
     fn check_birth(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let from = hello.from;
         if self.handle.state().is_another_life(from, hello.birth) {
             return Err(status::refuse(
                 Code::MasterRemoved,
                 format!(
-                    "master {from} was founded with another state directory than this one; one \
-                     whose directory is lost could vote twice under its old number. It joins anew: \
-                     with an empty directory, mete master init --state-dir DIR --join ANOTHER \
-                     --advertise OWN --replaces m{from}"
+                    "master {from} was initialized with another state directory; a master that \
+                     lost its directory could vote twice under its old id. Rejoin from an empty \
+                     directory: mete master init --state-dir DIR --join ANOTHER --advertise OWN \
+                     --replaces m{from}"
                 ),
             ));
         }
@@ -125,21 +126,24 @@ impl Peers {
     /// Takes pieces in until the snapshot is whole; what is here is kept when the stream breaks.
     async fn receive(
         &self,
-        mut arriving: Arriving,
+        mut arriving: PartialSnapshot,
         incoming: &mut Streaming<wire::SnapshotMessage>,
-    ) -> Result<Arriving, Status> {
+    ) -> Result<PartialSnapshot, Status> {
         while !arriving.is_whole() {
             let message = match incoming.message().await {
                 Ok(Some(message)) => message.message,
                 broken => {
                     self.arrivals.keep(Some(arriving));
                     broken?;
-                    let detail = "the stream ended before the snapshot was whole; send the rest";
+                    let detail = "the stream ended before the snapshot was complete; send the rest";
                     return Err(status::refuse(Code::Busy, detail));
                 }
             };
             let Some(wire::snapshot_message::Message::Bytes(piece)) = message else {
-                return Err(status::invalid_field("message", "only pieces may follow"));
+                return Err(status::invalid_field(
+                    "message",
+                    "only snapshot pieces may follow the offer",
+                ));
             };
             let content = piece.content.to_vec();
             let written = self.arrivals.write(arriving, content, piece.checksum).await;
@@ -171,7 +175,7 @@ fn read_health(health: wire::PeerHealth) -> PeerHealth {
         disk_slow,
         flush_us,
         state_broken,
-        checked: (checked_index > 0).then_some(Checked {
+        checked: (checked_index > 0).then_some(StateDigest {
             index: checked_index,
             digest: checked_digest,
         }),
@@ -218,7 +222,7 @@ impl PeerService for Peers {
                         .await?;
                 }
                 Some(Message::Hello(_)) => {
-                    return Err(status::invalid_field("hello", "a second one"));
+                    return Err(status::invalid_field("hello", "was sent twice"));
                 }
                 // Of a newer master; this release does not know it.
                 None => {}

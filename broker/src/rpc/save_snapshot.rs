@@ -1,8 +1,8 @@
-//! `AdminService.SaveSnapshot`: a backup on its way out.
+//! `AdminService.SaveSnapshot`: streams a backup to the client.
 //!
-//! The loop only takes its cheap copy; a thread encodes it and waits for the reader piece by piece.
-//! While one is read, what changes is held twice, so there are few at a time and none waits for
-//! long.
+//! The event loop takes a cheap copy of the state, and a thread encodes it at the reader's pace.
+//! State that changes meanwhile is held twice, so concurrent backups are limited and a slow reader
+//! is cut off.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::feed_stream::{Answers, NotTaken, Sink, stream};
-use super::problem::from_problem;
+use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::read_error::from_read_error;
 use super::refusal::to_status;
 use super::status;
-use crate::admin::views;
-use crate::backup::{self, Taken};
+use crate::admin::list;
+use crate::backup::{self, StateCopy};
 use crate::handle::Handle;
 
 /// Backups that are read at the same time.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT: usize = 2;
 
 /// Bytes of a message.
 const PIECE: usize = 1 << 20;
@@ -40,34 +40,37 @@ impl Saves {
     pub(super) fn new(handle: Handle) -> Self {
         Self {
             handle,
-            places: Arc::new(Semaphore::new(AT_ONCE)),
+            places: Arc::new(Semaphore::new(MAX_CONCURRENT)),
         }
     }
 
-    /// Begins one: of everything that was acknowledged, or of what this master has.
+    /// Starts a backup of every acknowledged command or, if `local`, of what this master has
+    /// applied.
     pub(super) async fn begin(
         &self,
         local: bool,
     ) -> Result<Answers<wire::SaveSnapshotResponse>, Status> {
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
-            let detail = format!("{AT_ONCE} backups are read from this master now; come again");
+            let detail =
+                format!("this master is already sending {MAX_CONCURRENT} backups; try again");
             status::refuse(Code::Busy, detail)
         })?;
         if !local {
-            let present = views::at_present(&self.handle).await;
-            present.map_err(|problem| from_problem(&problem))?;
+            let present = list::read_barrier(&self.handle).await;
+            present.map_err(|problem| from_read_error(&problem))?;
         }
-        let taken = self.handle.read(Taken::of).await;
+        let taken = self.handle.read(StateCopy::of).await;
         let taken = taken.map_err(|refusal| to_status(&refusal))?;
         if taken.is_empty() {
-            let detail = "this master has received nothing of the cluster's state yet; ask another";
+            let detail =
+                "this master has received nothing of the cluster's state yet; ask another master";
             return Err(status::refuse(Code::NotFound, detail));
         }
         Ok(stream(move |sink| send(taken, sink, place)))
     }
 }
 
-fn head_of(taken: &Taken) -> wire::SnapshotHead {
+fn head_of(taken: &StateCopy) -> wire::SnapshotHead {
     let head = &taken.head;
     wire::SnapshotHead {
         cluster_id: uuid::Uuid::from_bytes(head.cluster).to_string(),
@@ -84,7 +87,7 @@ fn head_of(taken: &Taken) -> wire::SnapshotHead {
 }
 
 async fn send(
-    taken: Taken,
+    taken: StateCopy,
     sink: Sink<wire::SaveSnapshotResponse>,
     place: OwnedSemaphorePermit,
 ) -> Result<(), Status> {
@@ -112,12 +115,12 @@ async fn send(
         // Whoever has gone away asks for no reason.
         Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(status::refuse(
             Code::Busy,
-            "the reader of this backup does not keep up; begin again",
+            "the client read the backup too slowly; start again",
         )),
         Ok(Ok(()) | Err(_)) => Ok(()),
         Err(error) => Err(status::refuse(
             Code::Internal,
-            format!("the backup's thread failed: {error}"),
+            format!("the backup thread failed: {error}"),
         )),
     }
 }
@@ -139,8 +142,8 @@ impl Pieces {
         let sent = self.runtime.block_on(self.sink.send(message));
         sent.map_err(|not| {
             io::Error::from(match not {
-                NotTaken::Gone => io::ErrorKind::BrokenPipe,
-                NotTaken::Slow => io::ErrorKind::TimedOut,
+                SendError::Gone => io::ErrorKind::BrokenPipe,
+                SendError::Slow => io::ErrorKind::TimedOut,
             })
         })
     }

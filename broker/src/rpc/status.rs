@@ -1,8 +1,8 @@
-//! Refusals as gRPC statuses: the only place that makes one.
+//! Builds gRPC error statuses.
 //!
-//! Every status carries `ErrorInfo` whose reason is the stable code; fields at fault and the time
-//! to come again where there are any. Details travel in one header of the answer, and clients
-//! refuse large headers: what does not fit is counted, not sent.
+//! Every status carries an `ErrorInfo` whose reason is the stable code, plus field violations and a
+//! retry delay where they apply. Details travel in one header, and clients reject large headers, so
+//! violations that do not fit are only counted.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use tonic_types::{ErrorDetails, StatusExt};
 pub const DOMAIN: &str = "mete";
 
 /// Longest text of a status in bytes.
-const LONGEST_TEXT: usize = 1500;
+const MAX_TEXT_LEN: usize = 1500;
 
 /// Bytes that all field violations or facts together may take.
-const LONGEST_DETAILS: usize = 3000;
+const MAX_DETAILS_LEN: usize = 3000;
 
 /// The gRPC status of each code that a call may end with; all others are `FAILED_PRECONDITION`.
 const STATUSES: &[(Code, tonic::Code)] = &[
@@ -55,7 +55,7 @@ pub fn grpc_code(code: Code) -> tonic::Code {
         .map_or(tonic::Code::FailedPrecondition, |(_, status)| *status)
 }
 
-/// When a call refused with `code` may come again; `None` where waiting does not help.
+/// The retry delay for `code`; `None` if retrying does not help.
 #[must_use]
 pub fn retry_after(code: Code) -> Option<Duration> {
     if !code.is_retryable() {
@@ -84,13 +84,13 @@ pub fn with_facts(code: Code, detail: impl AsRef<str>, facts: &[(&str, String)])
     build(code, detail.as_ref(), facts, &[], 0, retry_after(code))
 }
 
-/// `BUSY` with the time to come again.
+/// `BUSY` with a retry delay.
 #[must_use]
 pub fn busy(detail: impl AsRef<str>, again_in: Duration) -> Status {
     build(Code::Busy, detail.as_ref(), &[], &[], 0, Some(again_in))
 }
 
-/// A deterministic no of the state machine, or of a preflight that speaks like it.
+/// The status for a rejection by the state machine or by the leader's preflight check.
 #[must_use]
 pub fn from_rejection(rejection: &Rejection) -> Status {
     build(
@@ -133,10 +133,10 @@ fn build(
     again_in: Option<Duration>,
 ) -> Status {
     let mut details = ErrorDetails::new();
-    let mut room = LONGEST_DETAILS;
+    let mut room = MAX_DETAILS_LEN;
     let mut metadata = HashMap::new();
     for (name, value) in facts {
-        let value = cut(value, room.min(LONGEST_TEXT));
+        let value = cut(value, room.min(MAX_TEXT_LEN));
         room = room.saturating_sub(name.len() + value.len());
         metadata.insert((*name).to_owned(), value);
     }
@@ -145,7 +145,7 @@ fn build(
         details.set_retry_info(Some(again_in));
     }
     add_fields(&mut details, fields, more_fields, room);
-    Status::with_error_details(grpc_code(code), cut(detail, LONGEST_TEXT), details)
+    Status::with_error_details(grpc_code(code), cut(detail, MAX_TEXT_LEN), details)
 }
 
 fn add_fields(
@@ -246,6 +246,6 @@ mod tests {
     fn text_is_cut_between_characters() {
         assert_eq!(cut("äöü", 6), "äöü");
         assert_eq!(cut("äöüäöü", 8), "äö…");
-        assert!(refuse(Code::Denied, "ä".repeat(10_000)).message().len() <= LONGEST_TEXT);
+        assert!(refuse(Code::Denied, "ä".repeat(10_000)).message().len() <= MAX_TEXT_LEN);
     }
 }

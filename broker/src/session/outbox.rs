@@ -1,8 +1,7 @@
-//! A bounded queue between the loop and one stream: synchronous on one side, a stream on the other.
+//! A bounded queue from the synchronous event loop to one async stream.
 //!
-//! What a full queue does is the business of the [`Queue`] inside; this file only moves items and
-//! wakes the reader. A closed outbox takes nothing more, so that a stream that has gone costs
-//! nothing until the loop hears of it.
+//! The [`Queue`] inside decides what happens on overflow; this module only moves items and wakes
+//! the reader. Dropping the reader closes the outbox and notifies the loop.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use tokio_stream::Stream;
 
 /// Steps towards an item before other tasks of the thread have their turn.
-const STEPS_OF_A_POLL: usize = 16;
+const MAX_STEPS_PER_POLL: usize = 16;
 
 /// What waits inside an outbox, and in which order it leaves.
 pub trait Queue: Send {
@@ -51,7 +50,7 @@ struct Inside<Q> {
     closed: bool,
 }
 
-/// Told by the reader's side, from whatever thread it runs on: must not wait.
+/// Receives notices from the reader's thread. Must not block.
 pub trait Listener: Send + Sync {
     /// The queue has been full and is empty again.
     fn drained(&self);
@@ -121,7 +120,7 @@ impl<Q: Queue> Stream for Reader<Q> {
     type Item = Q::Item;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        for _ in 0..STEPS_OF_A_POLL {
+        for _ in 0..MAX_STEPS_PER_POLL {
             let mut inside = self.outbox.lock();
             let popped = inside.queue.pop();
             let drained = inside.queue.take_drained();

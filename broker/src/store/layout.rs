@@ -1,7 +1,7 @@
-//! The directory around the generations: names, the CURRENT file, syncs, cleaning, free space.
+//! The layout of the state directory: file names, `CURRENT`, cleanup and the disk reserve.
 //!
-//! Every rename here is followed by a sync of the directory, and every new directory by a sync of
-//! its parent: a name is only there after a power cut if the directory that holds it was synced.
+//! Every rename is followed by a sync of the directory, and every new directory by a sync of its
+//! parent; otherwise a power cut could lose the name.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -9,10 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::store::{OpenError, Origin, mark};
+use crate::store::{OpenError, Origin, flush_mark};
 
 const CURRENT: &str = "CURRENT";
-/// There while a store is being made: without CURRENT it says that nothing was promised yet.
+/// Exists during bootstrap. Without `CURRENT`, it shows that nothing was acknowledged yet.
 const FOUNDING: &str = "FOUNDING";
 const RESERVE: &str = "RESERVE";
 const LOCK: &str = "LOCK";
@@ -25,7 +25,7 @@ const QUARANTINE: &str = "quarantine-";
 /// What was found where a store should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// Nothing, or a founding that did not finish (cleaned away).
+    /// Nothing, or an unfinished bootstrap.
     Nothing,
     /// A store; the number of its live generation.
     Generation(u64),
@@ -47,8 +47,7 @@ pub fn snapshot_name(index: u64, origin: Origin) -> String {
     format!("{SNAPSHOT}{index:010}{origin}")
 }
 
-/// The name of what has arrived of the snapshot at `index`; the next attempt knows it by length and
-/// digest of the whole.
+/// The name of a partially received snapshot. The full length and digest identify it for a resume.
 #[must_use]
 pub fn part_name(index: u64, bytes: u64, digest: u64) -> String {
     let whole = snapshot_name(index, Origin::Received);
@@ -72,7 +71,7 @@ pub fn drop_parts(dir: &Path, index: u64) {
         if part_of(&name).is_some_and(|of| of <= index)
             && let Err(error) = fs::remove_file(&path)
         {
-            tracing::warn!(path = %path.display(), %error, "a part of a snapshot stays");
+            tracing::warn!(path = %path.display(), %error, "cannot delete a partial snapshot");
         }
     }
 }
@@ -105,7 +104,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         Ok(text) => {
             let number = parse_current(dir, &String::from_utf8_lossy(&text))?;
             if !generation_path(dir, number).is_dir() {
-                let what = format!("CURRENT names generation {number}, which is not there");
+                let what = format!("CURRENT names generation {number}, which is missing");
                 return Err(OpenError::damaged(dir, what));
             }
             Ok(Found::Generation(number))
@@ -115,7 +114,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         }
         Err(_) if generations == 0 || dir.join(FOUNDING).exists() => Ok(Found::Nothing),
         Err(_) => {
-            let what = "CURRENT is missing though generations are there";
+            let what = "CURRENT is missing, but generation directories exist";
             Err(OpenError::damaged(dir, what))
         }
     }
@@ -150,7 +149,14 @@ fn foreign(dir: &Path, found: &str) -> OpenError {
 }
 
 fn is_ours(name: &str) -> bool {
-    let exact = [CURRENT, CURRENT_NEW, FOUNDING, RESERVE, LOCK, mark::NAME];
+    let exact = [
+        CURRENT,
+        CURRENT_NEW,
+        FOUNDING,
+        RESERVE,
+        LOCK,
+        flush_mark::NAME,
+    ];
     let prefixes = [GENERATION, SNAPSHOT, QUARANTINE];
     exact.contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -161,12 +167,12 @@ fn parse_current(dir: &Path, text: &str) -> Result<u64, OpenError> {
         .strip_prefix(GENERATION)
         .and_then(|digits| digits.parse().ok());
     number.ok_or_else(|| {
-        let what = format!("CURRENT says {text:?}, which is no generation");
+        let what = format!("CURRENT contains {text:?}, which is not a generation name");
         OpenError::damaged(dir, what)
     })
 }
 
-/// Takes away what a founding that did not finish left behind: it promised nothing.
+/// Deletes the remains of an unfinished bootstrap.
 ///
 /// Call it under the lock only, and only when [`look`] found nothing.
 ///
@@ -176,7 +182,7 @@ pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
     for (name, path) in entries(dir).map_err(OpenError::io("list", dir))? {
         if name.starts_with(GENERATION) {
             fs::remove_dir_all(&path).map_err(OpenError::io("remove the unfinished", &path))?;
-        } else if name.starts_with(SNAPSHOT) || name == mark::NAME {
+        } else if name.starts_with(SNAPSHOT) || name == flush_mark::NAME {
             fs::remove_file(&path).map_err(OpenError::io("remove the unfinished", &path))?;
         }
     }
@@ -193,7 +199,7 @@ pub fn begin_founding(dir: &Path) -> Result<(), OpenError> {
     sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
-/// Ends a founding: from here on the store is there.
+/// Finishes a bootstrap; the store exists from here on.
 ///
 /// # Errors
 /// [`OpenError::Io`].
@@ -206,7 +212,7 @@ pub fn end_founding(dir: &Path, generation: u64) -> Result<(), OpenError> {
 /// Names `generation` as the live one, atomically and durably.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
     prepare_current(dir, generation)?;
     switch_current(dir)
@@ -215,17 +221,17 @@ pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
 /// The first half: writes what CURRENT will say, and changes nothing.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn prepare_current(dir: &Path, generation: u64) -> io::Result<()> {
     let mut file = File::create(dir.join(CURRENT_NEW))?;
     writeln!(file, "{GENERATION}{generation:06}")?;
     file.sync_all()
 }
 
-/// The second half: after an error nobody knows which one is the live one.
+/// The second half. After an error, either generation may be the live one.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn switch_current(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(CURRENT_NEW), dir.join(CURRENT))?;
     sync_dir(dir)
@@ -245,7 +251,7 @@ pub fn clean(dir: &Path, live: u64, snapshot: Option<&str>) -> Result<(), OpenEr
         let stale_snapshot =
             name.starts_with(SNAPSHOT) && Some(name.as_str()) != snapshot && !arrives;
         if stale_generation {
-            tracing::info!(path = %path.display(), "removing a generation that is not live");
+            tracing::info!(path = %path.display(), "removing a stale generation");
             fs::remove_dir_all(&path).map_err(OpenError::io("remove the old", &path))?;
         } else if stale_snapshot || name == CURRENT_NEW || name == FOUNDING {
             fs::remove_file(&path).map_err(OpenError::io("remove the old", &path))?;
@@ -304,7 +310,7 @@ pub fn quarantine(dir: &Path, label: &str) -> Result<PathBuf, OpenError> {
 /// Syncs a directory's names.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -312,20 +318,21 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Free bytes that an ordinary user may still write below `path`.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// The I/O error.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stats = rustix::fs::statvfs(path)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// The room that lets a full disk start and compact once more.
+/// A preallocated file that is released when the disk fills, so the store can still start and
+/// compact.
 #[derive(Debug)]
 pub struct Reserve {
     path: PathBuf,
     bytes: u64,
     /// It was given up and could not be made again yet.
     given_up: bool,
-    /// It is not there for want of room, also if an earlier life gave it up.
+    /// It is absent for lack of space, possibly since before this start.
     missing: bool,
     /// The disk was nearly full at the last look.
     low: AtomicBool,
@@ -350,17 +357,17 @@ impl Reserve {
     /// # Errors
     /// [`OpenError::DiskFull`] if even then there is not a quarter of it, [`OpenError::Io`].
     pub fn settle(&mut self, dir: &Path) -> Result<(), OpenError> {
-        let free = free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+        let free = free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
         if free >= self.bytes.saturating_mul(2) {
             self.replenish(dir);
             return Ok(());
         }
         if free < self.bytes && self.path.exists() {
             self.give_up(free)
-                .map_err(OpenError::io("give up", &self.path))?;
+                .map_err(OpenError::io("delete the disk reserve", &self.path))?;
         }
         self.missing = !self.path.exists();
-        let free_bytes = free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+        let free_bytes = free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
         let wanted_bytes = self.bytes / 4;
         if free_bytes < wanted_bytes {
             return Err(OpenError::DiskFull {
@@ -374,7 +381,7 @@ impl Reserve {
 
     fn give_up(&mut self, free: u64) -> io::Result<()> {
         let path = self.path.display();
-        tracing::warn!(%path, free, "disk nearly full: the reserve is given up");
+        tracing::warn!(%path, free, "disk nearly full: releasing the disk reserve");
         fs::remove_file(&self.path)?;
         (self.given_up, self.missing) = (true, true);
         Ok(())
@@ -386,7 +393,7 @@ impl Reserve {
         let Some(dir) = self.path.parent().map(Path::to_owned) else {
             return true;
         };
-        // The engine rounds up, and writes beside the entries.
+        // sled rounds up, and writes beside the entries.
         let wanted = bytes.saturating_mul(3).saturating_add(self.bytes / 8);
         let Ok(free) = free_bytes(&dir) else {
             return true;
@@ -397,7 +404,7 @@ impl Reserve {
         }
         if free < wanted.max(self.floor_bytes()) && self.path.exists() {
             if let Err(error) = self.give_up(free) {
-                tracing::warn!(%error, "the reserve cannot be given up");
+                tracing::warn!(%error, "cannot release the disk reserve");
             }
             return free_bytes(&dir).map_or(true, |free| free >= wanted);
         }
@@ -426,8 +433,8 @@ impl Reserve {
         }
     }
 
-    /// True when new commands should wait for room: less free than the reserve. Once it is so, a
-    /// little more is wanted before it is not; twice the reserve, if that was given up.
+    /// Whether new commands must be refused: less space is free than the reserve's size. With
+    /// hysteresis: it clears at 1.25 times that size, or at twice if the reserve was released.
     #[must_use]
     pub fn space_low(&self) -> bool {
         let Some(dir) = self.path.parent() else {

@@ -1,11 +1,10 @@
-//! What a set of records means when a store is opened: pure, no I/O.
+//! Rebuilds and validates the log from its records at startup. Pure, no I/O.
 //!
-//! The one question here is trust. A power cut may leave an unfinished write at the end of the log:
-//! it was never acknowledged, so it is cut off. Anything wrong at or below the flushed mark was
-//! acknowledged once, perhaps to a majority that counted on it: then this replica refuses, and says
-//! up to where it is good.
+//! A power cut may leave a torn write at the end of the log. It was never acknowledged, so it is
+//! truncated. Damage at or below the flushed index affects acknowledged entries, so the store
+//! refuses to open and reports the last intact index.
 
-use crate::store::chunk::{self, Bad, HEAD_KEY, Key, Piece, Record, Stamp};
+use crate::store::chunk::{self, HEAD_KEY, Key, Piece, Record, RecordError, Stamp};
 use crate::store::plan::{ChunkMap, Extent};
 use crate::store::{Applied, ClusterId, Entry, HardState, Manifest};
 
@@ -31,7 +30,7 @@ pub struct Log {
 /// The log cannot be trusted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// What does not hold.
+    /// The check that failed.
     pub what: String,
     /// The last index good without a doubt; 0 if none.
     pub last_good: u64,
@@ -86,7 +85,7 @@ pub fn read(
     Ok(log)
 }
 
-type Decoded<'a> = (&'a Key, Result<Record, Bad>);
+type Decoded<'a> = (&'a Key, Result<Record, RecordError>);
 
 /// Decodes everything. A bad head record or a newer format ends the reading at once.
 fn decode_all<'a>(
@@ -96,7 +95,7 @@ fn decode_all<'a>(
     let mut decoded = Vec::with_capacity(records.len());
     for (key, value) in records {
         let record = chunk::decode(key, value, cluster);
-        if let Err(Bad::Format(found)) = record {
+        if let Err(RecordError::Format(found)) = record {
             let what = format!("a record has format {found}");
             return Err(Damage {
                 what,
@@ -106,7 +105,7 @@ fn decode_all<'a>(
         }
         if key == HEAD_KEY && !matches!(record, Ok(Record::Head(..))) {
             return Err(Damage::new(
-                "the hard state's record does not hold".to_owned(),
+                "the hard state record is corrupt".to_owned(),
                 0,
             ));
         }
@@ -173,7 +172,7 @@ impl Walk {
     fn take(
         &mut self,
         key: &Key,
-        record: &Result<Record, Bad>,
+        record: &Result<Record, RecordError>,
         records: &[(Key, Vec<u8>)],
     ) -> Result<(), String> {
         let bytes = || value_bytes(records, key);
@@ -232,9 +231,7 @@ impl Walk {
             ),
             Some(open) if open.0.index == index && open.1 == number => open,
             None => {
-                return Err(format!(
-                    "piece {number} of the entry at {index} comes first"
-                ));
+                return Err(format!("the entry at {index} starts with piece {number}"));
             }
             Some(open) => {
                 let what = format!("the entry at {} lacks piece {}", open.0.index, open.1);
@@ -264,15 +261,15 @@ impl Walk {
         let index = entry.index;
         if entry.term > stamp.hard.term {
             return Err(format!(
-                "the entry at {index} is of a term that was not begun yet"
+                "the entry at {index} has a term above the stored term"
             ));
         }
         match self.entries.last() {
             Some(last) if last.index + 1 != index => {
-                return Err(format!("after {} comes {index}", last.index));
+                return Err(format!("index {} is followed by index {index}", last.index));
             }
             Some(last) if last.term > entry.term => {
-                return Err(format!("the term falls at {index}"));
+                return Err(format!("the term decreases at index {index}"));
             }
             None if self.base.is_some_and(|base| index > base + 1) => {
                 return Err(format!(
@@ -338,7 +335,7 @@ fn check_ends(log: &mut Log, flushed: u64, manifest: Option<&Manifest>) -> Resul
     }
     let applied = log.applied.as_ref().map_or(0, |applied| applied.index);
     if applied > last {
-        let what = format!("it was applied up to {applied} but ends at {last}");
+        let what = format!("the log was applied up to {applied} but ends at {last}");
         return Err(Damage::new(what, last));
     }
     // A saved commit index may be behind what was applied, and beyond what a cut left.

@@ -1,12 +1,11 @@
-//! The log as records under keys: what is common to every store that keeps records.
+//! The Raft log on top of a key-value store, shared by the real and the in-memory store.
 //!
-//! [`RecordLog`] knows which record to write for an append, a trim, a snapshot; a [`Keys`] knows
-//! how to put records somewhere. The engine on disk and the disk in memory are two of them, so that
-//! the simulator's store differs from the real one only below this line.
+//! [`RecordLog`] turns appends, trims and snapshots into record writes, and a [`KeyValueStore`]
+//! stores them. The simulator's store therefore differs from the real one only below that trait.
 
 use std::path::Path;
 
-use crate::store::chunk::{self, Bad, Key, Record, Stamp};
+use crate::store::chunk::{self, Key, Record, RecordError, Stamp};
 use crate::store::load::{self, Damage};
 use crate::store::plan::{ChunkMap, Plan};
 use crate::store::{
@@ -22,8 +21,8 @@ pub(super) const MANIFEST: &[u8] = b"mmanifest";
 /// All records of a store, in key order.
 pub(super) type Records = Vec<(Key, Vec<u8>)>;
 
-/// Somewhere to keep records. What was written before a flush that returned is durable.
-pub(super) trait Keys {
+/// A key-value store. Writes are durable once a later flush has returned.
+pub(super) trait KeyValueStore {
     /// Writes one record.
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault>;
 
@@ -40,7 +39,7 @@ pub(super) trait Keys {
     /// record.
     fn flush(&self, newest: u64) -> Result<(), Fault>;
 
-    /// A fault of this place, in words.
+    /// Wraps a message in a fault that names this store.
     fn fault(&self, what: String) -> Fault;
 }
 
@@ -60,7 +59,7 @@ pub(super) struct RecordLog<K> {
     pub(super) manifest: Option<Manifest>,
 }
 
-impl<K: Keys> RecordLog<K> {
+impl<K: KeyValueStore> RecordLog<K> {
     /// Takes over what was found in `keys`. Everything found must have been flushed again.
     pub(super) fn new(keys: K, contents: Contents, identity: Identity) -> (Self, Loaded) {
         let Contents { manifest, log, .. } = contents;
@@ -134,7 +133,7 @@ impl<K: Keys> RecordLog<K> {
             self.base(),
             self.last
         );
-        // What is about to be overwritten is no longer promised, before the new is.
+        // Lower the flushed index below the entries that are about to be overwritten.
         let mut stamp = self.stamp(self.flushed.min(first - 1));
         let (keys, cluster) = (&self.keys, &self.identity.cluster);
         let plan = self
@@ -238,7 +237,7 @@ impl<K: Keys> RecordLog<K> {
     }
 
     /// Writes everything that is live into empty `target`, small chunks packed again.
-    pub(super) fn copy_into<T: Keys>(
+    pub(super) fn copy_into<T: KeyValueStore>(
         &self,
         target: T,
         contents: Contents,
@@ -268,7 +267,7 @@ impl<K: Keys> RecordLog<K> {
 }
 
 /// Writes who the replica is.
-pub(super) fn write_identity(keys: &impl Keys, identity: &Identity) -> Result<(), Fault> {
+pub(super) fn write_identity(keys: &impl KeyValueStore, identity: &Identity) -> Result<(), Fault> {
     let Identity {
         cluster,
         node,
@@ -290,9 +289,9 @@ fn manifest_record(manifest: &Manifest) -> Vec<u8> {
     chunk::encode_meta(MANIFEST, &chunk::encode_manifest(manifest))
 }
 
-fn read_chunk(keys: &impl Keys, cluster: &ClusterId, key: &Key) -> Result<Record, Fault> {
+fn read_chunk(keys: &impl KeyValueStore, cluster: &ClusterId, key: &Key) -> Result<Record, Fault> {
     let value = keys.get(key)?.unwrap_or_default();
-    let damaged = |bad: Bad| keys.fault(format!("a chunk written before reads back wrong: {bad}"));
+    let damaged = |bad: RecordError| keys.fault(format!("a stored log record is corrupt: {bad}"));
     chunk::decode(key, &value, cluster).map_err(damaged)
 }
 
@@ -313,14 +312,14 @@ impl Contents {
             found.map_or(Ok(None), |(key, value)| {
                 match chunk::decode_meta(key, value) {
                     Ok(body) => Ok(Some(body)),
-                    Err(Bad::Format(found)) => Err(newer(dir, found)),
+                    Err(RecordError::Format(found)) => Err(newer(dir, found)),
                     Err(bad) => Err(damaged(format!("{}: {bad}", String::from_utf8_lossy(name)))),
                 }
             })
         };
         let number = |name: &[u8]| -> Result<Option<u64>, OpenError> {
             let body = meta(name)?;
-            let wrong = |_| damaged(format!("{} is no number", String::from_utf8_lossy(name)));
+            let wrong = |_| damaged(format!("{} is not a number", String::from_utf8_lossy(name)));
             body.map(<[u8; 8]>::try_from)
                 .transpose()
                 .map_err(wrong)

@@ -1,36 +1,34 @@
-//! The store of a real replica: the log in sled, snapshots beside it. The only file that names
-//! sled.
+//! The production store: the log in sled behind a write-ahead log (WAL), and snapshots in files.
 //!
-//! What a turn adds to the log is one frame of a journal, and one sync of the disk; sled gets it
-//! when the turn is over. What must be there together (an overwrite after a conflict, the pieces of
-//! a large entry) goes in one batch. Nothing is read from sled after the start except the one chunk
-//! that a conflict cuts in the middle.
+//! An append is one WAL frame and one sync; sled receives it at the end of the step. Changes that
+//! must be atomic, such as a conflict overwrite or the pieces of a large entry, use a sled batch.
+//! After startup, sled is read only to split a chunk at a conflict and to compact.
 //!
-//! sled panics on damage, so it is opened on a guarded thread; it is careless while it opens, so it
-//! only ever opens a copy; it never gives disk space back, so the live records move to a new
-//! generation when the file has grown too far.
+//! Three measures work around sled. It panics on damage, so it is opened on a guarded thread. Its
+//! recovery is not crash-safe, so it opens a copy. It never returns disk space, so live records
+//! move to a new generation when its file has grown too large.
 
-mod at_start;
 mod generation;
+mod startup;
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use at_start::{check_flushed, check_snapshot, has_side_files, hex, make_dir, open_mark};
+use startup::{check_flushed, check_snapshot, has_side_files, hex, make_dir, open_mark};
 
 use generation::Generation;
 
 use crate::store::chunk::{self, Key};
+use crate::store::flush_mark::{self, FlushMark};
 use crate::store::layout::{self, Found, Reserve};
-use crate::store::mark::{self, Mark};
-use crate::store::record_log::{self, Contents, INCARNATION, Keys as _, RecordLog};
+use crate::store::record_log::{self, Contents, INCARNATION, KeyValueStore as _, RecordLog};
 use crate::store::snapshot_file::{FileWriter, SnapshotReader};
 use crate::store::sync_file_range::sync_is_interposed;
 use crate::store::{
-    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, Manifest, OpenError,
-    Origin, Setback, SnapshotSource, SnapshotWriter, start_copy,
+    Applied, ClusterId, Entry, Fault, HardState, Identity, Loaded, LogStore, MaintenanceError,
+    Manifest, OpenError, Origin, SnapshotSource, SnapshotWriter, start_copy,
 };
 
 /// Where a store is and how large it may grow.
@@ -38,9 +36,9 @@ use crate::store::{
 pub struct Settings {
     /// The store's own directory; nothing else may be in it.
     pub dir: PathBuf,
-    /// The engine's cache.
+    /// Size of sled's cache.
     pub cache_bytes: u64,
-    /// The journal ahead of the engine; 0 = none, each flush is the engine's own.
+    /// Size of the WAL. With 0, every flush goes to sled directly.
     pub journal_bytes: usize,
     /// A generation larger than this is replaced…
     pub rotate_above_bytes: u64,
@@ -71,7 +69,7 @@ pub struct SledStore {
     settings: Settings,
     number: u64,
     log: RecordLog<Generation>,
-    mark: Mark,
+    mark: FlushMark,
     reserve: Reserve,
     loaded: Option<Loaded>,
     /// The longest since it was last asked for.
@@ -117,12 +115,12 @@ impl SledStore {
             birth: rand::random_range(1..=u64::MAX),
         };
         record_log::write_identity(&generation, &identity)
-            .and_then(|()| generation.flush_engine())
+            .and_then(|()| generation.flush_sled())
             .map_err(|fault| OpenError::io("write into", &dir)(io::Error::other(fault)))?;
         generation
             .sync_names()
             .map_err(OpenError::io("sync the new store in", &dir))?;
-        Mark::create(&dir, 0)?;
+        FlushMark::create(&dir, 0)?;
         layout::end_founding(&dir, 1)?;
         drop(generation);
         Self::open_locked(settings, lock)
@@ -182,7 +180,7 @@ impl SledStore {
         })
     }
 
-    /// Who this replica is.
+    /// This replica's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.log.identity
@@ -204,18 +202,18 @@ impl SledStore {
         self.settings.dir.join(file)
     }
 
-    /// What no record names may go at any time: if not now, then at the next start.
+    /// Deletes a snapshot that no record refers to. After a failure, the next start deletes it.
     fn delete_snapshot(&self, file: &str) {
         let path = self.path(file);
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
             let path = path.display();
-            tracing::warn!(%path, %error, "an old snapshot stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an old snapshot; the next start removes it");
         }
     }
 
-    /// Notes what is flushed now, outside of the engine.
+    /// Updates the `FLUSHED` file.
     fn note_flushed(&mut self) -> Result<(), Fault> {
         self.mark.note(self.log.newest())
     }
@@ -223,12 +221,13 @@ impl SledStore {
     /// Copies the live records into a new generation and makes it the live one. A crash at any step
     /// leaves one complete generation that CURRENT names; what fails before CURRENT is switched
     /// leaves the present one as it is.
-    fn rotate(&mut self) -> Result<Option<Setback>, Fault> {
+    fn rotate(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         self.log.flush()?;
         let dir = self.settings.dir.clone();
         let old = &self.log.keys;
         let contents = Contents::read(&dir, &old.records()?);
-        let contents = contents.map_err(|error| old.fault(format!("copy it: {error}")))?;
+        let contents = contents
+            .map_err(|error| old.fault(format!("cannot read it for compaction: {error}")))?;
         let number = self.number + 1;
         let copy = match self.copy(contents, number) {
             Ok(copy) => copy,
@@ -236,7 +235,7 @@ impl SledStore {
                 let path = layout::generation_path(&dir, number);
                 if let Err(error) = remove_if_there(&path) {
                     let path = path.display();
-                    tracing::warn!(%path, %error, "half a copy of the log stays for now");
+                    tracing::warn!(%path, %error, "cannot delete an unfinished copy of the log");
                 }
                 return Ok(Some(setback));
             }
@@ -254,7 +253,7 @@ impl SledStore {
         let replaced = layout::generation_path(&dir, replaced);
         if let Err(error) = remove_if_there(&replaced) {
             let path = replaced.display();
-            tracing::warn!(%path, %error, "an old generation stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an old generation; the next start removes it");
         }
         // A start on a full disk gave the reserve up; now there may be room for it again.
         self.reserve.replenish(&dir);
@@ -263,18 +262,29 @@ impl SledStore {
 
     /// The copy of everything that is live as generation `number`, complete but not yet the one
     /// that CURRENT names.
-    fn copy(&self, contents: Contents, number: u64) -> Result<RecordLog<Generation>, Setback> {
+    fn copy(
+        &self,
+        contents: Contents,
+        number: u64,
+    ) -> Result<RecordLog<Generation>, MaintenanceError> {
         let dir = &self.settings.dir;
         let path = layout::generation_path(dir, number);
-        let failed = |what: String| Setback::io("copy the log to", &path)(io::Error::other(what));
-        let free = layout::free_bytes(dir).map_err(Setback::io("ask for free space in", dir))?;
-        // Fresh and packed it takes little more than what lives in it; the engine rounds up.
+        let failed =
+            |what: String| MaintenanceError::io("copy the log to", &path)(io::Error::other(what));
+        let free =
+            layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
+        // Fresh and packed it takes little more than what lives in it; sled rounds up.
         let wanted = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
         if free < wanted {
-            return Err(Setback::no_room("copy the log to", &path, free, wanted));
+            return Err(MaintenanceError::no_room(
+                "copy the log to",
+                &path,
+                free,
+                wanted,
+            ));
         }
         // What an earlier attempt could not remove.
-        remove_if_there(&path).map_err(Setback::io("remove the unfinished", &path))?;
+        remove_if_there(&path).map_err(MaintenanceError::io("remove the unfinished", &path))?;
         let entries = contents.log.entries.clone();
         let (generation, found) = Generation::open(&path, &path, self.settings.cache_bytes)
             .map_err(|error| failed(error.to_string()))?;
@@ -286,11 +296,11 @@ impl SledStore {
         let incarnation = self.log.identity.incarnation;
         let begun = copy
             .keys
-            .begin_journal(self.settings.journal_bytes, incarnation);
+            .begin_wal(self.settings.journal_bytes, incarnation);
         begun.map_err(|fault| failed(fault.to_string()))?;
         copy.keys
             .sync_names()
-            .map_err(Setback::io("sync the new generation", &path))?;
+            .map_err(MaintenanceError::io("sync the new generation", &path))?;
         let records = copy.keys.records();
         let records = records.map_err(|error| failed(error.to_string()))?;
         let copied = Contents::read(dir, &records);
@@ -298,7 +308,8 @@ impl SledStore {
         if copied.log.entries != entries || copied.manifest != self.log.manifest {
             return Err(failed("the copy differs from the original".to_owned()));
         }
-        layout::prepare_current(dir, number).map_err(Setback::io("prepare CURRENT in", dir))?;
+        layout::prepare_current(dir, number)
+            .map_err(MaintenanceError::io("prepare CURRENT in", dir))?;
         Ok(copy)
     }
 }
@@ -313,7 +324,7 @@ fn remove_if_there(generation: &Path) -> io::Result<()> {
 /// A generation that was opened, checked and given its new incarnation.
 struct Opened {
     log: RecordLog<Generation>,
-    mark: Mark,
+    mark: FlushMark,
     loaded: Loaded,
 }
 
@@ -324,9 +335,11 @@ impl Opened {
         let original = layout::generation_path(dir, live);
         let path = layout::generation_path(dir, number);
         let (generation, mut records) = Generation::open(&path, &original, settings.cache_bytes)?;
-        let noted = match mark::look(dir)? {
-            mark::Found::Noted(sequence) => sequence,
-            mark::Found::Accepted | mark::Found::Missing | mark::Found::Damaged => 0,
+        let noted = match flush_mark::look(dir)? {
+            flush_mark::Found::Noted(sequence) => sequence,
+            flush_mark::Found::Accepted
+            | flush_mark::Found::Missing
+            | flush_mark::Found::Damaged => 0,
         };
         let io = |fault: Fault| OpenError::io("read", &path)(io::Error::other(fault));
         if generation.redo(noted).map_err(io)? {
@@ -351,25 +364,25 @@ impl Opened {
     }
 }
 
-/// Copies the live generation for the engine to open; see [`start_copy`]. Gives the copy's number,
-/// or nothing if there is no room for one: a full disk must be able to start and compact, so then
-/// the live one itself is opened.
+/// Copies the live generation for sled to open; see [`start_copy`]. Gives the copy's number, or
+/// nothing if there is no space for one: a full disk must be able to start and compact, so then the
+/// live one itself is opened.
 fn copy_for_start(settings: &Settings, live: u64) -> Result<Option<u64>, OpenError> {
     let dir = &settings.dir;
     let from = layout::generation_path(dir, live);
     if has_side_files(&from).map_err(OpenError::io("list", &from))? {
         return Err(OpenError::damaged(
             dir,
-            "it has side files, which are never synced",
+            "sled has written side files (blobs), which it never syncs",
         ));
     }
     let bytes = start_copy::bytes(&from).map_err(OpenError::io("list", &from))?;
-    let free = layout::free_bytes(dir).map_err(OpenError::io("ask for free space in", dir))?;
+    let free = layout::free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
     if free < bytes.saturating_add(settings.reserve_bytes / 4) {
         tracing::warn!(
             bytes,
             free,
-            "no room for a copy: opening the live generation itself"
+            "no disk space for a copy: opening the live generation in place"
         );
         return Ok(None);
     }
@@ -397,7 +410,7 @@ fn begin_incarnation(
     let value = chunk::encode_meta(INCARNATION, &incarnation.to_le_bytes());
     let synced = sync_is_interposed(|| {
         generation.insert(INCARNATION, value)?;
-        generation.begin_journal(settings.journal_bytes, incarnation)
+        generation.begin_wal(settings.journal_bytes, incarnation)
     });
     if synced.map_err(io)? {
         Ok(())
@@ -419,7 +432,7 @@ impl LogStore for SledStore {
 
     fn append(&mut self, entries: &[Entry], hard: &HardState) -> Result<(), Fault> {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        // What the protocol has taken must be written, so this only makes what room can be had.
+        // Raft has already accepted these entries, so they are written even if space is short.
         self.reserve.room_for(bytes as u64);
         let began = Instant::now();
         self.log.append(entries, hard)?;
@@ -444,19 +457,20 @@ impl LogStore for SledStore {
         &self,
         at: &Applied,
         origin: Origin,
-    ) -> Result<Box<dyn SnapshotWriter>, Setback> {
+    ) -> Result<Box<dyn SnapshotWriter>, MaintenanceError> {
         let dir = &self.settings.dir;
         let action = "write a snapshot in";
-        let free = layout::free_bytes(dir).map_err(Setback::io("ask for free space in", dir))?;
+        let free =
+            layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
         // The next one is as large as the last, more or less; the writer looks again as it goes.
         let last = self.log.manifest.as_ref();
         let floor = self.reserve.floor_bytes();
         let wanted = floor.saturating_add(last.map_or(0, |last| last.bytes));
         if free < wanted {
-            return Err(Setback::no_room(action, dir, free, wanted));
+            return Err(MaintenanceError::no_room(action, dir, free, wanted));
         }
         let writer = FileWriter::create(dir, &self.log.identity.cluster, at, origin);
-        let writer = writer.map_err(Setback::io(action, dir))?;
+        let writer = writer.map_err(MaintenanceError::io(action, dir))?;
         Ok(Box::new(writer.leaving_free(floor)))
     }
 
@@ -499,9 +513,7 @@ impl LogStore for SledStore {
         let reader = SnapshotReader::open(&self.path(&manifest.file))
             .map_err(|error| wrong(error.to_string()))?;
         if *reader.cluster() != self.log.identity.cluster || *reader.at() != manifest.at {
-            return Err(wrong(
-                "it is not the one that the manifest means".to_owned(),
-            ));
+            return Err(wrong("it does not match the manifest".to_owned()));
         }
         Ok(Box::new(reader))
     }
@@ -518,7 +530,7 @@ impl LogStore for SledStore {
         layout::used_bytes(&self.settings.dir)
     }
 
-    fn tidy(&mut self) -> Result<Option<Setback>, Fault> {
+    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         let live = self.log.chunks.bytes();
         let limit = live.saturating_mul(self.settings.rotate_above_live_factor);
         if self.log.keys.file_bytes() > limit.max(self.settings.rotate_above_bytes) {

@@ -1,4 +1,4 @@
-//! Snapshots of the machine as files: every byte under a checksum, complete or not there.
+//! The snapshot file format, in which every byte is covered by a checksum.
 //!
 //! ```text
 //! header  magic "metesnap", version, cluster, index, term, membership, CRC32C
@@ -6,20 +6,21 @@
 //! footer  'f', number of pieces, bytes, digest, CRC32C
 //! ```
 //!
-//! A file is written as `snap-….new`, synced, renamed, and its directory synced; only then may the
-//! log's records name it. So a name without `.new` is always whole, and anything no record names is
-//! rubbish of a crash. The pieces go to other masters as they are. What arrives from there is
-//! written as `snap-….part-…` until it is whole, which is no rubbish: the next attempt goes on
-//! behind its last whole piece, also after a restart.
+//! A file is written as `snap-….new`, synced and renamed, and its directory is synced before the
+//! log refers to it. A finished name is therefore always complete, and a file that no record refers
+//! to is left over from a crash. The exception is `snap-….part-…`, a partially received snapshot,
+//! whose transfer resumes after its last valid piece, even across a restart.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use crate::store::chunk::{Bad, Reader, put_applied};
+use crate::store::chunk::{Reader, RecordError, put_applied};
 use crate::store::error::no_room;
 use crate::store::layout;
-use crate::store::{Applied, ClusterId, Manifest, Origin, Setback, SnapshotSource, SnapshotWriter};
+use crate::store::{
+    Applied, ClusterId, MaintenanceError, Manifest, Origin, SnapshotSource, SnapshotWriter,
+};
 
 const MAGIC: &[u8; 8] = b"metesnap";
 const VERSION: u8 = 1;
@@ -30,8 +31,7 @@ const PIECE_ON_DISK: u64 = 9 + PIECE_BYTES as u64;
 /// Bounds what a damaged header can make a reader allocate.
 const HEADER_LIMIT: u32 = 1 << 20;
 
-/// The form of a snapshot, written to anything that takes bytes: a file of the store, or a backup
-/// on its way to somewhere else.
+/// Writes the snapshot format to any sink, such as a file or a backup stream.
 #[derive(Debug)]
 pub struct Framed<W> {
     out: W,
@@ -129,7 +129,7 @@ impl Drop for FileWriter {
         };
         if let Err(error) = fs::remove_file(left) {
             let path = left.display();
-            tracing::warn!(%path, %error, "an unfinished snapshot stays until the next start");
+            tracing::warn!(%path, %error, "cannot delete an unfinished snapshot; the next start removes it");
         }
     }
 }
@@ -138,7 +138,7 @@ impl FileWriter {
     /// Begins the file for the machine at `at` in the store's directory.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// The I/O error.
     pub fn create(
         dir: &Path,
         cluster: &ClusterId,
@@ -175,8 +175,8 @@ impl FileWriter {
         self
     }
 
-    /// Takes the file of an earlier attempt in place of the new one, or names the new one so that a
-    /// later attempt finds it.
+    /// Reuses the file of an earlier attempt, or renames the new one so that a later attempt finds
+    /// it.
     fn go_on(&mut self, bytes: u64, digest: u64) -> io::Result<u64> {
         let at = &self.manifest.at;
         let name = layout::part_name(at.index, bytes, digest);
@@ -248,15 +248,20 @@ impl Write for FileWriter {
 }
 
 impl SnapshotWriter for FileWriter {
-    fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, Setback> {
-        self.go_on(bytes, digest)
-            .map_err(Setback::io("go on with the snapshot", &self.unfinished))
+    fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, MaintenanceError> {
+        self.go_on(bytes, digest).map_err(MaintenanceError::io(
+            "resume the snapshot",
+            &self.unfinished,
+        ))
     }
 
-    fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, Setback> {
+    fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError> {
         let completed = self.complete(digest);
         self.is_kept &= completed.is_ok();
-        completed.map_err(Setback::io("complete the snapshot", &self.unfinished))?;
+        completed.map_err(MaintenanceError::io(
+            "complete the snapshot",
+            &self.unfinished,
+        ))?;
         Ok(self.manifest.clone())
     }
 }
@@ -344,7 +349,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let body = read_checked(&mut input, length, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its header does not hold");
+        let form = |_: RecordError| invalid("its header is malformed");
         let cluster = read.array().map_err(form)?;
         let at = read.applied().map_err(form)?;
         let piece = Vec::new();
@@ -388,7 +393,7 @@ impl<R: Read> SnapshotReader<R> {
                 let crc = u32::from_le_bytes(read_array(&mut self.input)?);
                 if length == 0 || length as usize > PIECE_BYTES {
                     return Err(invalid(&format!(
-                        "piece {} has a wrong length",
+                        "piece {} has an invalid length",
                         self.pieces
                     )));
                 }
@@ -403,7 +408,7 @@ impl<R: Read> SnapshotReader<R> {
                 Ok(false)
             }
             _ => Err(invalid(&format!(
-                "after piece {} comes rubbish",
+                "an unknown tag follows piece {}",
                 self.pieces
             ))),
         }
@@ -412,19 +417,20 @@ impl<R: Read> SnapshotReader<R> {
     fn end(&mut self) -> io::Result<()> {
         let body = read_checked(&mut self.input, 24, None)?;
         let mut read = Reader { left: &body };
-        let form = |_: Bad| invalid("its footer does not hold");
+        let form = |_: RecordError| invalid("its footer is malformed");
         let pieces = read.u64().map_err(form)?;
         let bytes = read.u64().map_err(form)?;
         let digest = read.u64().map_err(form)?;
         if (pieces, bytes) != (self.pieces, self.bytes) {
             return Err(invalid(&format!(
-                "its footer counts {pieces} pieces of {bytes} bytes, there are {} of {}",
+                "its footer counts {pieces} pieces and {bytes} bytes, but it has {} pieces and \
+                 {} bytes",
                 self.pieces, self.bytes
             )));
         }
         let mut beyond = [0_u8; 1];
         if self.input.read(&mut beyond)? != 0 {
-            return Err(invalid("something follows its footer"));
+            return Err(invalid("it has trailing data after its footer"));
         }
         self.digest = Some(digest);
         Ok(())
@@ -487,7 +493,7 @@ fn read_checked(input: &mut impl Read, length: u32, crc: Option<u32>) -> io::Res
         None => u32::from_le_bytes(read_array(input)?),
     };
     if crc32c::crc32c(&body) != crc {
-        return Err(invalid("a checksum does not hold"));
+        return Err(invalid("it has a checksum mismatch"));
     }
     Ok(body)
 }
@@ -495,7 +501,7 @@ fn read_checked(input: &mut impl Read, length: u32, crc: Option<u32>) -> io::Res
 /// A file that ends too early is damaged content, not a broken disk.
 fn short(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        return invalid("it ends too early");
+        return invalid("it is truncated");
     }
     error
 }

@@ -1,16 +1,14 @@
-//! The one symbol that makes the log's flush durable.
+//! Overrides `sync_file_range` with `fdatasync` to make sled's flush durable.
 //!
-//! The storage engine ends each flush with `sync_file_range`, which neither empties the drive's
-//! cache nor commits the file's length. This program therefore defines that C function itself and
-//! answers it with `fdatasync`; the linker binds the engine's call to it in every program that
-//! links this crate. Writes keep their order, so what the engine assumes about it stays true.
+//! sled ends each flush with `sync_file_range`, which commits neither the drive's cache nor the
+//! file's length. This module defines that C symbol, and the linker binds sled's call to it in
+//! every program that links this crate. Writes keep their order, as sled assumes.
 //!
 //! The counter lets a store refuse to run when its first flush did not come through here.
 
 #![expect(
     unsafe_code,
-    reason = "a C symbol has to be defined and a raw descriptor borrowed; nothing else can make \
-              the engine's flush reach the disk (the design's engineering notes, 3.1)"
+    reason = "making sled's flush durable requires defining a C symbol and borrowing a raw descriptor"
 )]
 
 use std::ffi::{c_int, c_uint};

@@ -1,4 +1,4 @@
-//! Why a claim waits, and a job: all claims with one label.
+//! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
 use mete_allocator::explain::{Explanation, explain};
 use mete_allocator::{Shadow, Short};
@@ -11,10 +11,10 @@ use super::{
     constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
     sentence, task,
 };
-use crate::admin::Problem;
+use crate::admin::ReadError;
+use crate::admin::list::each_run;
+use crate::admin::reason_text::tasks;
 use crate::admin::rows::framework_name;
-use crate::admin::sentences::tasks;
-use crate::admin::views::each_run;
 use crate::admin::what_if::WhatIf;
 use crate::handle::Handle;
 use crate::leader::numbers::ByRole;
@@ -25,34 +25,34 @@ use crate::preemption_text;
 const JOB: &str = "job";
 
 /// Claims of one job that are explained.
-const CLAIMS: usize = 50;
+const MAX_CLAIMS: usize = 50;
 
-/// Earlier reasons that are told.
-const EARLIER: usize = 3;
+/// Maximum number of earlier reasons shown.
+const MAX_EARLIER_REASONS: usize = 3;
 
 /// For this long after a reason has arisen, the planner may not have considered the claim.
 const PLANNING_DELAY: Span = Span::seconds(3);
 
 /// What the leader knows of a claim.
-struct Known {
+struct ClaimDetails {
     record: Option<Record>,
     earlier: Vec<Record>,
     offered: u32,
     explanation: Option<Explanation>,
     connected: bool,
-    /// Why nothing at all is offered at the moment.
+    /// Why the leader has stopped all offers, if it has.
     doubt: Option<String>,
-    /// What all roles have, where that says more.
+    /// The numbers of all roles, if the reason involves the quota.
     numbers: ByRole,
-    /// Its place among those that wait in its role, and their number.
+    /// The claim's position in its role's queue, and the queue's length.
     position: Option<(usize, usize)>,
-    /// What is kept for it.
+    /// The claim's backfill reservation.
     shadow: Option<Shadow>,
     /// The preemption that the leader is about to begin for it.
     forecast: Option<Finding>,
 }
 
-impl Known {
+impl ClaimDetails {
     /// The dominant reason, with what is short.
     fn reason(&self) -> (Code, Option<Short>) {
         match (&self.record, &self.explanation) {
@@ -68,7 +68,7 @@ async fn known(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<Option<Known>, Problem> {
+) -> Result<Option<ClaimDetails>, ReadError> {
     let known = handle.read(move |master| {
         let leader = master.leader()?;
         let record = leader.reasons().get(framework, &claim).cloned();
@@ -78,12 +78,12 @@ async fn known(
             .then(|| explain(leader.view(), framework, &claim))
             .flatten();
         let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
-        Some(Known {
+        Some(ClaimDetails {
             numbers: master.read_state(|state| quota::numbers(state, leader, code)),
             earlier: leader
                 .reasons()
                 .earlier(framework, &claim)
-                .take(EARLIER)
+                .take(MAX_EARLIER_REASONS)
                 .cloned()
                 .collect(),
             position: leader.view().position(framework, &claim),
@@ -110,7 +110,7 @@ pub(super) async fn one(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let mut answer = waiting(handle, what_if, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
     let is_own = |run: &Run| run.framework == framework && run.claim.as_ref() == Some(&claim);
@@ -128,7 +128,7 @@ async fn waiting(
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let mut known = known(handle, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
     if let Some(known) = &mut known
@@ -139,7 +139,7 @@ async fn waiting(
     }
     let state = handle.state();
     let Some(record) = state.claim(framework, &claim) else {
-        return Err(Problem::not_found("claim", claim.as_str()));
+        return Err(ReadError::not_found("claim", claim.as_str()));
     };
     let name = framework_name(&state, framework);
     let title = title(&format!("{name}/{claim}"), record, now);
@@ -160,7 +160,7 @@ fn told(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
     title: String,
-    known: Option<Known>,
+    known: Option<ClaimDetails>,
     nodes: bool,
 ) -> wire::ExplainResponse {
     let role = record.claim.role.as_str();
@@ -230,7 +230,7 @@ fn told(
         let command = format!("mete why claim {claim_name} --nodes");
         answer
             .helps
-            .push(help("change", "see what each node lacks", command));
+            .push(help("change", "see why each node does not fit", command));
     }
     answer.decided_ms_ago = known
         .record
@@ -242,14 +242,19 @@ fn told(
     answer
 }
 
-/// When a claim will start for which room is kept.
+/// The expected start of a claim that has a backfill reservation.
 fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
     let text = match shadow.start {
         Some(start) => format!(
-            "room is kept: expected start in {} (an estimate, by the time limits of others)",
+            "capacity is reserved for it: expected start in {} (estimated from the time limits \
+             of running tasks)",
             start.since(now).rough()
         ),
-        None => "room is kept: no estimate of its start, what runs has no time limit".to_owned(),
+        None => {
+            "capacity is reserved for it: no start estimate, because running tasks have no time \
+             limit"
+                .to_owned()
+        }
     };
     help("wait", &text, String::new())
 }
@@ -258,7 +263,7 @@ fn expected(shadow: &Shadow, now: Timestamp) -> wire::Help {
 fn others(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
-    known: &Known,
+    known: &ClaimDetails,
     name: &str,
 ) -> Vec<wire::Reason> {
     let mut list = Vec::new();
@@ -283,12 +288,12 @@ fn others(
     } else {
         (
             Code::FrameworkAway.as_str(),
-            format!("{name} has no open stream"),
+            format!("{name} is not connected"),
         )
     };
     list.push(reason(code, "framework", text));
     if known.offered > 0 {
-        let text = format!("{} tasks of it are offered at this moment", known.offered);
+        let text = format!("{} of its tasks are covered by open offers", known.offered);
         list.push(reason(Code::Offered.as_str(), "offer", text));
     }
     if record.launched > 0 {
@@ -345,15 +350,15 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
 
 fn node_word(code: Code) -> &'static str {
     if code == Code::NotReady {
-        "unreachable, deactivated, not back yet, or gone"
+        "unreachable, deactivated, recovering or removed"
     } else if code == Code::NodeDeclined {
-        "its framework declined what is free there"
+        "the framework declined this node's free resources"
     } else if code == Code::NoDevice {
         "has no such device"
     } else if code == Code::TooSmall {
         "too small even when empty"
     } else {
-        "too little is free"
+        "not enough free resources"
     }
 }
 
@@ -363,8 +368,8 @@ pub(super) async fn job(
     what_if: &WhatIf,
     name: &str,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
-    let runs = runs_of(&*handle.present_copy().await?, name).await;
+) -> Result<wire::ExplainResponse, ReadError> {
+    let runs = runs_of(&*handle.current_copy().await?, name).await;
     let mut answer = job_claims(handle, what_if, name, &runs, nodes).await?;
     let now = present(handle).await?;
     let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
@@ -388,7 +393,7 @@ async fn job_claims(
     name: &str,
     runs: &JobRuns,
     nodes: bool,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     let claims = claims_of(&handle.state(), name);
     let (tasks, again) = (&runs.by_phase, runs.repeated);
     let Some((framework, first)) = claims.first().cloned() else {
@@ -415,18 +420,18 @@ async fn job_claims(
     let role = known
         .first()
         .map_or("", |record| record.claim.role.as_str());
-    // Claims count launches: with some of them repeated that is no number of tasks.
+    // Claims count launches, which is not the number of tasks once some were restarted.
     let cut_short = [TaskPhase::Failed, TaskPhase::Killed, TaskPhase::Lost];
     let is_once = again == 0 && !cut_short.iter().any(|it| tasks.contains_key(it.word()));
     let waiting = match again {
         0 if is_once => format!("{waiting} of {all} waiting"),
         0 => format!("{waiting} waiting"),
-        again => format!("{waiting} waiting, {again} begun again so far"),
+        again => format!("{waiting} waiting, {again} restarted so far"),
     };
     answer.title = format!("{name}  {waiting}  {age}  role {role}");
     if claims.len() > 1 {
         let text = format!(
-            "{} claims carry this job's label; this is the oldest that waits",
+            "{} claims carry this job's label; this is the oldest waiting one",
             claims.len()
         );
         answer.reasons.push(reason("OK", "admission", text));
@@ -459,7 +464,7 @@ fn claims_of(state: &State, job: &str) -> Vec<(FrameworkId, ClaimId)> {
         }
     }
     found.sort();
-    found.truncate(CLAIMS);
+    found.truncate(MAX_CLAIMS);
     found
         .into_iter()
         .map(|(_, _, framework, claim)| (framework, claim))
@@ -524,9 +529,9 @@ fn without_claims(
     handle: &Handle,
     name: &str,
     tasks: &Counts,
-) -> Result<wire::ExplainResponse, Problem> {
+) -> Result<wire::ExplainResponse, ReadError> {
     if tasks.is_empty() {
-        return Err(Problem::not_found("job with claims or tasks", name));
+        return Err(ReadError::not_found("job with claims or tasks", name));
     }
     let live = ["staging", "starting", "running", "finishing"];
     let state = if live.iter().any(|word| tasks.contains_key(word)) {

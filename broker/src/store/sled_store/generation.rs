@@ -1,9 +1,9 @@
-//! One generation of the log: a database of the engine with one tree, and a journal ahead of it.
+//! One generation of the log: a sled database with one tree, and the write-ahead log (WAL) in front
+//! of it.
 //!
-//! With the journal begun, a flush is one frame there; the engine gets the same changes when the
-//! turn is over, and has to have them on disk only before the next round writes over them. Without
-//! one (while a generation is made or opened, or where there was no room for the file) changes go
-//! to the engine, and a flush is its own.
+//! With the WAL started, a flush writes one frame; sled gets the changes at the end of the step and
+//! must flush them before the WAL wraps around. Without a WAL (while a generation is created or
+//! opened, or if the disk had no space for it), changes and flushes go to sled directly.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -13,41 +13,40 @@ use std::time::Duration;
 
 use crate::guard::run_guarded;
 use crate::store::chunk;
-use crate::store::journal::{self, Change, Journal};
 use crate::store::layout;
 use crate::store::plan::Plan;
-use crate::store::record_log::{INCARNATION, Keys, Records};
-use crate::store::{Fault, OpenError, Said};
+use crate::store::record_log::{INCARNATION, KeyValueStore, Records};
+use crate::store::wal::{self, Change, Wal};
+use crate::store::{Fault, OpenError, SledError};
 
-/// How long an engine that was closed in this very process may take to let go of its file.
+/// Retries while a sled instance that this process has just closed still holds its file lock.
 const LOCK_TRIES: u32 = 40;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// The record that says how far the engine has the journal on disk: incarnation and number of the
-/// frame. A release that knows no journal begins an incarnation and leaves this as it is: what the
-/// journal then holds is from before, and void.
-const JOURNALED: &[u8] = b"mjournaled";
+/// Key of the incarnation and number of the last WAL frame that sled has on disk. A release without
+/// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
+const WAL_POSITION: &[u8] = b"mjournaled";
 
 /// One generation.
 #[derive(Debug)]
 pub(super) struct Generation {
     dir: PathBuf,
     tree: sled::Tree,
-    /// Keeps the engine alive; dropped after the tree.
+    /// Keeps sled alive; dropped after the tree.
     _database: sled::Db,
-    ahead: RefCell<Ahead>,
+    ahead: RefCell<Pending>,
 }
 
-/// What the engine may not have yet. Each write is there as a whole or not at all.
+/// Writes that sled may not have yet. Each is atomic.
 #[derive(Debug, Default)]
-struct Ahead {
-    journal: Option<Journal>,
-    /// Of this incarnation, once the journal has begun.
+struct Pending {
+    journal: Option<Wal>,
+    /// Of this incarnation, once the WAL has begun.
     incarnation: Option<u64>,
     /// Waits for a flush.
     unflushed: Vec<Vec<Change>>,
-    /// In the journal, and not passed on.
-    journaled: Vec<Vec<Change>>,
+    /// In the WAL, and not yet passed to sled.
+    in_wal: Vec<Vec<Change>>,
 }
 
 impl Generation {
@@ -73,8 +72,8 @@ impl Generation {
         Ok((generation, records))
     }
 
-    /// Opens the generation in `dir`. If that is a copy, `original` is what it was copied from, and
-    /// what people are told of: the copy is gone by then.
+    /// Opens the generation in `dir`. If that is a copy, errors name `original`, because the copy
+    /// is deleted by then.
     pub(super) fn open(
         dir: &Path,
         original: &Path,
@@ -85,12 +84,9 @@ impl Generation {
             let name = original.file_name().unwrap_or_default().to_string_lossy();
             OpenError::Damaged {
                 dir: dir.parent().unwrap_or(dir).to_owned(),
-                what: format!(
-                    "the files of its log, in {name}, do not hold what was written there, or some \
-                     of it is missing"
-                ),
+                what: format!("the log files in {name} are corrupt or incomplete"),
                 last_good: None,
-                detail: Some(Said(detail)),
+                detail: Some(SledError(detail)),
             }
         };
         let mut tries = 0;
@@ -128,43 +124,44 @@ impl Generation {
     /// All records. What waits for a flush is not among them.
     pub(super) fn records(&self) -> Result<Records, Fault> {
         self.settle()?;
-        self.read_all().map_err(|error| self.engine_fault(&error))
+        self.read_all().map_err(|error| self.sled_fault(&error))
     }
 
-    /// Gives the engine what only the journal has. `noted` is the write sequence up to which
-    /// everything is known to have been flushed. Says whether there was anything.
+    /// Replays the WAL into sled and returns whether there was anything to replay. `noted` is the
+    /// write sequence in `FLUSHED`.
     pub(super) fn redo(&self, noted: u64) -> Result<bool, Fault> {
-        if !self.dir.join(journal::NAME).exists() {
+        if !self.dir.join(wal::NAME).exists() {
             return Ok(false);
         }
-        let (incarnation, known) = self.engine_has()?;
-        let read = Journal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
-        let (frames, mut journal) = read.map_err(Fault::io("read the journal in", &self.dir))?;
-        // One that ends too early is damaged. Then the engine is judged by what it has itself:
-        // half of what came later would only cover that up.
+        let (incarnation, known) = self.flushed_frame()?;
+        let read = Wal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
+        let (frames, mut journal) =
+            read.map_err(Fault::io("read the write-ahead log in", &self.dir))?;
+        // A WAL that ends before the mark is damaged. Ignore it, because a partial replay would
+        // hide whether sled's own records reach the mark.
         let reaches = frames.last().is_some_and(|frame| frame.newest >= noted);
         let is_ours = incarnation == self.incarnation()?;
-        journal.go_on_above(frames.last().map_or(known, |frame| frame.number));
+        journal.skip_numbers_above(frames.last().map_or(known, |frame| frame.number));
         self.ahead.borrow_mut().journal = Some(journal).filter(|journal| !journal.is_empty());
         if !is_ours || !reaches {
             return Ok(false);
         }
         let changes = frames.into_iter().map(|frame| frame.changes);
-        self.pass_on(changes.collect())?;
+        self.write_to_sled(changes.collect())?;
         Ok(true)
     }
 
-    /// From here on a flush goes to the journal, which is made if there is none and room for it.
-    /// Everything before is flushed.
-    pub(super) fn begin_journal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
+    /// Flushes sled and starts the WAL, creating it if there is space.
+    pub(super) fn begin_wal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
         let mut ahead = self.ahead.borrow_mut();
         if ahead.journal.is_none() && bytes > 0 {
-            match Journal::open(&self.dir, bytes) {
+            match Wal::open(&self.dir, bytes) {
                 Ok(journal) => ahead.journal = Some(journal),
                 Err(error) => {
-                    tracing::warn!(%error, "no journal: the engine flushes itself, more slowly");
+                    tracing::warn!(%error, "cannot create the write-ahead log: flushing sled directly, which is \
+                         slower");
                     // Half of one is worse than none.
-                    let _ = fs::remove_file(self.dir.join(journal::NAME));
+                    let _ = fs::remove_file(self.dir.join(wal::NAME));
                 }
             }
         }
@@ -172,25 +169,25 @@ impl Generation {
         self.begin_round(&mut ahead)
     }
 
-    /// Has the engine make everything durable that it was given, and says so in it.
-    fn begin_round(&self, ahead: &mut Ahead) -> Result<(), Fault> {
-        self.pass_on(std::mem::take(&mut ahead.journaled))?;
+    /// Flushes sled with the number of the last frame, and wraps the WAL around.
+    fn begin_round(&self, ahead: &mut Pending) -> Result<(), Fault> {
+        self.write_to_sled(std::mem::take(&mut ahead.in_wal))?;
         let Some((journal, incarnation)) = ahead.journal.as_mut().zip(ahead.incarnation) else {
-            return self.flush_engine();
+            return self.flush_sled();
         };
         let number = journal.number();
         let known = [incarnation.to_le_bytes(), number.to_le_bytes()].concat();
-        let record = chunk::encode_meta(JOURNALED, &known);
-        self.pass_on(vec![vec![(JOURNALED.to_vec(), Some(record))]])?;
-        self.flush_engine()?;
+        let record = chunk::encode_meta(WAL_POSITION, &known);
+        self.write_to_sled(vec![vec![(WAL_POSITION.to_vec(), Some(record))]])?;
+        self.flush_sled()?;
         journal.begin_round();
         Ok(())
     }
 
-    /// Incarnation and number of the last frame that the engine has on disk.
-    fn engine_has(&self) -> Result<(u64, u64), Fault> {
-        let record = self.get(JOURNALED)?.unwrap_or_default();
-        let known = chunk::decode_meta(JOURNALED, &record).unwrap_or_default();
+    /// Incarnation and number of the last frame that sled has on disk.
+    fn flushed_frame(&self) -> Result<(u64, u64), Fault> {
+        let record = self.get(WAL_POSITION)?.unwrap_or_default();
+        let known = chunk::decode_meta(WAL_POSITION, &record).unwrap_or_default();
         let number = |bytes: Option<&[u8]>| {
             let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
             bytes.map_or(0, u64::from_le_bytes)
@@ -206,7 +203,7 @@ impl Generation {
 
     fn write_ahead(
         &self,
-        ahead: &mut Ahead,
+        ahead: &mut Pending,
         newest: u64,
         writes: &[Vec<Change>],
     ) -> Result<bool, Fault> {
@@ -214,27 +211,27 @@ impl Generation {
             return Ok(false);
         };
         let written = journal.write(newest, writes);
-        written.map_err(Fault::io("write the journal in", &self.dir))
+        written.map_err(Fault::io("write the write-ahead log in", &self.dir))
     }
 
-    /// Makes durable what the engine was given.
-    pub(super) fn flush_engine(&self) -> Result<(), Fault> {
+    /// Makes durable what sled was given.
+    pub(super) fn flush_sled(&self) -> Result<(), Fault> {
         let flushed = self.tree.flush();
-        flushed.map(drop).map_err(|error| self.engine_fault(&error))
+        flushed.map(drop).map_err(|error| self.sled_fault(&error))
     }
 
-    /// Gives the engine what the journal has and nobody waits for.
+    /// Passes the writes in the WAL on to sled.
     pub(super) fn settle(&self) -> Result<(), Fault> {
-        let journaled = std::mem::take(&mut self.ahead.borrow_mut().journaled);
-        self.pass_on(journaled)
+        let in_wal = std::mem::take(&mut self.ahead.borrow_mut().in_wal);
+        self.write_to_sled(in_wal)
     }
 
-    /// Everything is in the engine, and on disk there: also a release without a journal finds it.
+    /// Flushes everything to sled, so that a release without a WAL can open the store.
     pub(super) fn end_round(&self) -> Result<(), Fault> {
         self.begin_round(&mut self.ahead.borrow_mut())
     }
 
-    fn pass_on(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
+    fn write_to_sled(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
         for write in writes {
             let done = match <[Change; 1]>::try_from(write) {
                 Ok([(key, Some(value))]) => self.tree.insert(key, value).map(drop),
@@ -250,7 +247,7 @@ impl Generation {
                     self.tree.apply_batch(batch)
                 }
             };
-            done.map_err(|error| self.engine_fault(&error))?;
+            done.map_err(|error| self.sled_fault(&error))?;
         }
         Ok(())
     }
@@ -262,14 +259,14 @@ impl Generation {
             ahead.unflushed.push(write);
             return Ok(());
         }
-        self.pass_on(vec![write])
+        self.write_to_sled(vec![write])
     }
 
-    fn engine_fault(&self, error: &sled::Error) -> Fault {
+    fn sled_fault(&self, error: &sled::Error) -> Fault {
         self.fault(error.to_string())
     }
 
-    /// Makes a new generation's names and settings durable: the engine never syncs them itself.
+    /// Makes a new generation's names and settings durable: sled never syncs them itself.
     pub(super) fn sync_names(&self) -> io::Result<()> {
         for file in ["conf", "db"] {
             File::open(self.dir.join(file))?.sync_all()?;
@@ -279,13 +276,13 @@ impl Generation {
         self.dir.parent().map_or(Ok(()), layout::sync_dir)
     }
 
-    /// Bytes of the engine's file.
+    /// Bytes of sled's file.
     pub(super) fn file_bytes(&self) -> u64 {
         fs::metadata(self.dir.join("db")).map_or(0, |metadata| metadata.len())
     }
 }
 
-impl Keys for Generation {
+impl KeyValueStore for Generation {
     fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<(), Fault> {
         debug_assert!(value.len() <= chunk::VALUE_LIMIT || key.first() != Some(&b'e'));
         self.take(vec![(key.to_vec(), Some(value))])
@@ -310,7 +307,7 @@ impl Keys for Generation {
             return Ok(value.clone());
         }
         let found = self.tree.get(key);
-        let found = found.map_err(|error| self.engine_fault(&error))?;
+        let found = found.map_err(|error| self.sled_fault(&error))?;
         Ok(found.map(|value| value.to_vec()))
     }
 
@@ -318,7 +315,7 @@ impl Keys for Generation {
         let mut ahead = self.ahead.borrow_mut();
         let ahead = &mut *ahead;
         if ahead.incarnation.is_none() {
-            return self.flush_engine();
+            return self.flush_sled();
         }
         let writes = std::mem::take(&mut ahead.unflushed);
         if writes.is_empty() {
@@ -330,12 +327,12 @@ impl Keys for Generation {
             written = self.write_ahead(ahead, newest, &writes)?;
         }
         if written {
-            ahead.journaled.extend(writes);
+            ahead.in_wal.extend(writes);
             return Ok(());
         }
-        // More than a whole round holds.
-        self.pass_on(writes)?;
-        self.flush_engine()
+        // Too large for the WAL.
+        self.write_to_sled(writes)?;
+        self.flush_sled()
     }
 
     fn fault(&self, what: String) -> Fault {
@@ -346,9 +343,8 @@ impl Keys for Generation {
     }
 }
 
-/// The engine writes a recovery snapshot while it opens, under an unfinished name that it takes for
-/// a finished one at the next start: a crash in between would read as corruption. The name says
-/// that nothing depends on it yet, so it goes.
+/// Deletes an unfinished sled recovery snapshot. After a crash, sled would take it for a finished
+/// one and report corruption.
 fn remove_unfinished(dir: &Path) -> io::Result<()> {
     if !dir.is_dir() {
         return Ok(());
@@ -366,7 +362,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The engine reports its lock as an I/O error with a text of its own.
+/// sled reports its lock as an I/O error with a text of its own.
 fn is_lock_error(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(source) if source.to_string().contains("acquire lock"))
 }

@@ -1,4 +1,4 @@
-//! A snapshot on its way to a new master, with somebody in between who cuts, damages and misplaces.
+//! Tests of snapshot transfer through a proxy that cuts, corrupts and misplaces the data.
 
 use std::sync::{Arc, Mutex};
 
@@ -245,7 +245,7 @@ async fn a_snapshot_that_breaks_off_goes_on_where_it_was_and_damage_is_not_kept(
     );
     let why = misplaced.refused.clone().unwrap();
     assert!(
-        why.contains("offset") && why.contains("bytes are here"),
+        why.contains("offset") && why.contains("but this master has received"),
         "{why}"
     );
     assert_eq!((whole.offset, &whole.refused), (3 * MEBIBYTE, &None));

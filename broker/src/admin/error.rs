@@ -1,4 +1,4 @@
-//! Why a read is refused; the services make a status of it.
+//! The error type of admin reads. The gRPC services convert it to a status.
 
 use mete_model::Code;
 use mete_proto::convert::Faults;
@@ -9,7 +9,7 @@ use crate::request::Refusal;
 
 /// A refused read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum ReadError {
     /// A refusal with its code.
     Refused(Refusal),
     /// Changes after the revision asked for are no longer held.
@@ -21,7 +21,7 @@ pub enum Problem {
     },
     /// The reader does not keep up.
     Slow {
-        /// Where to go on: everything up to here was sent.
+        /// Everything up to this revision was sent.
         resume: u64,
     },
     /// A name that means several things.
@@ -33,7 +33,7 @@ pub enum Problem {
     },
 }
 
-impl Problem {
+impl ReadError {
     /// `NOT_FOUND`.
     #[must_use]
     pub fn not_found(kind: &str, name: &str) -> Self {
@@ -53,7 +53,7 @@ impl Problem {
         Self::Refused(Refusal::field(field, fault))
     }
 
-    /// A watch from `asked`, answered with what is still held.
+    /// `COMPACTED` for a watch that starts after `asked`.
     #[must_use]
     pub fn compacted(asked: u64, compacted: Compacted) -> Self {
         let Compacted(oldest) = compacted;
@@ -61,13 +61,13 @@ impl Problem {
     }
 }
 
-impl From<Refusal> for Problem {
+impl From<Refusal> for ReadError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Faults> for Problem {
+impl From<Faults> for ReadError {
     fn from(faults: Faults) -> Self {
         let detail = faults.to_string();
         let fields = faults

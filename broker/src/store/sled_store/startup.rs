@@ -1,11 +1,11 @@
-//! What a start looks at beside the engine: side files, the note of what was flushed, the snapshot.
+//! Startup checks outside sled: side files, the `FLUSHED` file and the snapshot.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::store::flush_mark::{self, FlushMark};
 use crate::store::layout;
-use crate::store::mark::{self, Mark};
 use crate::store::record_log::Contents;
 use crate::store::snapshot_file::SnapshotReader;
 use crate::store::{ClusterId, Manifest, OpenError};
@@ -20,24 +20,22 @@ pub(super) fn has_side_files(generation: &Path) -> io::Result<bool> {
     }
 }
 
-/// The note of what was flushed; without it the log is taken as it is only if a person says so.
-pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<Mark, OpenError> {
-    let what = match mark::look(dir)? {
-        mark::Found::Noted(_) => return Mark::open(dir),
-        mark::Found::Accepted => {
+/// Opens `FLUSHED`. If it is missing or damaged, only an operator can accept the log.
+pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<FlushMark, OpenError> {
+    let what = match flush_mark::look(dir)? {
+        flush_mark::Found::Noted(_) => return FlushMark::open(dir),
+        flush_mark::Found::Accepted => {
             let newest = contents.log.sequence.saturating_sub(1);
             tracing::warn!(
                 dir = %dir.display(),
                 newest,
                 last_index = last_index(contents),
-                "the end of the log is accepted as it is, by the word in FLUSHED"
+                "accepting the end of the log unverified, as requested in FLUSHED"
             );
-            return Mark::create(dir, newest);
+            return FlushMark::create(dir, newest);
         }
-        mark::Found::Missing => "the file FLUSHED is missing, which says how far the log reaches",
-        mark::Found::Damaged => {
-            "the file FLUSHED cannot be read, which says how far the log reaches"
-        }
+        flush_mark::Found::Missing => "the file FLUSHED is missing",
+        flush_mark::Found::Damaged => "the file FLUSHED cannot be read",
     };
     Err(OpenError::NoMark {
         dir: dir.to_owned(),
@@ -58,8 +56,8 @@ pub(super) fn last_index(contents: &Contents) -> u64 {
         .map_or(base, |entry| entry.index)
 }
 
-/// Everything that was noted as flushed must be there: if not, the engine dropped it on finding
-/// damage that looked like an unfinished write.
+/// Fails if the log ends before the flushed mark, which means that sled took damage for a torn
+/// write.
 pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Result<(), OpenError> {
     let newest = contents.log.sequence.saturating_sub(1);
     if newest >= noted {
@@ -68,7 +66,7 @@ pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Resu
     let last_good = last_index(contents);
     Err(OpenError::Damaged {
         dir: dir.to_owned(),
-        what: format!("{noted} writes reached the disk once, only {newest} can be read now"),
+        what: format!("{noted} writes were flushed, but only {newest} can be read"),
         last_good: (last_good > 0).then_some(last_good),
         detail: None,
     })
@@ -76,7 +74,7 @@ pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Resu
 
 /// Makes the directory and syncs the names on the way to it.
 pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
-    fs::create_dir_all(dir).map_err(OpenError::io("make the directory", dir))?;
+    fs::create_dir_all(dir).map_err(OpenError::io("create the directory", dir))?;
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     parent.map_or(Ok(()), |parent| {
         layout::sync_dir(parent).map_err(OpenError::io("sync", parent))
@@ -96,13 +94,13 @@ pub(super) fn check_snapshot(
         .map_err(|error| damaged(format!("the snapshot {file}: {error}")))?;
     if reader.cluster() != cluster || *reader.at() != manifest.at {
         return Err(damaged(format!(
-            "the snapshot {file} is not the one the log means"
+            "the snapshot {file} does not match the manifest"
         )));
     }
     Ok(())
 }
 
-/// Bytes as hexadecimal digits, for people.
+/// Bytes as hexadecimal digits.
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,52 +1,53 @@
-//! Whose state is right, as far as the looks through it tell.
+//! Detects replica divergence by comparing state digests at the same log index.
 //!
-//! Pure. Every master looks through its own state after the same commands and tells the others
-//! what came out ([`crate::checks`]). Here stands what a leader makes of it: whether it goes on to
-//! offer, and whom it would rather see lead.
+//! Pure. Every master checks its own state and reports the result to its peers
+//! ([`crate::state_checks`]). From these reports the leader decides whether to stop offers and
+//! which master should lead instead.
 
 use std::collections::BTreeMap;
 
-/// The last place in the log that this master and another one have both looked at.
+/// The last log index that both this master and a peer have checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compared {
-    /// The place.
+pub struct DigestComparison {
+    /// The log index.
     pub index: u64,
-    /// What the other one has there.
+    /// The peer's digest at that index.
     pub digest: u64,
-    /// Both had the same state there.
+    /// Whether it equals this master's digest.
     pub same: bool,
 }
 
-/// What one master knows of all states.
+/// The state check results of all masters, as one of them knows them.
 #[derive(Clone, Copy, Debug)]
-pub struct Looks<'a> {
-    /// Who votes, this master included.
+pub struct CheckResults<'a> {
+    /// The voters, including this master.
     pub voters: &'a [u64],
-    /// The state here breaks its rules.
+    /// This master's state violates an invariant.
     pub broken: bool,
-    /// Other masters that answer and say that theirs does, each with the place of its last look.
+    /// The responding peers that report a violation, each with the index of its last check.
     pub others_broken: &'a BTreeMap<u64, u64>,
-    /// What came out beside each of the others.
-    pub compared: &'a BTreeMap<u64, Compared>,
+    /// The digest comparison with each peer.
+    pub compared: &'a BTreeMap<u64, DigestComparison>,
 }
 
-impl Looks<'_> {
-    fn of_voters(&self) -> impl Iterator<Item = &Compared> {
+impl CheckResults<'_> {
+    fn of_voters(&self) -> impl Iterator<Item = &DigestComparison> {
         let voters = self.voters.iter();
         voters.filter_map(|node| self.compared.get(node))
     }
 
-    /// What a majority of the voters has where this master has something else: it is wrong then.
+    /// The digest that a majority of voters agrees on, if it differs from this master's.
     #[must_use]
-    pub fn outvoted(&self) -> Option<Compared> {
-        let apart: Vec<Compared> = self.of_voters().filter(|one| !one.same).copied().collect();
-        let alike = |one: &Compared| apart.iter().filter(|other| *other == one).count();
+    pub fn outvoted(&self) -> Option<DigestComparison> {
+        let apart: Vec<DigestComparison> =
+            self.of_voters().filter(|one| !one.same).copied().collect();
+        let alike = |one: &DigestComparison| apart.iter().filter(|other| *other == one).count();
         let right = apart.iter().find(|one| alike(one) > self.voters.len() / 2);
         right.copied()
     }
 
-    /// Whether the state of another master is worse than this one's; where a majority has another
-    /// one than this, whether it is not that one.
+    /// Whether a peer's state is suspect: it alone reports a violation, or its digest differs from
+    /// this master's (from the majority's, if this master is outvoted).
     #[must_use]
     pub fn is_doubtful(&self, node: u64) -> bool {
         let broken = self.others_broken.contains_key(&node) && !self.broken;
@@ -58,8 +59,8 @@ impl Looks<'_> {
         broken || apart
     }
 
-    /// Whether another master has looked where this one's last look, at `last`, found a broken
-    /// rule, and has found none: what is wrong is here, not in what all have.
+    /// Whether a peer found no violation at index `last`, where this master found one. The fault is
+    /// then local to this master.
     #[must_use]
     pub fn is_sounder(&self, node: u64, last: u64) -> bool {
         let theirs = self.compared.get(&node);
@@ -67,18 +68,17 @@ impl Looks<'_> {
         self.broken && has_looked && !self.others_broken.contains_key(&node)
     }
 
-    /// Whether masters hold different states and no majority has this one's.
+    /// Whether the digests differ and this master's lacks a majority.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         let apart = self.of_voters().any(|one| !one.same);
-        // Itself and so many others are a majority.
+        // This master's own digest completes the majority.
         let agreeing = self.of_voters().filter(|one| one.same).count();
         apart && agreeing < self.voters.len() / 2
     }
 
-    /// Whether a rule is broken in what all have, as far as can be told: here, or on a voter at a
-    /// place that this master has not looked at yet. Where it has, and found nothing, the fault is
-    /// that voter's own.
+    /// Whether the shared state may violate an invariant: this master found a violation, or a voter
+    /// found one at an index that this master has not checked.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         let mut others = self.others_broken.iter();
@@ -96,13 +96,13 @@ mod tests {
 
     const VOTERS: [u64; 3] = [1, 2, 3];
 
-    fn compared(digests: &[(u64, u64)]) -> BTreeMap<u64, Compared> {
+    fn compared(digests: &[(u64, u64)]) -> BTreeMap<u64, DigestComparison> {
         let compared = digests.iter().map(|(node, digest)| {
             let (index, same) = (7, *digest == 0);
             let digest = *digest;
             (
                 *node,
-                Compared {
+                DigestComparison {
                     index,
                     digest,
                     same,
@@ -114,7 +114,7 @@ mod tests {
 
     /// What master 1 makes of it: outvoted, undecided, broken, and whether 2 and 3 are doubtful.
     fn judged(broken: bool, others_broken: &[(u64, u64)], digests: &[(u64, u64)]) -> [bool; 5] {
-        let looks = Looks {
+        let looks = CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken.iter().copied().collect(),
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn who_has_looked_at_the_same_place_and_found_nothing_is_the_sounder_one() {
         let (compared, others_broken) = (compared(&[(2, 0), (3, 0)]), BTreeMap::from([(3, 7)]));
-        let looks = |broken| Looks {
+        let looks = |broken| CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken,

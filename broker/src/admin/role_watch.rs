@@ -1,6 +1,7 @@
-//! A watch of the roles with what they are entitled to and use. That follows from demand, from
-//! agents and from the quota of all others, so no record of a role changes with it: whoever watches
-//! is told what differs from what he was told before.
+//! Watches roles together with their usage and targets.
+//!
+//! These numbers depend on demand, agents and the other roles' quota, so they change without a
+//! change to the role's record. The watch therefore polls the rows and sends those that differ.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,35 +16,35 @@ use mete_state::State;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::edits::{ROOT, is_at_or_below};
 use super::numbers::{raise_waiting, rows, waiting_under_limits};
+use super::role_history::{ROOT, is_at_or_below};
 use super::rows::amounts;
-use super::{Feed, Problem, views};
+use super::{Feed, ReadError, list};
 use crate::handle::Handle;
 use crate::leader::numbers::Numbers;
 
-/// Between two looks at the least.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Minimum time between two polls.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// However long a look takes, watching takes no more than one part in so many of the time.
-const RARELY: u32 = 20;
+/// The pause after a poll is at least this many times its duration.
+const IDLE_FACTOR: u32 = 20;
 
-/// Bytes after which a message is sent although more is to be told.
+/// Size at which a response is split.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// When nothing is in the log offers may still have come and gone.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Maximum wait for a log change. Offers come and go without one.
+const MAX_IDLE_WAIT: Duration = Duration::from_secs(1);
 
-/// One watch.
+/// One watch of a role subtree.
 #[derive(Debug, Default)]
 pub struct WatchRoles {
     /// This role and those below it; empty = all.
     top: String,
-    /// What was told of each.
+    /// The rows that were last sent.
     told: BTreeMap<String, wire::Role>,
-    /// When one may look again.
+    /// The earliest time of the next poll.
     again: Option<Instant>,
-    /// What is still to be told of the last look.
+    /// Unsent parts of the last response.
     parts: VecDeque<wire::WatchRolesResponse>,
 }
 
@@ -65,7 +66,7 @@ impl WatchRoles {
         &mut self,
         handle: &Handle,
         feed: &Feed,
-    ) -> Result<wire::WatchRolesResponse, Problem> {
+    ) -> Result<wire::WatchRolesResponse, ReadError> {
         if let Some(part) = self.parts.pop_front() {
             return Ok(part);
         }
@@ -73,15 +74,15 @@ impl WatchRoles {
         loop {
             if let Some(again) = self.again {
                 tokio::time::sleep_until(again).await;
-                // A feed that has ended is told by the look.
-                drop(tokio::time::timeout(PATIENCE, latest.changed()).await);
+                // If the feed has ended, the poll reports it.
+                drop(tokio::time::timeout(MAX_IDLE_WAIT, latest.changed()).await);
             }
             latest.mark_unchanged();
             let is_first = self.again.is_none();
             let began = Instant::now();
             let (revision, roles) = self.look(handle, feed).await?;
-            let took = began.elapsed().saturating_mul(RARELY);
-            self.again = Some(Instant::now() + took.max(PAUSE));
+            let took = began.elapsed().saturating_mul(IDLE_FACTOR);
+            self.again = Some(Instant::now() + took.max(MIN_POLL_INTERVAL));
             let mut message = self.differing(roles);
             if is_first || !message.put.is_empty() || !message.removed.is_empty() {
                 message.revision = revision;
@@ -99,7 +100,7 @@ impl WatchRoles {
         &self,
         handle: &Handle,
         feed: &Feed,
-    ) -> Result<(u64, BTreeMap<String, wire::Role>), Problem> {
+    ) -> Result<(u64, BTreeMap<String, wire::Role>), ReadError> {
         let mut request = wire::ListRequest {
             kind: wire::Kind::Role.into(),
             ..wire::ListRequest::default()
@@ -109,7 +110,7 @@ impl WatchRoles {
             roles.insert(ROOT.to_owned(), root(handle).await?);
         }
         loop {
-            let page = views::list(handle, feed, request.clone()).await?;
+            let page = list::list(handle, feed, request.clone()).await?;
             let found = page.objects.into_iter().filter_map(|object| {
                 let Row::Role(role) = object.object? else {
                     return None;
@@ -124,7 +125,7 @@ impl WatchRoles {
         }
     }
 
-    /// Notes the roles as they are, and gives those that are not as they were.
+    /// Records the current rows and returns the difference from the previous ones.
     fn differing(&mut self, roles: BTreeMap<String, wire::Role>) -> wire::WatchRolesResponse {
         let gone = self.told.keys().filter(|path| !roles.contains_key(*path));
         let removed: Vec<String> = gone.cloned().collect();
@@ -140,12 +141,11 @@ impl WatchRoles {
     }
 }
 
-/// The root of the tree as a row: what there is, and what is set for the cluster as a whole. It is
-/// no role, and in no list of them.
+/// The row of the root: the cluster's capacity and settings. It appears in no list of roles.
 ///
 /// # Errors
 /// `BUSY`; `NO_LEADER`.
-pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
+pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
     let known = handle.read(|master| {
         let leader = master.leader()?;
         Some(master.read_state(|state| {
@@ -167,12 +167,12 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, Problem> {
         }))
     });
     known.await?.ok_or_else(|| {
-        let detail = "the leader has changed meanwhile; ask again";
-        Problem::refused(Code::NoLeader, detail)
+        let detail = "the leader changed during the request; try again";
+        ReadError::refused(Code::NoLeader, detail)
     })
 }
 
-/// What there is, and what all roles at the top come to.
+/// The cluster's capacity and the sums over the top-level roles.
 fn of_all(state: &State, targets: &Targets, capacity: &Charge) -> BTreeMap<Kind, Numbers> {
     let mut kinds: BTreeMap<Kind, Numbers> = BTreeMap::new();
     for (kind, limit) in capacity.iter() {

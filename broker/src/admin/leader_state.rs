@@ -1,7 +1,7 @@
-//! What only a leader knows, added to rows: presence, offers, reasons of waiting.
+//! Adds the leader's in-memory state to rows: agent presence, offers and waiting reasons.
 //!
-//! Asked of the loop for the rows of one page at a time. On a master that does not lead nothing is
-//! added: rows then show what is replicated.
+//! Each page costs one query to the event loop. A follower adds nothing, so its rows show only
+//! replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +22,9 @@ use crate::request::Refusal;
 
 /// What the leader adds to one row.
 #[derive(Clone, Debug)]
-enum Fact {
+enum LeaderFields {
     Node {
-        /// Since when it is awaited, if it is.
+        /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
         offered: Option<mete_model::Resources>,
     },
@@ -65,7 +65,7 @@ pub async fn add(
                 numbers: master.read_state(|state| numbers::of_roles(state, leader, &roles)),
             };
             let fact = |change| fact(leader, &roles, change);
-            Some(changes.iter().map(fact).collect::<Vec<Fact>>())
+            Some(changes.iter().map(fact).collect::<Vec<LeaderFields>>())
         })
         .await?;
     for (row, fact) in rows.iter_mut().zip(facts.unwrap_or_default()) {
@@ -100,7 +100,7 @@ fn roles_of(changes: &[Change]) -> BTreeSet<&str> {
     roles.collect()
 }
 
-/// What is out below each role that is asked for.
+/// The offered resources in the subtree of each wanted role.
 fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<RolePath, Charge> {
     let mut sums: BTreeMap<RolePath, Charge> = BTreeMap::new();
     if wanted.is_empty() {
@@ -118,22 +118,22 @@ fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<Rol
     sums
 }
 
-fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> Fact {
+fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderFields {
     match change {
-        Change::Agent(id) => Fact::Node {
+        Change::Agent(id) => LeaderFields::Node {
             recovering: leader.agent_is_recovering(*id).then(|| leader.began().at),
             offered: leader.book().offered_of_agent(*id).cloned(),
         },
-        Change::Framework(id) => Fact::Framework {
+        Change::Framework(id) => LeaderFields::Framework {
             offers: leader.book().open_of_framework(*id, |_| true).len(),
             counts: leader.book().counts_of(*id),
             launches: leader.launches_of(*id),
         },
-        Change::Role(path) => Fact::Role {
+        Change::Role(path) => LeaderFields::Role {
             offered: roles.offered.get(path).cloned().unwrap_or_default(),
             numbers: roles.numbers.get(path).cloned().unwrap_or_default(),
         },
-        Change::Claim(framework, claim) => Fact::Claim {
+        Change::Claim(framework, claim) => LeaderFields::Claim {
             offered: leader.book().slots_of(*framework, claim),
             reason: leader
                 .reasons()
@@ -141,7 +141,7 @@ fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> Fact {
                 .cloned()
                 .map(Box::new),
         },
-        Change::Run(..) | Change::Master(_) | Change::Ticket(_) => Fact::Nothing,
+        Change::Run(..) | Change::Master(_) | Change::Ticket(_) => LeaderFields::Nothing,
     }
 }
 
@@ -153,11 +153,11 @@ fn launch_counts(counts: LaunchCounts) -> wire::LaunchCounts {
     }
 }
 
-fn apply(row: &mut Row, fact: Fact) {
+fn apply(row: &mut Row, fact: LeaderFields) {
     match (row, fact) {
         (
             Row::Node(node),
-            Fact::Node {
+            LeaderFields::Node {
                 recovering,
                 offered,
             },
@@ -170,7 +170,7 @@ fn apply(row: &mut Row, fact: Fact) {
         }
         (
             Row::Framework(framework),
-            Fact::Framework {
+            LeaderFields::Framework {
                 offers,
                 counts,
                 launches,
@@ -188,18 +188,18 @@ fn apply(row: &mut Row, fact: Fact) {
                 average_hold_ms: counts.average_hold().0,
             });
         }
-        (Row::Role(role), Fact::Role { offered, numbers }) => {
+        (Row::Role(role), LeaderFields::Role { offered, numbers }) => {
             role.offered = Some(amounts(&offered));
             role.numbers = numbers;
         }
-        (Row::Claim(claim), Fact::Claim { offered, reason }) => {
+        (Row::Claim(claim), LeaderFields::Claim { offered, reason }) => {
             claim.offered = offered;
             if let Some(record) = reason {
                 claim.reason = record.reason.to_string();
-                claim.reason_detail = super::sentences::detail_of(&record);
+                claim.reason_detail = super::reason_text::detail_of(&record);
             }
         }
-        // A row and the fact of another kind: the lists are made together, so there is none.
+        // Unreachable: rows and their additions are built in the same order.
         (
             Row::Node(_)
             | Row::Framework(_)
@@ -213,8 +213,7 @@ fn apply(row: &mut Row, fact: Fact) {
     }
 }
 
-/// Rows of offers that are out, in order, after the number `after`, at most `most`; each with its
-/// number. Names are those of `state`.
+/// Up to `most` open offers after number `after`, in order, each with its number.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -246,8 +245,8 @@ pub async fn offers(
     Ok(resolved(state, taken))
 }
 
-/// The same of offers that are over, the newest first, from below the place `before` in the
-/// history; each with its place.
+/// Up to `most` ended offers before history position `before`, newest first, each with its
+/// position.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -286,7 +285,7 @@ fn ended_row(ended: &Ended) -> wire::OfferRow {
     }
 }
 
-/// Puts names to what the leader has told.
+/// Fills in the names of frameworks and nodes.
 fn resolved(
     state: &State,
     taken: Option<Vec<(u64, Offer, wire::OfferRow)>>,
@@ -319,7 +318,7 @@ fn offer_row(state: &State, offer: &Offer, row: wire::OfferRow) -> wire::Object 
     }
 }
 
-/// One offer, out or over, as far as it is remembered.
+/// One open or recently ended offer.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.
@@ -342,7 +341,7 @@ pub async fn offer(handle: &Handle, id: OfferId) -> Result<Option<wire::Object>,
     Ok(list.into_iter().map(|(_, row)| row).find(named))
 }
 
-/// Presence of the agents named, `true` = not back since this leader took over.
+/// Those of `agents` that have not reconnected since this leader was elected.
 ///
 /// # Errors
 /// `BUSY` when the loop does not get to it.

@@ -1,13 +1,11 @@
-//! The state looked through while the master goes on: whether its invariants hold, and its digest
-//! at places in the log that all masters share.
+//! Background checks of the replicated state: its invariants, and a digest to compare with peers.
 //!
-//! Replicas are equal at equal places only, and each is somewhere else at any moment. The clock in
-//! the state is the same on all of them: it moves with the commands. So the command that takes it
-//! past a full minute is where every master copies it, which takes a moment, and a thread works out
-//! the digest and checks the copy. The masters tell each other what came out.
+//! Digests are comparable only at the same log index. The state's clock advances identically on all
+//! replicas, so each master copies the state at the command that takes the clock past a full
+//! minute. A background thread checks and digests the copy, and the masters exchange the results.
 //!
-//! A look may take a hundredth of the time: after a long one the next comes in 2, 4, 8 … minutes,
-//! still at moments that others share. Nothing is looked at while the last look goes on.
+//! Checks use at most 1% of the time: after a slow one the interval grows to 2, 4, 8 … minutes,
+//! which are still check points of the other masters. Only one check runs at a time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,63 +19,62 @@ use crate::format;
 use crate::guard::run_guarded_here;
 use crate::replica::Encoding;
 
-/// Between two looks by the state's clock, in milliseconds.
-const EVERY: u64 = 60_000;
+/// The base interval, in milliseconds of the state's clock.
+const INTERVAL_MS: u64 = 60_000;
 
-/// One look may take this part of the time until the next.
-const PART: u32 = 100;
+/// The interval is at least this many times the duration of the last check.
+const IDLE_FACTOR: u32 = 100;
 
-/// The most minutes between two looks.
-const SELDOM: u64 = 64;
+const MAX_INTERVAL_MINUTES: u64 = 64;
 
-/// Looks that are remembered.
-const KEPT: usize = 8;
+/// Number of recent digests kept.
+const MAX_DIGESTS: usize = 8;
 
-/// Violations that are told.
-const TOLD: usize = 3;
+/// Maximum number of violations reported.
+const MAX_VIOLATIONS: usize = 3;
 
-/// The state as it was at one place in the log.
+/// The digest of the state at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
-    /// The place.
+pub struct StateDigest {
+    /// The log index.
     pub index: u64,
     /// The digest there.
     pub digest: u64,
 }
 
-/// What the looks of one master have found. Clones are the same.
+/// The results of this master's state checks. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Checks(Arc<Mutex<Inside>>);
+pub struct StateChecks(Arc<Mutex<Inside>>);
 
 #[derive(Debug, Default)]
 struct Inside {
-    /// Nobody is there to be told before the master is open.
+    /// False during startup replay.
     began: bool,
     looking: bool,
-    /// Minutes between two looks: 1, 2, 4 …
+    /// The current interval: 1, 2, 4 … minutes.
     minutes: u64,
-    done: VecDeque<Checked>,
-    /// What the last look found wrong.
+    done: VecDeque<StateDigest>,
+    /// The violations that the last check found.
     wrong: Option<String>,
 }
 
-impl Checks {
+impl StateChecks {
     fn lock(&self) -> MutexGuard<'_, Inside> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on the state is looked through.
+    /// Enables the checks.
     pub fn begin(&self) {
         self.lock().began = true;
     }
 
-    /// The newest look.
+    /// The result of the last check.
     #[must_use]
-    pub fn newest(&self) -> Option<Checked> {
+    pub fn newest(&self) -> Option<StateDigest> {
         self.lock().done.back().copied()
     }
 
-    /// The digest at a place in the log, if it was a place to look and not long ago.
+    /// The digest at `index`, if a recent check ran there.
     #[must_use]
     pub fn digest_at(&self, index: u64) -> Option<u64> {
         let inside = self.lock();
@@ -86,31 +83,31 @@ impl Checks {
         found.map(|checked| checked.digest)
     }
 
-    /// What the last look found wrong.
+    /// The violations that the last check found.
     #[must_use]
     pub fn wrong(&self) -> Option<String> {
         self.lock().wrong.clone()
     }
 
-    /// Whether the state is to be looked through now that its clock has moved.
+    /// Whether a check is due after the state's clock moved from `before` to `after`.
     pub(crate) fn is_due(&self, before: Timestamp, after: Timestamp) -> bool {
-        if before.0 / EVERY == after.0 / EVERY {
+        if before.0 / INTERVAL_MS == after.0 / INTERVAL_MS {
             return false;
         }
         let inside = self.lock();
-        let every = EVERY.saturating_mul(inside.minutes.max(1));
+        let every = INTERVAL_MS.saturating_mul(inside.minutes.max(1));
         inside.began && !inside.looking && before.0 / every != after.0 / every
     }
 
-    /// Looks through a copy of the state as it was at `index`.
+    /// Checks a copy of the state at `index`.
     pub(crate) fn look(&self, index: u64, state: State, encoding: Encoding) {
         self.lock().looking = true;
-        let looking = Looking(self.clone());
+        let looking = RunningCheck(self.clone());
         let work = move || {
-            // Where everything must repeat, time is not looked at.
+            // Inline mode must be deterministic, so it does not read the clock.
             let began = (encoding == Encoding::Thread).then(Instant::now);
-            // A defect of the look itself is no reason to end a master.
-            let looked = run_guarded_here(|| look_through(&state));
+            // A bug in the check must not stop the master.
+            let looked = run_guarded_here(|| check_state(&state));
             let took = began.map_or(Duration::ZERO, |began| began.elapsed());
             looking.0.note(index, looked, took);
         };
@@ -118,7 +115,7 @@ impl Checks {
             Encoding::Inline => work(),
             Encoding::Thread => {
                 if let Err(error) = background::spawn("mete-check", work) {
-                    tracing::warn!(%error, "no thread to look through the state");
+                    tracing::warn!(%error, "cannot start the state check thread");
                 }
             }
         }
@@ -130,41 +127,47 @@ impl Checks {
         let (digest, found) = match looked {
             Ok(looked) => looked,
             Err(panic) => {
-                tracing::error!(index, %panic, "the look through the state has failed");
+                tracing::error!(index, %panic, "the state check panicked");
                 return;
             }
         };
         let took = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        tracing::debug!(index, digest, took, "looked through the state");
-        if inside.done.len() >= KEPT {
+        tracing::debug!(index, digest, took, "state check finished");
+        if inside.done.len() >= MAX_DIGESTS {
             inside.done.pop_front();
         }
-        inside.done.push_back(Checked { index, digest });
-        let told: Vec<String> = found.iter().take(TOLD).map(Violation::to_string).collect();
+        inside.done.push_back(StateDigest { index, digest });
+        let told: Vec<String> = found
+            .iter()
+            .take(MAX_VIOLATIONS)
+            .map(Violation::to_string)
+            .collect();
         inside.wrong = (!told.is_empty()).then(|| {
             let (told, count) = (told.join("; "), found.len());
-            tracing::error!(index, count, %told, "the state breaks its own rules");
+            tracing::error!(index, count, %told, "the state violates its invariants");
             format!("{count} at revision {index}: {told}")
         });
     }
 }
 
-/// Ends a look, however it ends.
-struct Looking(Checks);
+/// Marks the check as finished when dropped.
+struct RunningCheck(StateChecks);
 
-impl Drop for Looking {
+impl Drop for RunningCheck {
     fn drop(&mut self) {
         self.0.lock().looking = false;
     }
 }
 
 fn minutes_after(took: Duration) -> u64 {
-    let rest = took.saturating_mul(PART).as_millis();
-    let minutes = u64::try_from(rest).unwrap_or(u64::MAX).div_ceil(EVERY);
-    minutes.clamp(1, SELDOM).next_power_of_two()
+    let rest = took.saturating_mul(IDLE_FACTOR).as_millis();
+    let minutes = u64::try_from(rest)
+        .unwrap_or(u64::MAX)
+        .div_ceil(INTERVAL_MS);
+    minutes.clamp(1, MAX_INTERVAL_MINUTES).next_power_of_two()
 }
 
-fn look_through(state: &State) -> (u64, Vec<Violation>) {
+fn check_state(state: &State) -> (u64, Vec<Violation>) {
     (format::digest(state.to_parts()), invariants::check(state))
 }
 
@@ -177,9 +180,9 @@ mod tests {
         let after = |milliseconds| minutes_after(Duration::from_millis(milliseconds));
         assert_eq!([0, 600, 601, 3_000, 1 << 40].map(after), [1, 1, 2, 8, 64]);
 
-        let checks = Checks::default();
+        let checks = StateChecks::default();
         let due = |minutes: [u64; 2]| {
-            let [before, after] = minutes.map(|minutes| Timestamp(minutes * EVERY + 5));
+            let [before, after] = minutes.map(|minutes| Timestamp(minutes * INTERVAL_MS + 5));
             checks.is_due(before, after)
         };
         assert!(!due([1, 2]), "not before it has begun");

@@ -1,5 +1,4 @@
-//! A snapshot that comes from the leader: written while it arrives. What arrived of one that broke
-//! off is kept for the next attempt: open in this process, and by the store for the next one.
+//! Receives a snapshot from the leader. An interrupted transfer is resumed, even after a restart.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,14 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mete_model::{Code, Span};
 use tokio::sync::oneshot;
 
-use super::transfer::PIECE;
+use super::snapshot_send::PIECE;
 use crate::event::{Event, PeerEvent};
 use crate::handle::Handle;
 use crate::replica::Received;
 use crate::request::Refusal;
-use crate::store::{Setback, SnapshotWriter};
+use crate::store::{MaintenanceError, SnapshotWriter};
 
-/// What is offered.
+/// The snapshot that a sender offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The message of the log's protocol that announces it.
@@ -27,19 +26,19 @@ pub struct Offer {
     pub offset: u64,
 }
 
-/// The place where one snapshot at a time arrives: a second one would write into the same file.
+/// Receives one snapshot at a time; a second transfer would write into the same file.
 #[derive(Clone, Debug)]
-pub struct Arrivals {
+pub struct SnapshotReceiver {
     handle: Handle,
-    kept: Arc<Mutex<Option<Arriving>>>,
+    kept: Arc<Mutex<Option<PartialSnapshot>>>,
     taken: Arc<AtomicBool>,
 }
 
-/// Somebody writes. Given back when it is dropped, whatever becomes of the call.
+/// The exclusive right to write the snapshot file, released on drop.
 #[derive(Debug)]
-struct Taken(Arc<AtomicBool>);
+struct WriteLock(Arc<AtomicBool>);
 
-impl Drop for Taken {
+impl Drop for WriteLock {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }
@@ -47,15 +46,15 @@ impl Drop for Taken {
 
 /// A snapshot that has not arrived whole.
 #[derive(Debug)]
-pub struct Arriving {
+pub struct PartialSnapshot {
     offer: Offer,
     writer: Box<dyn SnapshotWriter>,
     bytes: u64,
     /// As long as a call writes it.
-    taken: Option<Taken>,
+    taken: Option<WriteLock>,
 }
 
-impl Arriving {
+impl PartialSnapshot {
     /// All of its content is here.
     #[must_use]
     pub fn is_whole(&self) -> bool {
@@ -70,13 +69,13 @@ impl Arriving {
 }
 
 /// What kept a snapshot from being written, with the cause.
-fn no_room(setback: &Setback) -> Refusal {
-    let Setback { source, .. } = setback;
+fn no_room(setback: &MaintenanceError) -> Refusal {
+    let MaintenanceError { source, .. } = setback;
     Refusal::new(Code::DiskFull, format!("{setback}: {source}"))
 }
 
-impl Arrivals {
-    /// A place behind this door.
+impl SnapshotReceiver {
+    /// Creates an idle receiver.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -86,16 +85,16 @@ impl Arrivals {
         }
     }
 
-    fn hold(&self) -> Result<Taken, Refusal> {
+    fn hold(&self) -> Result<WriteLock, Refusal> {
         let before = self.taken.swap(true, Ordering::Acquire);
         if before {
-            let detail = "another snapshot is arriving here";
+            let detail = "this master is already receiving a snapshot";
             return Err(Refusal::busy(detail, Span::seconds(1)));
         }
-        Ok(Taken(Arc::clone(&self.taken)))
+        Ok(WriteLock(Arc::clone(&self.taken)))
     }
 
-    /// Bytes of the offered snapshot that are here; what is here of any other is dropped.
+    /// How many bytes of the offered snapshot have been received. Drops any other partial snapshot.
     ///
     /// # Errors
     /// `BUSY` while one arrives, `INVALID` for a false announcement, `DISK_FULL`.
@@ -108,16 +107,19 @@ impl Arrivals {
         Ok(bytes)
     }
 
-    /// Goes on with what is here, or begins.
+    /// Starts or resumes a transfer.
     ///
     /// # Errors
     /// `BUSY` while one arrives, `INVALID` for an offset where nothing ends or a false
     /// announcement, `DISK_FULL`.
-    pub async fn begin(&self, offer: Offer) -> Result<Arriving, Refusal> {
+    pub async fn begin(&self, offer: Offer) -> Result<PartialSnapshot, Refusal> {
         let taken = self.hold()?;
         let mut arriving = self.open(&offer).await?;
         if arriving.bytes != offer.offset {
-            let fault = format!("is {}, but {} bytes are here", offer.offset, arriving.bytes);
+            let fault = format!(
+                "is {}, but this master has received {} bytes",
+                offer.offset, arriving.bytes
+            );
             self.keep(Some(arriving));
             return Err(Refusal::field("offset", fault));
         }
@@ -126,14 +128,14 @@ impl Arrivals {
     }
 
     /// What is here of it, in this process or on the disk, or a new file.
-    async fn open(&self, offer: &Offer) -> Result<Arriving, Refusal> {
+    async fn open(&self, offer: &Offer) -> Result<PartialSnapshot, Refusal> {
         if let Some(arriving) = self.take(offer) {
             return Ok(arriving);
         }
         let (mut writer, offer) = (self.writer(offer).await?, offer.clone());
         let resumed = tokio::task::spawn_blocking(move || {
             let bytes = writer.resume(offer.bytes, offer.digest)?;
-            Ok(Arriving {
+            Ok(PartialSnapshot {
                 offer,
                 writer,
                 bytes,
@@ -142,7 +144,7 @@ impl Arrivals {
         });
         resumed
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "reading the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "reading the partial snapshot panicked"))?
             .map_err(|setback| no_room(&setback))
     }
 
@@ -163,10 +165,10 @@ impl Arrivals {
     /// `INVALID` for a damaged piece, `DISK_FULL`, `INTERNAL`.
     pub async fn write(
         &self,
-        arriving: Arriving,
+        arriving: PartialSnapshot,
         content: Vec<u8>,
         checksum: u32,
-    ) -> Result<Arriving, Refusal> {
+    ) -> Result<PartialSnapshot, Refusal> {
         let length = content.len() as u64;
         let fits = content.len() <= PIECE && arriving.bytes + length <= arriving.offer.bytes;
         if !fits || crc32c::crc32c(&content) != checksum {
@@ -182,19 +184,19 @@ impl Arrivals {
         });
         written
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "writing the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "writing the snapshot panicked"))?
             .map_err(|error| Refusal::new(Code::DiskFull, error.to_string()))
     }
 
     /// Keeps what has arrived for the next attempt.
-    pub fn keep(&self, mut arriving: Option<Arriving>) {
-        // Given back only when it stands in its place.
+    pub fn keep(&self, mut arriving: Option<PartialSnapshot>) {
+        // Release the lock only after the transfer is stored.
         let _taken = arriving.as_mut().and_then(|arriving| arriving.taken.take());
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         *kept = arriving;
     }
 
-    fn take(&self, offer: &Offer) -> Option<Arriving> {
+    fn take(&self, offer: &Offer) -> Option<PartialSnapshot> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         kept.take().filter(|arriving| arriving.is(offer))
     }
@@ -203,8 +205,8 @@ impl Arrivals {
     ///
     /// # Errors
     /// `DISK_FULL`, `NO_LEADER` when the loop ends, `INTERNAL`.
-    pub async fn finish(&self, arriving: Arriving) -> Result<(), Refusal> {
-        let Arriving {
+    pub async fn finish(&self, arriving: PartialSnapshot) -> Result<(), Refusal> {
+        let PartialSnapshot {
             offer,
             writer,
             taken: _taken,
@@ -213,7 +215,7 @@ impl Arrivals {
         let finished = tokio::task::spawn_blocking(move || writer.finish(offer.digest));
         let manifest = finished
             .await
-            .map_err(|_| Refusal::new(Code::Internal, "completing the snapshot has panicked"))?
+            .map_err(|_| Refusal::new(Code::Internal, "finishing the snapshot panicked"))?
             .map_err(|setback| no_room(&setback))?;
         let (taken, done) = oneshot::channel();
         let received = Box::new(Received {
@@ -222,7 +224,7 @@ impl Arrivals {
         });
         let event = Event::Peer(PeerEvent::SnapshotReceived { received, taken });
         self.handle.send_patiently(event).await?;
-        let ending = |_| Refusal::new(Code::NoLeader, "this master is ending");
+        let ending = |_| Refusal::new(Code::NoLeader, "this master is shutting down");
         done.await.map_err(ending)
     }
 }
