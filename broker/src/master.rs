@@ -1,9 +1,9 @@
-//! The loop: one turn takes everything that waits and gives everything that follows.
+//! The master's event loop: connects the Raft replica with the leader logic.
 //!
-//! A corridor between the replica and the term of leading: it passes values and decides nothing. It
-//! has no clock (a [`Turn`] carries both), no thread and no task; whoever drives it carries out
-//! each output as it is given: it leaves as soon as the disks have what it promises, and before
-//! anything new is flushed. All commands that wait share one propose and one flush.
+//! Each iteration (a [`Turn`]) takes all waiting events, proposes the resulting commands as one
+//! batch with one flush, and passes what has applied to the [`LeaderTerm`]. The loop is synchronous
+//! and has no clock, thread or task. Its driver supplies the time and carries out the outputs, each
+//! of which is released as soon as it is durable and before the next flush.
 
 mod flushes;
 mod health;
@@ -33,48 +33,47 @@ pub use flushes::FlushTimes;
 use health::Health;
 use peers::{Patience, Peers, Stopping};
 
-/// Turns within a turn: commands that follow from what has just applied.
+/// Limit for commands that trigger further commands within one iteration.
 const MOST_PASSES: usize = 16;
 
-/// Calls and streams that wait for a leader at the most.
+/// The maximum number of calls and subscriptions queued during an election.
 const MOST_HELD: usize = 16_384;
 
-/// Bytes of them at the most.
+/// Their maximum total size.
 const MOST_HELD_BYTES: usize = 256 << 20;
 
-/// When to come again while the disk is full.
 const DISK_FULL_AGAIN: Span = Span::seconds(5);
 
-/// The wall clock is followed at most so much faster than time passes, so that a jump of it can
-/// shorten no deadline unseen.
+/// After a forward jump of the wall clock, timestamps catch up at most this many times faster than
+/// real time, so that no deadline passes unnoticed.
 const CATCH_UP: u64 = 60;
 
-/// Told of every applied command, on the loop's thread, in order of the log: the read model.
+/// Receives every applied command in log order, on the loop's thread.
 pub trait Follower: Send {
     /// `done` has applied; `state` is the state after the whole batch it belongs to.
     fn applied(&mut self, state: &mete_state::State, done: &Done);
 
-    /// The batch is complete: all commands up to `revision` were told.
+    /// The batch is complete: all commands up to `revision` were delivered.
     fn complete(&mut self, state: &mete_state::State, revision: u64);
 
-    /// The whole state was replaced by a snapshot: everything known before is void.
+    /// A snapshot has replaced the whole state.
     fn restored(&mut self, state: &mete_state::State, revision: u64);
 }
 
 /// Counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Turns of the loop.
+    /// Iterations of the loop.
     pub turns: u64,
     /// Commands applied.
     pub commits: u64,
-    /// Turns that logged something: each is one flush.
+    /// Batches proposed, each with one flush.
     pub flushes: u64,
     /// Commands that were rejected when they applied.
     pub rejected: u64,
     /// Events taken in.
     pub events: u64,
-    /// The most events of one turn.
+    /// The largest number of events in one iteration.
     pub most_events: u64,
 }
 
@@ -90,7 +89,7 @@ pub struct Master {
     /// The highest level this release knows.
     level: u32,
     leader: Option<LeaderTerm>,
-    /// Calls and streams that wait for a leader, each with the moment it is refused.
+    /// Calls and subscriptions that wait for a leader, each with its timeout.
     held: VecDeque<(Monotonic, Event, Room)>,
     held_bytes: Budget,
     clock: Clock,
@@ -110,7 +109,7 @@ impl std::fmt::Debug for Master {
     }
 }
 
-/// The clock that stamps: goes on from the last stamp, follows the wall clock, never jumps back.
+/// The source of command timestamps. It follows the wall clock but never goes back.
 #[derive(Debug, Default)]
 struct Clock {
     last: Option<(Timestamp, Monotonic)>,
@@ -173,14 +172,14 @@ impl Master {
         })
     }
 
-    /// Adds someone to be told of every applied command, beginning with the state as it is.
+    /// Adds an observer of applied commands, starting from the current state.
     pub fn follow(&mut self, mut follower: Box<dyn Follower>) {
         self.read_state(|state| follower.restored(state, self.replica.applied_index()));
         self.followers.push(follower);
     }
 
-    /// The same for one that also wants to know what was in the log when this master started, as
-    /// far back as that goes. Of use once.
+    /// Like [`Self::follow`], but first replays the commands that were in the log at startup. Only
+    /// the first caller gets them.
     pub fn follow_with_log(&mut self, mut follower: Box<dyn Follower>) {
         let replayed = self.replica.take_replayed();
         self.read_state(|state| {
@@ -193,7 +192,7 @@ impl Master {
         self.followers.push(follower);
     }
 
-    /// Does one turn and gathers its outputs.
+    /// Runs one iteration and collects its outputs.
     ///
     /// # Errors
     /// As [`Master::step_into`].
@@ -203,11 +202,11 @@ impl Master {
         Ok(outputs)
     }
 
-    /// Does one turn. Each output is given to `out` as soon as the disks have what it promises:
-    /// nobody waits for a flush that is somebody else's.
+    /// Runs one iteration. Each output goes to `out` as soon as it is durable, so no caller waits
+    /// for the flush of a later command.
     ///
     /// # Errors
-    /// [`Fault`] when this machine's disk fails. Final: write it down and end the process.
+    /// [`Fault`] if the disk fails. This is fatal: log it and exit.
     pub fn step_into(&mut self, turn: Turn, out: &mut dyn FnMut(Output)) -> Result<(), Fault> {
         let Turn {
             now: wall,
@@ -223,7 +222,7 @@ impl Master {
         self.on_time(now);
         self.tend_masters(now);
         if self.leader.is_some() && self.peers.has_messages() {
-            // What a majority has acknowledged applies now, not behind the flush of what is new.
+            // Apply what a majority has acknowledged before flushing new commands.
             self.replicate(Work::default(), std::mem::take(&mut tick), now)?;
         }
         for _ in 0..MOST_PASSES {
@@ -257,10 +256,10 @@ impl Master {
         self.outputs.drain(..).for_each(out);
     }
 
-    /// Ends gracefully: everything is flushed. The last outputs are to be carried out.
+    /// Shuts down gracefully: flushes the log and returns the last outputs.
     ///
     /// # Errors
-    /// [`Fault`] when the disk refuses.
+    /// [`Fault`] if the disk fails.
     pub fn close(mut self) -> Result<Vec<Output>, Fault> {
         let detail = "this master is ending";
         let refusal = Refusal::new(Code::NoLeader, detail);
@@ -286,7 +285,7 @@ impl Master {
     }
 
     fn take_events(&mut self, events: Vec<Event>, now: Now) {
-        // Looks see the loop between two turns: before anything of this one.
+        // Queries see the state between two iterations, so they run first.
         let mut rest = Vec::with_capacity(events.len());
         for event in events {
             match event {
@@ -339,7 +338,7 @@ impl Master {
         }
     }
 
-    /// Who leads, by node and term; nobody, if that one is not heard, or not known by address.
+    /// The leader's node id and term; `None` if it is silent or its address is unknown.
     #[must_use]
     pub fn led_by(&self) -> Option<(u64, u64)> {
         let standing = self.replica.standing();
@@ -353,7 +352,7 @@ impl Master {
         Some((node, standing.term))
     }
 
-    /// The same for those who ask.
+    /// Where clients find the leader.
     #[must_use]
     pub fn leads(&self) -> Leads {
         let Some((node, term)) = self.led_by() else {
@@ -366,8 +365,8 @@ impl Master {
         }
     }
 
-    /// Where to send whoever asks, while another master leads. One that is not heard may be gone:
-    /// nobody is sent there, they wait for the election.
+    /// A redirect to the leader, if another master leads. A silent leader may be dead, so callers
+    /// wait for the election instead.
     fn led_elsewhere(&self, now: Now) -> Option<Refusal> {
         let standing = self.replica.standing();
         let node = standing.leader?;
@@ -376,7 +375,7 @@ impl Master {
         is_there.then(|| self.not_leader(Some(node), standing.term))
     }
 
-    /// Sends on what was held, as soon as another master leads.
+    /// Redirects the queued calls once another master leads.
     fn send_on(&mut self, now: Now) {
         if self.held.is_empty() || self.leader.is_some() {
             return;
@@ -388,7 +387,7 @@ impl Master {
         }
     }
 
-    /// Keeps what waits for an answer until there is a leader, or refuses it with who leads.
+    /// Queues an event until a leader is elected, or redirects it to the leader.
     fn hold(&mut self, event: Event, now: Now) {
         if let Some(refusal) = self.led_elsewhere(now) {
             self.outputs.extend(leader::refuse_event(event, &refusal));
@@ -427,7 +426,7 @@ impl Master {
         }
     }
 
-    /// One turn of the replica: what is to be logged in, what was applied out.
+    /// Steps the replica with the leader's proposals and handles what has applied.
     fn replicate(&mut self, work: Work, tick: bool, now: Now) -> Result<bool, Fault> {
         let proposals: Vec<Proposal> = work.commands.iter().map(proposal).collect();
         if !proposals.is_empty() {
@@ -463,7 +462,7 @@ impl Master {
                 follower.restored(&state, revision);
             }
         }
-        // A standing that changed changes who may speak: before anything is answered.
+        // Begin or end the term before answering anything.
         if let Some(standing) = progress.standing {
             self.look_at_standing(standing, now);
         }
@@ -549,8 +548,8 @@ impl Master {
         }
     }
 
-    /// Begins a term when this master leads and has applied everything before it; ends it when it
-    /// leads no more.
+    /// Begins a term once this master leads and has applied all earlier entries, and ends it on
+    /// step-down.
     fn look_at_standing(&mut self, standing: Standing, now: Now) {
         let leads = standing.ready;
         let is_same = self
@@ -580,8 +579,8 @@ impl Master {
         leader.know_masters(self.peers.addresses());
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
-        // Judged as those that come to a leader are. Whoever asked may have gone away, and may have
-        // been told elsewhere that nothing was done.
+        // Handle the queued events. Skip calls whose caller has gone, because it may have been told
+        // elsewhere that nothing was done.
         let is_left =
             |event: &Event| matches!(event, Event::Call { reply, .. } if reply.is_closed());
         let held = std::mem::take(&mut self.held).into_iter();
@@ -598,7 +597,7 @@ impl Master {
         leader.round(&state, now)
     }
 
-    /// Looks at the applied state.
+    /// Reads the applied state.
     pub fn read_state<T>(&self, look: impl FnOnce(&mete_state::State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -615,13 +614,13 @@ impl Master {
         self.leader.as_ref()
     }
 
-    /// The replica: standing, members, identity, snapshot.
+    /// The Raft replica.
     #[must_use]
     pub fn replica(&self) -> &Replica<StateMachine> {
         &self.replica
     }
 
-    /// What clients are told to dial.
+    /// This master's address for clients.
     #[must_use]
     pub fn advertised(&self) -> &str {
         &self.advertised
@@ -639,7 +638,7 @@ impl Master {
         self.counters
     }
 
-    /// What both clocks showed at the last turn.
+    /// Both clocks at the last iteration.
     #[must_use]
     pub fn now(&self) -> Now {
         let (at, monotonic) = self.clock.last.unwrap_or_default();

@@ -1,6 +1,7 @@
-//! Is an accept right, as far as offers go: do they stand, are they the caller's, of one agent or
-//! one bundle, and do the launches fit into them. Pure. What the ledger says of it is decided at
-//! the commit.
+//! Validates an accept against the offer book: its offers must be outstanding, belong to the
+//! caller, come from one agent or one bundle, and contain the launches.
+//!
+//! The functions are pure. The state checks the resources again when the launch applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,34 +12,33 @@ use mete_state::{Caller, Command, LaunchVerdict};
 use super::offer_book::{How, OfferBook, Why};
 use crate::request::{Accept, AcceptLaunch};
 
-/// Offers in one accept.
+/// The maximum number of offers in one accept.
 pub const OFFERS_OF_AN_ACCEPT: usize = 1_000;
 
-/// What an accept comes to.
+/// The result of validating an accept or a direct grant.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Judged {
-    /// Nothing of it is evaluated: one verdict for each launch; the offers stay as they are.
+    /// The whole call is refused, with one verdict per launch. The offers stay outstanding.
     Refused(Vec<LaunchVerdict>),
-    /// To be logged.
+    /// The call may be proposed.
     Passed(Passed),
 }
 
-/// An accept whose offers stand, or a direct grant.
+/// The launches of a valid accept or direct grant.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Passed {
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
-    /// What is to be launched, in the order of the accept: each part holds the next tasks that go
-    /// to one agent.
+    /// The launches in request order. Consecutive launches on one agent form one part.
     pub parts: Vec<Part>,
-    /// For each launch of the accept: a refusal that stands already, `None` for those in `parts`.
+    /// One entry per requested launch: its refusal, or `None` if it is in `parts`.
     pub refused: Vec<Option<LaunchVerdict>>,
-    /// The offers together, by agent; of a direct grant, what it takes.
+    /// The offered resources by agent. For a direct grant, the resources that it takes.
     pub offered: BTreeMap<AgentId, Resources>,
 }
 
 impl Passed {
-    /// Where each task goes, and what it asks for.
+    /// Each task's agent and resources.
     pub fn asked(&self) -> Vec<(AgentId, Resources)> {
         let tasks = |part: &Part| {
             let agent = part.agent;
@@ -49,7 +49,7 @@ impl Passed {
         self.parts.iter().flat_map(tasks).collect()
     }
 
-    /// What is to be logged; `None` when nothing is to be launched.
+    /// Takes the parts and builds the command; `None` if there is nothing to launch.
     pub fn command(&mut self, caller: Caller, each_alone: bool) -> Option<Command> {
         let parts = std::mem::take(&mut self.parts).into_iter();
         let mut launches = parts.map(|part| Launch {
@@ -73,15 +73,15 @@ impl Passed {
 /// Tasks that go to one agent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
-    /// Of the oldest of the agent's offers.
+    /// The lowest topology epoch among the agent's offers.
     pub topology_epoch: u64,
     /// At least one.
     pub tasks: Vec<LaunchTask>,
 }
 
-/// Judges an accept of `framework`.
+/// Validates an accept by `framework`.
 #[must_use]
 pub fn judge(
     book: &OfferBook,
@@ -103,7 +103,7 @@ pub fn judge(
 
 struct Offers {
     role: RolePath,
-    /// The bundle that all of them are, if any is part of one.
+    /// The bundle that all the offers belong to, if any.
     bundle: Option<OfferId>,
     epochs: BTreeMap<AgentId, u64>,
     together: BTreeMap<AgentId, Resources>,
@@ -185,7 +185,7 @@ fn judge_offers(
     offers.ok_or_else(|| (Code::Invalid, "an accept without offers".to_owned()))
 }
 
-/// Why an offer does not stand any more.
+/// Explains why an offer is not outstanding.
 #[must_use]
 pub fn why_gone(
     book: &OfferBook,
@@ -263,7 +263,7 @@ fn judge_launches(accept: &Accept, offers: Offers) -> Judged {
     })
 }
 
-/// Where one refusal refuses all, the verdicts of a call of which something is refused already.
+/// For an all-or-nothing call with a refused launch, the verdicts that refuse every launch.
 pub(super) fn none_if_one_is_refused(
     launches: &[AcceptLaunch],
     refused: &[Option<LaunchVerdict>],
@@ -282,7 +282,7 @@ pub(super) fn none_if_one_is_refused(
     Some(verdicts.collect())
 }
 
-/// Launches in their order, those that go to one agent after one another together.
+/// Groups consecutive launches on the same agent.
 pub(super) fn parts<'a>(
     passed: impl Iterator<Item = (AgentId, &'a AcceptLaunch)>,
     epochs: &BTreeMap<AgentId, u64>,
@@ -302,14 +302,14 @@ pub(super) fn parts<'a>(
     parts
 }
 
-/// The agent that a launch goes to: it may be left out where there is only one.
+/// The launch's agent. A launch may omit it if all offers are from one agent.
 fn agent_of(launch: &AcceptLaunch, offers: &Offers) -> Option<AgentId> {
     let mut agents = offers.together.keys().copied();
     let only = agents.next().filter(|_| agents.next().is_none());
     launch.agent.or(only)
 }
 
-/// Takes the launch out of what is left of the offers, or says why it is not in there.
+/// Subtracts the launch from the remaining offers, or explains why it does not fit.
 fn judge_launch(
     launch: &AcceptLaunch,
     offers: &Offers,
@@ -362,7 +362,8 @@ pub(super) fn refusal(code: Code, detail: String) -> LaunchVerdict {
     }
 }
 
-/// One verdict for each launch: refusals that stood before the commit, and those of the commit.
+/// Merges the refusals made before proposing with the verdicts of the applied command, in request
+/// order.
 #[must_use]
 pub fn merge(
     refused: Vec<Option<LaunchVerdict>>,
@@ -376,8 +377,8 @@ pub fn merge(
     merged.collect()
 }
 
-/// The verdicts of a repeated accept, whose first answer the state remembers for the launches that
-/// were logged only: a run that exists was granted, the others were refused.
+/// Reconstructs the verdicts of a repeated accept. The state remembers verdicts only for the
+/// launches that were logged: a run that exists was granted, and the others were refused.
 #[must_use]
 pub fn recall(
     launches: &[AcceptLaunch],

@@ -1,4 +1,4 @@
-//! Agents' streams: hello, beacons, statuses, and the end of one.
+//! Agent connections (links): registration, heartbeats, status reports and disconnection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,33 +21,32 @@ use crate::event::LinkId;
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
 
-/// The highest number of a status that is taken from an agent: the end that a master may have to
-/// say itself needs one above it.
+/// The highest status sequence number accepted from an agent. The master needs higher numbers for
+/// the terminal statuses that it generates itself.
 const HIGHEST_SEQUENCE: u64 = u64::MAX / 2;
 
-/// Statuses of one command; more go into the next one.
 const STATUSES_OF_A_COMMAND: usize = 2_000;
 
-/// Runs to discard that stand in the welcome itself; more follow in messages of their own.
+/// Further runs to discard follow the welcome in separate messages.
 const DISCARDS_OF_A_WELCOME: usize = 500;
 
 /// One open stream of an agent.
 #[derive(Debug)]
 pub(super) struct Link {
     outbox: Arc<AgentOutbox>,
-    /// The last hello, or the inventory that came after it; for a change of inventory.
+    /// The agent's registration, with its latest inventory.
     pub(super) hello: AdmitAgent,
-    /// Covers the hello.
+    /// The first confirmation round that covers the registration.
     pub(super) came: Poll,
-    /// The agent behind it, once admitted.
+    /// Set once the agent is admitted.
     agent: Option<AgentId>,
-    /// The last of the agent's work loop, and what covers it.
+    /// The agent's latest heartbeat number, and the round that covers it.
     progress: (u64, Poll),
-    /// The last that the poll on its way covers, when `progress` is newer than that.
+    /// The latest heartbeat that the round in flight covers, if `progress` is newer.
     polled: (u64, Poll),
-    /// The last that the agent may be told was heard by a leader.
+    /// The latest heartbeat that the leader may acknowledge.
     assured: u64,
-    /// Statuses that came since the last turn.
+    /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that asked for this agent's identity.
     pub(super) rivals: Rivals,
@@ -59,7 +58,7 @@ impl Link {
         self.progress.0
     }
 
-    /// What is covered by now may be told.
+    /// Advances the acknowledged heartbeat as far as confirmed rounds allow.
     fn settle(&mut self, assurance: &Assurance) {
         for (progress, poll) in [self.polled, self.progress] {
             if assurance.covers(poll) {
@@ -111,7 +110,8 @@ impl LeaderTerm {
             end_outbox(&outbox, &Refusal::busy(detail, Span(again_in)));
             return;
         }
-        // One that was given up for good comes as a new one, and its old runs are discarded.
+        // An agent that was removed for good registers as a new one, and its old runs are
+        // discarded.
         let known = state.agent_of_key(hello.node_key);
         let known = known.filter(|known| known.condition != AgentCondition::Gone);
         let known = known.map(|known| known.id);
@@ -135,17 +135,17 @@ impl LeaderTerm {
         };
         self.links.insert(link, entry);
         if known.is_some() {
-            // Nothing is new, mostly. It is judged once, when a poll of the masters covers it.
+            // A returning agent usually changes nothing, so check it once, after confirmation.
             self.welcome_when_assured(link);
         } else {
             self.admit(link, hello, state, now);
         }
     }
 
-    /// Logs the admission, unless nothing at all is new.
+    /// Proposes the admission, unless it changes nothing.
     pub(super) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
         let known = hello.agent;
-        // A welcome is a leader's word. The log gives it, or else a poll of the masters.
+        // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_assured = self
             .links
             .get(&link)
@@ -176,12 +176,12 @@ impl LeaderTerm {
         }
     }
 
-    /// The admission was refused at the commit.
+    /// The admission was rejected when it applied.
     pub(super) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
         self.turn_away(link, refusal);
     }
 
-    /// The agent is admitted: it may begin, and hears at once what it is owed.
+    /// Welcomes an admitted agent and sends it everything that it is owed.
     pub(super) fn welcome(
         &mut self,
         link: LinkId,
@@ -237,13 +237,13 @@ impl LeaderTerm {
         self.send_owed_to_agent(agent, state);
     }
 
-    /// Frameworks were told that the agent is awaited; that it is back is no command, so nothing
-    /// else tells them.
+    /// Tells frameworks that a recovering agent is ready. Its return logs no command, so no effect
+    /// would tell them.
     fn tell_ready(&mut self, agent: AgentId, state: &State, now: Now) {
         let condition = AgentCondition::Ready;
         let mut frameworks: Vec<FrameworkId> =
             state.names_on(agent).map(|(name, _)| *name).collect();
-        // Runs come by framework, so equal ones stand together.
+        // Runs are sorted by framework, so duplicates are adjacent.
         frameworks.dedup();
         let mut dispatched = Dispatched::default();
         for framework in frameworks {
@@ -259,7 +259,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Sends everything again that is owed to an agent. Harmless when it has it already.
+    /// Resends everything that the agent is owed. Agents ignore duplicates.
     fn send_owed_to_agent(&mut self, agent: AgentId, state: &State) {
         let mut dispatched = Dispatched::default();
         for effect in state.owed_to_agent(agent) {
@@ -268,7 +268,8 @@ impl LeaderTerm {
         self.send_to_agents(dispatched.agents);
     }
 
-    /// Puts messages into agents' outboxes; what finds no room, or no stream, stays owed.
+    /// Queues messages for agents. Messages for a full outbox or a disconnected agent are dropped
+    /// and recomputed from the state later.
     pub(super) fn send_to_agents(&mut self, batches: BTreeMap<AgentId, super::dispatch::ToAgent>) {
         for (agent, batch) in batches {
             let Some(link) = self.presence.link(agent) else {
@@ -289,7 +290,7 @@ impl LeaderTerm {
                 (dropped, is_owed)
             });
             if !is_owed {
-                // The state owes no discard: the agent's next hello brings it about again.
+                // Discards cannot be recomputed from the state, only from a new registration.
                 let detail =
                     "this agent does not keep up; what it was to be told follows its return";
                 link.end(&Refusal::busy(detail, Span::seconds(1)));
@@ -318,7 +319,7 @@ impl LeaderTerm {
                 "an agent's statuses have impossible numbers; they are passed"
             );
         }
-        // Of a stream that is not admitted, or replaced: sent again on the next one.
+        // The link is not admitted or was replaced. The agent resends on its next one.
         if self.presence.agent(link).is_none() {
             return;
         }
@@ -333,7 +334,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Logs what came in this turn, one command for each agent.
+    /// Proposes the buffered statuses, one command per agent.
     pub(super) fn flush_statuses(&mut self) {
         for (link, now) in std::mem::take(&mut self.status_links) {
             let Some(agent) = self.presence.agent(link) else {
@@ -357,7 +358,7 @@ impl LeaderTerm {
         let Some(entry) = self.links.get_mut(&link) else {
             return;
         };
-        // A beacon without progress comes from a network thread, not from the work loop.
+        // A heartbeat without progress comes from the network thread, not the work loop.
         if progress > entry.progress.0 {
             entry.progressed(progress, &self.assurance);
             self.presence.heard(link, now.monotonic);
@@ -381,8 +382,8 @@ impl LeaderTerm {
         self.admit_again(agent, state, now);
     }
 
-    /// Admits an agent once more that has an open stream: its machine has changed, or it came back
-    /// while it was being declared unreachable.
+    /// Admits a connected agent again, because its inventory changed or it returned while it was
+    /// being marked unreachable.
     pub(super) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
         let Some(link) = self.presence.link(agent) else {
             return;
@@ -392,7 +393,7 @@ impl LeaderTerm {
         };
         let mut hello = entry.hello.clone();
         hello.agent = agent;
-        // What it holds is what the state says of it: its tasks are the same as before.
+        // Its tasks have not changed, so the state knows what it holds.
         hello.held = preflight::held_by_state(state, agent);
         self.admit(link, hello, state, now);
     }
@@ -408,14 +409,14 @@ impl LeaderTerm {
         }
     }
 
-    /// The agent has no stream: its open offers are taken back at once.
+    /// Rescinds the open offers of a disconnected agent.
     fn agent_is_away(&mut self, agent: AgentId, now: Now) {
         let open = self.book.open_of_agent(agent);
         self.rescind(&open, Why::Agent, now);
         self.stale.agent(agent);
     }
 
-    /// Logs as unreachable who has been silent for too long.
+    /// Marks agents unreachable whose heartbeats have timed out.
     pub(super) fn declare_unreachable(&mut self, state: &State, now: Now) {
         for agent in self.presence.overdue(now.monotonic) {
             if self.losses.is_agent_on_the_way(agent) {
@@ -464,7 +465,7 @@ impl LeaderTerm {
             && due <= now.monotonic
         {
             self.beacons.pop_front();
-            // A stream that is over leaves the row.
+            // A closed link leaves the queue.
             if let Some(entry) = self.links.get_mut(&link) {
                 entry.settle(&self.assurance);
                 let beacon = MasterBeacon {

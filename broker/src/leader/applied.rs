@@ -1,4 +1,7 @@
-//! From what was applied to answers, messages and what follows for the offers that are out.
+//! Handles the results of Raft: applied commands, refused proposals and confirmed reads.
+//!
+//! It answers the waiting callers, sends the effects to agents and frameworks, and rescinds offers
+//! that a command has invalidated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,52 +22,52 @@ use crate::event::{LinkId, Monotonic, ReplyTo};
 use crate::machine::Done;
 use crate::request::{FrameworkAction, Refusal, Refuse, Reply};
 
-/// Who waits for something on its way through the log.
+/// What waits for the result of a command or a read.
 #[derive(Debug)]
 pub(super) enum Waiting {
     /// A framework's call.
     Call(Box<Call>),
     /// An operator's call.
     Operator { reply: ReplyTo },
-    /// A read that wants a linearizable point, of a framework if there is a caller.
+    /// A linearizable read, by a framework if `caller` is set.
     Read {
         caller: Option<Caller>,
         reply: ReplyTo,
     },
-    /// An answer for which nothing was logged, until a majority has confirmed who gives it.
+    /// An answer that needed no command. It is sent once a quorum confirms this leader.
     Answer(Box<Unlogged>),
-    /// The same for a framework that may not subscribe.
+    /// A refused subscription, held in the same way.
     NoStream(Box<(Opening, Refusal)>),
-    /// An agent that said hello.
+    /// An agent's registration.
     Admit { link: LinkId },
-    /// A poll that asks whether this is still the leader, for what agents are told.
+    /// A lease confirmation round.
     Assurance(Poll),
     /// A framework that subscribes.
     Subscribe(Opening),
     /// An agent's statuses.
     Statuses { link: LinkId, count: u64 },
-    /// Something that time made necessary.
+    /// A time-driven command.
     Due,
-    /// Something that the loop itself wants.
+    /// A command on the master's own initiative.
     Own,
-    /// A ticket opened or ended by the leader.
+    /// A command that opens or cancels a ticket.
     Reclaim,
-    /// The loss of an agent.
+    /// The command that marks an agent unreachable.
     Lost(AgentId),
-    /// A framework's time away begins, or is found to be over.
+    /// The command that marks a framework disconnected, or connected again.
     Left(FrameworkId),
 }
 
-/// What was judged by the state alone.
+/// An answer computed from the state without logging a command.
 #[derive(Debug)]
 pub(super) struct Unlogged {
-    /// The framework that asks, if it is one.
+    /// Set if the caller is a framework.
     pub(super) caller: Option<Caller>,
     pub(super) replies: Vec<ReplyTo>,
     pub(super) answer: Result<Reply, Refusal>,
 }
 
-/// A framework's call on its way.
+/// A framework's call in flight.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) caller: Caller,
@@ -72,13 +75,13 @@ pub(super) struct Call {
     pub(super) kind: Kind,
 }
 
-/// What must be done beside the answer.
+/// What a call requires besides its answer once it has applied.
 #[derive(Debug)]
 pub(super) enum Kind {
     Accept(Box<AcceptOnTheWay>),
-    /// A run grows: these hold the place of what it gains in the book.
+    /// A resize that grows a run. These book entries hold the additional resources.
     Growth(Vec<mete_model::OfferId>),
-    /// Claims were put or withdrawn.
+    /// Claims were declared or withdrawn.
     Demand,
     /// These roles were revived; empty = all.
     Revive {
@@ -120,7 +123,7 @@ impl Kind {
 }
 
 impl LeaderTerm {
-    /// Takes in what was applied, in order of the log.
+    /// Handles applied commands, in log order.
     pub fn applied(&mut self, done: Vec<(Option<Token>, Box<Done>)>, state: &State, now: Now) {
         let mut dispatched = Dispatched::default();
         let mut openings: Vec<(Opening, Verdict)> = Vec::new();
@@ -132,7 +135,7 @@ impl LeaderTerm {
                 for effect in &outcome.effects {
                     dispatched.add(state, done.revision, effect);
                 }
-                // What a framework keeps in its store says nothing of what it is offered.
+                // A framework's key-value store has no influence on its offers.
                 let is_own_record = matches!(done.command, Command::WriteStore { .. });
                 for change in &outcome.changes {
                     if !is_own_record {
@@ -167,7 +170,7 @@ impl LeaderTerm {
         for (framework, events) in dispatched.frameworks {
             self.send_to_framework(framework, events, now);
         }
-        // Last, so that a snapshot holds all that was applied and no event repeats any of it.
+        // Last, so that the snapshot includes the whole batch and no event repeats part of it.
         for (opening, verdict) in openings {
             self.open_stream(opening, &verdict, state, now);
         }
@@ -179,7 +182,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Nothing of this was logged.
+    /// Handles a command or read that Raft refused or dropped.
     pub fn refused(&mut self, token: Token, refusal: &Refusal, state: &State, now: Now) {
         let Some(waiting) = self.waiting.remove(&token) else {
             return;
@@ -219,13 +222,13 @@ impl LeaderTerm {
             Waiting::Own => self.own_on_the_way = self.own_on_the_way.saturating_sub(1),
             Waiting::Reclaim => self.reclaim.arrived(),
             Waiting::Assurance(_) => self.not_assured(now),
-            // Looked for again: both are still so in the state.
+            // The next scan finds these losses again.
             Waiting::Lost(agent) => self.losses.refused_agent(agent, now),
             Waiting::Left(framework) => self.losses.refused_framework(framework, now),
         }
     }
 
-    /// A read may be answered from the state as it is now: a majority has confirmed this leader.
+    /// Handles a confirmed read: a quorum has confirmed this leader, and the state is current.
     pub fn read_at(&mut self, token: Token, revision: u64, state: &State, now: Now) {
         match self.waiting.remove(&token) {
             Some(Waiting::Read { reply, .. }) => self.read_of(reply, revision),
@@ -237,7 +240,7 @@ impl LeaderTerm {
         }
     }
 
-    /// The term is over, and nobody can tell what became of this.
+    /// Answers a caller at the end of the term, when the outcome of its command is unknown.
     pub(super) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
         match waiting {
             Waiting::Call(call) => {
@@ -248,7 +251,7 @@ impl LeaderTerm {
             Waiting::Operator { reply } => {
                 self.answer_all([reply], &Err(Refusal::unknown()));
             }
-            // A read changes nothing: it may be asked of the next leader.
+            // A read changes nothing, so the caller may repeat it at the next leader.
             Waiting::Read { reply, .. } => self.answer_all([reply], &Err(why.clone())),
             Waiting::Answer(unlogged) => self.answer_all(unlogged.replies, &Err(why.clone())),
             Waiting::NoStream(refused) => self.refuse_stream(refused.0, why.clone()),
@@ -343,7 +346,7 @@ impl LeaderTerm {
             kind,
         } = call;
         if let Kind::Growth(held) = &kind {
-            // It is in the ledger now, or free.
+            // The resources are granted or free by now.
             held.iter().for_each(|offer| self.book.reopen(*offer));
             self.grants.look_again();
         }
@@ -362,7 +365,7 @@ impl LeaderTerm {
             }
             Err(rejection) => {
                 if let Kind::Accept(accept) = kind {
-                    // The commit said no: nothing of the offers is used, all of it is free.
+                    // The command was rejected, so all the offered resources are free again.
                     self.settle(caller, *accept, Vec::new(), state, now);
                 }
                 self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
@@ -372,7 +375,7 @@ impl LeaderTerm {
         self.answer_all(replies, &answer);
     }
 
-    /// What a call that applied means for offers and refusals; gives the verdict for the caller.
+    /// Updates offers and declines after a call has applied, and returns the caller's verdict.
     fn follow_call(
         &mut self,
         (caller, kind): (Caller, Kind),
@@ -396,7 +399,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Claims that are new or have changed are offered what was declined before.
+    /// Lets new or changed claims be offered resources that were declined before.
     fn demand_changed(&mut self, caller: Caller, changes: &[Change], state: &State) {
         let mut by_role: BTreeMap<&RolePath, BTreeSet<Shape>> = BTreeMap::new();
         for change in changes {
@@ -425,7 +428,7 @@ impl LeaderTerm {
         self.stale.framework(caller.framework);
     }
 
-    /// What a command means for streams and for the offers that are out.
+    /// Updates connections and outstanding offers after a command has applied.
     fn follow(&mut self, command: &Command, state: &State, now: Now) {
         match command {
             Command::AdmitAgent(admit) => {
@@ -510,8 +513,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Offers of an agent that is not ready, made at an older topology, or of more than it still
-    /// has, are taken back.
+    /// Rescinds an agent's offers if it is not ready, its topology has changed, or they exceed its
+    /// free resources.
     fn agent_changed(&mut self, agent: AgentId, state: &State, now: Now) {
         let record = state.agent(agent);
         let epoch = record
@@ -525,7 +528,7 @@ impl LeaderTerm {
         let fits = offered.is_none_or(|offered| free.contains(offered));
         let outdated = |id: &OfferId| {
             let booked = self.book.get(*id);
-            // A ticket's claim keeps what is set aside for it; others have to do without.
+            // Earmarked offers stay; the others give way.
             let is_too_much = !fits && !reclaim.is_earmarked(*id);
             booked.is_some_and(|booked| is_too_much || Some(booked.offer.topology_epoch) != epoch)
         };
@@ -538,7 +541,7 @@ impl LeaderTerm {
         self.rescind(&outdated, Why::Agent, now);
     }
 
-    /// Offers for roles that the framework has left or suppressed are taken back.
+    /// Rescinds offers for roles that the framework has left or suppressed.
     fn settings_changed(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
@@ -573,7 +576,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Offers for more tasks than a claim still wants are taken back, the newest first.
+    /// Rescinds offers for more tasks than the claim still wants, newest first.
     fn rescind_surplus(
         &mut self,
         framework: FrameworkId,
@@ -601,14 +604,14 @@ impl LeaderTerm {
             && surplus > 0
         {
             let mut together = self.book.with_bundles(&[id]);
-            // Other sets of a super-gang go with it, and do not count.
+            // The other sets of a super-gang are rescinded with it but do not count.
             together.retain(|id| {
                 self.book
                     .get(*id)
                     .is_some_and(|it| it.offer.claim.as_ref() == Some(claim))
             });
             if together.first() != Some(&id) {
-                // Its bundle is looked at once.
+                // Consider each bundle once.
                 continue;
             }
             let carried = together.iter().filter_map(|id| self.book.get(*id));
@@ -622,7 +625,7 @@ impl LeaderTerm {
         self.rescind(&taken, Why::ClaimWithdrawn, now);
     }
 
-    /// Takes open offers back and tells their frameworks.
+    /// Rescinds open offers and notifies their frameworks.
     pub(super) fn rescind(&mut self, ids: &[OfferId], why: Why, now: Now) {
         let taken = self.book.rescind(ids, why, now.at);
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
@@ -637,7 +640,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Takes open offers back that their framework has never seen, or has no stream to hear of.
+    /// Rescinds open offers without notice: the framework never saw them or has no stream.
     pub(super) fn rescind_quietly(&mut self, ids: &[OfferId], why: Why, now: Now) {
         self.book.rescind(ids, why, now.at);
     }
@@ -645,11 +648,11 @@ impl LeaderTerm {
     pub(super) fn expire_offers(&mut self, state: &State, now: Now) {
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in self.book.expire(now.at, now.monotonic) {
-            // Whoever lets an offer lapse is passed over there for as long, or a silent framework
-            // would be offered the same again and again while others wait.
+            // An expiry counts as a decline for one offer lifetime. Otherwise a hung framework
+            // would be offered the same resources forever while others wait.
             let key = (offer.framework, offer.role.clone(), offer.agent);
             let mut hidden = offer.resources.clone();
-            // With what it has declined there already: together they may be as much as a task.
+            // Include its earlier declines there: together they may fit a task.
             let mut before = Resources::default();
             for decline in self.declines.get(&key) {
                 let mut more = decline.resources.clone();

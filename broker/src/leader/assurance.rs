@@ -1,10 +1,10 @@
-//! What an agent may take for a leader's word.
+//! Lease confirmation: the leader acknowledges only those agent heartbeats and registrations that
+//! it received before a quorum last confirmed its leadership.
 //!
-//! An agent counts its silence from the last word that it had, and a leader that replaces runs out
-//! of reach relies on that count. A master that another one has followed and that does not know it
-//! yet, because its process stood still, say, must not give such a word. So a word answers only
-//! what was heard before this leader asked the others whether it still leads, and a majority said
-//! so: whoever leads next began after that.
+//! An agent's `stop_if_silent` lease runs from its last acknowledged heartbeat, and the next leader
+//! relies on that when it replaces the agent's runs. A deposed leader that has not noticed, for
+//! example because its process was paused, must therefore not extend the lease. Confirmation rounds
+//! are Raft quorum reads: any later leader began after the round that succeeded.
 
 use mete_state::State;
 
@@ -12,32 +12,31 @@ use super::applied::Waiting;
 use super::{LeaderTerm, Now, Token};
 use crate::event::{LinkId, Monotonic};
 
-/// Between two polls, in milliseconds: a word is older by so much at the most.
+/// Milliseconds between two rounds, which is how much an acknowledgement may lag.
 const BETWEEN: u64 = 500;
 
-/// The number of one asking of the others whether this still leads.
+/// The number of a confirmation round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Poll(u64);
 
-/// How the polls stand: one at a time.
+/// The state of the confirmation rounds. At most one is in flight.
 #[derive(Debug, Default)]
 pub(super) struct Assurance {
     asked: Poll,
     confirmed: Poll,
     on_its_way: bool,
     again: Monotonic,
-    /// Streams whose hello changes nothing: nothing is logged for them, so a poll says that they
-    /// may be welcomed.
+    /// Links whose registration logs nothing, and which wait for a round to be welcomed.
     unwelcomed: Vec<LinkId>,
 }
 
 impl Assurance {
-    /// The first poll that covers what is heard now.
+    /// The first round that covers a message received now.
     pub(super) fn next(&self) -> Poll {
         Poll(self.asked.0.saturating_add(1))
     }
 
-    /// Whether a majority has confirmed this leader since then.
+    /// Whether this round or a later one has succeeded.
     pub(super) fn covers(&self, heard: Poll) -> bool {
         heard <= self.confirmed
     }
@@ -50,7 +49,7 @@ impl LeaderTerm {
         self.seek_assurance();
     }
 
-    /// Asks the others from time to time while there are agents to give a word to.
+    /// Starts a round periodically while agents are connected.
     pub(super) fn keep_assured(&mut self, now: Now) {
         if now.monotonic >= self.assurance.again && !self.links.is_empty() {
             self.assurance.again = now.monotonic.after(BETWEEN);
@@ -70,7 +69,7 @@ impl LeaderTerm {
         self.work.reads.push(token);
     }
 
-    /// A majority has said so.
+    /// A quorum has confirmed the round.
     pub(super) fn assured(&mut self, poll: Poll, state: &State, now: Now) {
         self.assurance.confirmed = poll;
         self.assurance.on_its_way = false;
@@ -82,13 +81,13 @@ impl LeaderTerm {
                 let hello = entry.hello.clone();
                 self.admit(link, hello, state, now);
             } else {
-                // It came while this poll was on its way.
+                // It registered while this round was in flight.
                 self.welcome_when_assured(link);
             }
         }
     }
 
-    /// Nobody said so in time; who leads will show.
+    /// The round failed or timed out.
     pub(super) fn not_assured(&mut self, now: Now) {
         self.assurance.on_its_way = false;
         self.assurance.again = now.monotonic.after(BETWEEN);

@@ -1,4 +1,7 @@
-//! Calls of frameworks and operators: in order, through preflight, into the log or straight back.
+//! Handles the calls of frameworks and operators.
+//!
+//! A framework's calls are first put in numbered order. Each call is then checked against the state
+//! and either proposed as a command or answered without one.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +23,11 @@ use crate::request::{
     Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
 };
 
-/// What became of a call that was judged.
+/// Whether a call could be evaluated.
 pub(super) enum Done {
-    /// It is answered or on its way.
+    /// It was answered or proposed.
     Yes,
-    /// It cannot be judged before those ahead of it have applied.
+    /// It must wait until the calls before it have applied.
     NotYet(FrameworkAction, Vec<ReplyTo>),
 }
 
@@ -56,7 +59,7 @@ impl LeaderTerm {
             .framework(caller.framework)
             .map(|record| record.incarnation);
         if caller.call == 0 || present != Some(caller.incarnation) {
-            // Without order, or to be refused by the fence.
+            // The call is unnumbered, or its incarnation is stale and it will be refused.
             if let Done::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now) {
                 self.refuse_all(replies, &Refusal::unknown());
             }
@@ -92,7 +95,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Does every call of a framework whose turn has come.
+    /// Handles the framework's buffered calls that are next in order.
     pub(super) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
         while let Some((incarnation, call, held)) = self.orders.take_next(framework) {
             let caller = Caller {
@@ -115,7 +118,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Judges the next call of an order; false if it had to be put back.
+    /// Handles the next call in order; false if it had to be put back.
     fn judge_in_order(
         &mut self,
         caller: Caller,
@@ -155,7 +158,7 @@ impl LeaderTerm {
                     Reply::Offers { verdicts }
                 });
                 match answer {
-                    // Declined is what this leader had on offer, and nothing else.
+                    // A decline touches only this leader's offers, so it needs no confirmation.
                     Ok(_) => self.answer_all(replies, &answer),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
@@ -185,7 +188,7 @@ impl LeaderTerm {
         }
     }
 
-    /// A call that is one command.
+    /// Handles a call that maps to one command.
     fn plain(
         &mut self,
         caller: Caller,
@@ -206,7 +209,7 @@ impl LeaderTerm {
             checked = self.orders.check_not_overtaken(caller, state).and(checked);
         }
         match checked {
-            // What is ahead of it and not applied yet may be what it lacks.
+            // An earlier call that has not applied yet may supply what this one lacks.
             Err(refusal) => match kept {
                 Some(action) => return Done::NotYet(action, replies),
                 None => self.refuse_confirmed(Some(caller), replies, refusal),
@@ -218,8 +221,8 @@ impl LeaderTerm {
                     Ok(Reply::Applied { revision, verdict }),
                 );
             }
-            // A numbered call is logged though nothing changes: a copy of it that arrives late must
-            // find this verdict, and not a world in which it would do something.
+            // A numbered call is logged even if it changes nothing. A late duplicate must find this
+            // verdict instead of taking effect on a later state.
             Ok(Preview::NoChange(verdict)) if !is_busy && !is_remembered(&command) => {
                 let revision = state.revision();
                 self.nothing_changed(caller, &kind);
@@ -290,7 +293,7 @@ impl LeaderTerm {
             self.refuse_all(replies, &Refusal::field("offers", fault));
             return Done::Yes;
         }
-        // Whoever names one offer of a bundle means all of it.
+        // Naming one offer of a bundle accepts the whole bundle.
         accept.offers = self.book.with_bundles(&accept.offers);
         let presence = &self.presence;
         let is_here = |agent| presence.link(agent).is_some();
@@ -298,8 +301,8 @@ impl LeaderTerm {
         self.launch_judged(caller, (Basis::Offers(accept), judged), replies, state, now)
     }
 
-    /// Answers launches that were answered before, or that an older process asks for. Gives the
-    /// replies back if they are new.
+    /// Answers a repeated launch call, or one from a stale incarnation. Returns the replies if the
+    /// call is new.
     pub(super) fn if_new(
         &mut self,
         caller: Caller,
@@ -364,7 +367,7 @@ impl LeaderTerm {
         let command = passed.command(caller, basis.each_alone());
         let mut on_the_way = AcceptOnTheWay::new(&basis, passed, asked);
         let Some(command) = command else {
-            // Nothing to launch: the offers are given back.
+            // Nothing to launch: the offers are declined.
             let verdicts = self.settle(caller, on_the_way, Vec::new(), state, now);
             let reply = Reply::Applied {
                 revision: state.revision(),
@@ -382,7 +385,7 @@ impl LeaderTerm {
             Err(_) if is_busy => return Done::NotYet(basis.into_action(), replies),
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
-                // Every launch is refused by the ledger: nothing to log, the offers go back.
+                // The state refuses every launch: log nothing and release the offers.
                 let verdicts = self.settle(caller, on_the_way, verdicts, state, now);
                 let reply = Reply::Applied {
                     revision: state.revision(),
@@ -409,7 +412,7 @@ impl LeaderTerm {
         Done::Yes
     }
 
-    /// Gives offers back and notes what is refused with them.
+    /// Declines offers and records the decline.
     fn decline(
         &mut self,
         caller: Caller,
@@ -421,7 +424,7 @@ impl LeaderTerm {
         let mut given_back: BTreeMap<super::declines::Key, Resources> = BTreeMap::new();
         let made = (self.book.last_made(offers), Some(Place::of(caller)));
         let mut verdicts = Vec::with_capacity(offers.len());
-        // Whoever gives one offer of a bundle back gives all of it back.
+        // Declining one offer of a bundle declines the whole bundle.
         let bundled = self.book.with_bundles(offers);
         let bundled = bundled.into_iter().filter(|id| !offers.contains(id));
         let bundled: Vec<OfferId> = bundled.collect();
@@ -454,7 +457,7 @@ impl LeaderTerm {
         verdicts
     }
 
-    /// What was given back on an agent, with all that is free there now that it is back.
+    /// Describes declined resources, together with everything now free on their agent.
     pub(super) fn given_back(
         &self,
         state: &State,
@@ -492,7 +495,7 @@ impl LeaderTerm {
                 Code::NotFound,
                 format!("offer {id} was made to another framework"),
             ),
-            // To decline, it does not matter that an agent is away.
+            // A disconnected agent makes no difference to a decline.
             None => accept::why_gone(&self.book, id, caller.framework, &|_| true),
         }
     }
@@ -572,7 +575,7 @@ impl LeaderTerm {
         self.work.reads.push(token);
     }
 
-    /// Refuses the calls whose gap was waited for long enough.
+    /// Refuses buffered calls whose predecessors did not arrive in time.
     pub(super) fn refuse_gaps(&mut self, state: &State, now: Now) {
         let holding: Vec<FrameworkId> = self.orders.holding.iter().copied().collect();
         for framework in holding {
@@ -591,7 +594,7 @@ impl LeaderTerm {
         }
     }
 
-    /// An older incarnation is over, and so are its calls.
+    /// Refuses the buffered calls of an incarnation older than `present`.
     pub(super) fn end_order(&mut self, framework: FrameworkId, present: u64) {
         let is_older = self
             .orders
@@ -611,16 +614,15 @@ impl LeaderTerm {
         }
     }
 
-    /// Answers what was judged by the state alone, once a majority has confirmed that this is still
-    /// the leader: one that was deposed and does not know it has an old state, and what it finds
-    /// wrong, or done already, may be right, or undone, by now.
+    /// Sends an answer that needed no command, once a quorum has confirmed this leader. A deposed
+    /// leader has a stale state, so its refusal or its "already done" could be wrong.
     pub(crate) fn answer_confirmed(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
         answer: Result<Reply, Refusal>,
     ) {
-        // Whoever is to come again loses nothing.
+        // A retryable refusal is harmless even from a deposed leader.
         if matches!(&answer, Err(refusal) if refusal.code().is_retryable()) {
             self.keep_place(caller);
             return self.answer_all(replies, &answer);
@@ -645,7 +647,7 @@ impl LeaderTerm {
         self.answer_confirmed(caller, replies, Err(refusal));
     }
 
-    /// Nobody has confirmed that what was judged by the state alone may be said.
+    /// Refuses a call whose answer could not be confirmed.
     pub(super) fn refuse_unlogged(
         &mut self,
         caller: Option<Caller>,
@@ -658,7 +660,7 @@ impl LeaderTerm {
         self.refuse_all(replies, refusal);
     }
 
-    /// The call is to come again, and keeps its place in the order of its framework's.
+    /// Keeps the call's place in its framework's order until it is retried.
     fn keep_place(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
             self.orders.comes_again(caller);
@@ -682,13 +684,12 @@ impl LeaderTerm {
     }
 }
 
-/// Compares the fence of a call that has no command of its own, and finds its first answer if it
-/// was answered before.
+/// Checks the caller's incarnation, and returns the first answer if the call is a repeat.
 fn fence_of(state: &State, caller: Caller) -> Result<Option<(u64, Verdict)>, Refusal> {
     state.answered(&caller).map_err(Refusal::from)
 }
 
-/// The verdict of this call is kept until its framework says that it has it.
+/// Whether the state keeps this call's verdict until the framework confirms receipt.
 fn is_remembered(command: &Command) -> bool {
     let is_numbered = command.caller().is_some_and(|caller| caller.call != 0);
     is_numbered && !matches!(command, Command::Acknowledge { .. })

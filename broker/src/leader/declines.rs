@@ -1,10 +1,9 @@
-//! What frameworks have declined on which agents, and until when. Kept by the leader only: lost at
-//! a failover without harm, since demand is persisted.
+//! Decline filters: the resources that each framework has declined on each agent, and until when.
 //!
-//! Declines of one framework, role and agent stand side by side, each for its own time and its own
-//! resources: a short one takes nothing from a long one. Pure: time is given. Each change is
-//! reported in [`Declines::take_touched`], so that the allocator's view can be patched; that only
-//! more than what was declined is offered is its business.
+//! Several declines may exist for one framework, role and agent, each with its own resources and
+//! end, so a short one never shortens a long one. [`Declines::take_touched`] reports changes for
+//! the allocator's view, and the allocator does the filtering. Declines are not replicated; a
+//! failover forgets them, which is harmless. The caller supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -15,18 +14,18 @@ use mete_state::Caller;
 use crate::event::Monotonic;
 use crate::request::Refuse;
 
-/// Declines that stand side by side for one key; beyond it the one that would end first goes.
+/// Declines per key. Beyond this, the one that would end first is dropped.
 const MOST: usize = 8;
 
-/// Shapes that one decline hides nothing from; beyond it the decline is lifted.
+/// Exempt shapes per decline. Beyond this, the decline is lifted.
 const MOST_EXCEPT: usize = 16;
 
-/// Who declined, for which role, where.
+/// The declining framework, the role and the agent.
 pub type Key = (FrameworkId, RolePath, AgentId);
 
-/// Where a call stands among its framework's, so that declines and what lifts them work in the
-/// order in which they were sent, also while one of them is still on its way through the log. What
-/// has no call, or one without a number, lifts everything and is lifted by everything.
+/// A call's position in its framework's order. Declines act at once while revives go through the
+/// log, so only a later call may lift a decline. An unnumbered call lifts every decline, and a
+/// decline without a call is lifted by any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     incarnation: u64,
@@ -34,7 +33,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// The place of this call.
+    /// The position of this call.
     #[must_use]
     pub fn of(caller: Caller) -> Self {
         Self {
@@ -48,43 +47,44 @@ impl Place {
     }
 }
 
-/// What was given back, and what it was given back out of.
+/// Declined resources and the circumstances of the decline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GivenBack {
-    /// What was declined, all together.
+    /// The sum of the declined resources.
     pub resources: Resources,
-    /// All that was free on the agent with it: once more is, the decline hides nothing.
+    /// Everything free on the agent, these resources included. The decline stops applying once more
+    /// is free.
     pub free: Resources,
     /// When the last of its offers was made.
     pub made: Monotonic,
-    /// By which call; `None` = by none, its offers have lapsed.
+    /// The declining call; `None` if the offers expired.
     pub place: Option<Place>,
 }
 
 /// One decline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decline {
-    /// What was declined, all together.
+    /// The sum of the declined resources.
     pub resources: Resources,
-    /// All that was free on the agent with it, and what the framework had in hand there and has
-    /// declined since.
+    /// Everything that was free on the agent, plus offers that the framework held there at the time
+    /// and has declined since.
     pub free: Resources,
     /// When it was made.
     pub at: Monotonic,
     /// When it lapses; `None` = when demand changes.
     pub until: Option<Monotonic>,
-    /// By which call; `None` = by silence, which new demand does not end.
+    /// The declining call; `None` for an expiry, which new demand does not lift.
     pub place: Option<Place>,
-    /// Shapes of claims that were declared or changed since: it hides nothing from them.
+    /// Shapes of claims declared or changed since. The decline does not apply to them.
     pub except: Vec<Shape>,
-    /// In the framework's words.
+    /// The reason that the framework gave.
     pub reason: String,
 }
 
 impl Decline {
-    /// Says whether this one hides all that the other does, for at least as long.
+    /// Whether this decline hides everything that the other does, for at least as long.
     fn covers(&self, other: &Self) -> bool {
-        // One that ends with a change of demand and one that ends at a time outlive one another.
+        // An open-ended decline and a timed one can each outlive the other.
         let as_long = match (self.until, other.until) {
             (None, None) => true,
             (Some(mine), Some(its)) => mine >= its,
@@ -103,13 +103,13 @@ impl Decline {
 pub struct Declines {
     /// The oldest first; no list is empty.
     by_key: BTreeMap<Key, Vec<Decline>>,
-    /// The ends of those in `by_key`, no others: equal ones of a key share one.
+    /// The end times of the declines in `by_key`. Equal ends of one key share an entry.
     by_end: BTreeSet<(Monotonic, Key)>,
     touched: BTreeSet<Key>,
 }
 
 impl Declines {
-    /// Notes a decline beside those of the same framework, role and agent that stand.
+    /// Records a decline, in addition to those in force for the same key.
     pub fn note(
         &mut self,
         key: Key,
@@ -127,7 +127,7 @@ impl Declines {
         let standing = self.by_key.entry(key.clone()).or_default();
         let old = ends(standing);
         for older in standing.iter_mut().filter(|older| made <= older.at) {
-            // In hand at the time: that it comes back now frees nothing that was not known.
+            // The offer was outstanding during the older decline, so it frees nothing new.
             older.free.add(&resources);
         }
         let until = match refuse {
@@ -158,8 +158,8 @@ impl Declines {
         self.touched.insert(key);
     }
 
-    /// The framework has declared or changed claims of these shapes in a role: what was declined
-    /// until then is lifted, and what was declined for a time hides nothing from them.
+    /// The framework has declared or changed claims of these shapes in a role. This lifts
+    /// open-ended declines and exempts the shapes from timed ones.
     pub fn demand_changed(
         &mut self,
         framework: FrameworkId,
@@ -198,12 +198,12 @@ impl Declines {
         }
     }
 
-    /// The framework is no more.
+    /// Drops the declines of a removed framework.
     pub fn forget_framework(&mut self, framework: FrameworkId) {
         self.revived_all(framework, Place::default());
     }
 
-    /// The agent is no more.
+    /// Drops the declines on a removed agent.
     pub fn forget_agent(&mut self, agent: AgentId) {
         let keys = self.by_key.keys().filter(|key| key.2 == agent).cloned();
         let keys: Vec<Key> = keys.collect();
@@ -212,7 +212,7 @@ impl Declines {
         }
     }
 
-    /// Lifts every decline whose time has come.
+    /// Lifts the declines that have expired.
     pub fn lapse(&mut self, now: Monotonic) {
         while let Some((until, _)) = self.by_end.first()
             && *until <= now
@@ -224,7 +224,7 @@ impl Declines {
         }
     }
 
-    /// The declines that stand for a key, the oldest first.
+    /// The declines in force for a key, oldest first.
     #[must_use]
     pub fn get(&self, key: &Key) -> &[Decline] {
         self.by_key.get(key).map_or(&[], Vec::as_slice)
@@ -232,7 +232,7 @@ impl Declines {
 
     /// All declines of a framework.
     pub fn of_framework(&self, framework: FrameworkId) -> impl Iterator<Item = (&Key, &Decline)> {
-        // No role sorts before the one of the lowest character that is permitted.
+        // `-` is the lowest character allowed in a role name.
         let lowest = RolePath::new("-").ok();
         let first = lowest.map(|role| (framework, role, AgentId(uuid::Uuid::nil())));
         self.from(first.map_or(Bound::Unbounded, Bound::Included))
@@ -250,7 +250,7 @@ impl Declines {
         self.from(Bound::Unbounded)
     }
 
-    /// What has changed since the last call.
+    /// The keys that have changed since the last call.
     pub fn take_touched(&mut self) -> BTreeSet<Key> {
         std::mem::take(&mut self.touched)
     }
@@ -263,7 +263,7 @@ impl Declines {
             .collect()
     }
 
-    /// Lifts those of a key that are not wanted.
+    /// Retains the key's declines for which `wanted` returns true.
     fn keep(&mut self, key: &Key, wanted: impl FnMut(&mut Decline) -> bool) {
         let Some(standing) = self.by_key.get_mut(key) else {
             return;
@@ -286,7 +286,7 @@ impl Declines {
         self.touched.insert(key.clone());
     }
 
-    /// The declines of a key ended at `old` and now end at `new`.
+    /// Updates the index of end times for a key.
     fn replace_ends(&mut self, key: &Key, old: Vec<Monotonic>, new: Vec<Monotonic>) {
         for until in old {
             if !new.contains(&until) {
@@ -298,7 +298,7 @@ impl Declines {
     }
 }
 
-/// When those that end at a time do.
+/// The end times of the timed declines.
 fn ends(standing: &[Decline]) -> Vec<Monotonic> {
     standing
         .iter()

@@ -1,8 +1,8 @@
-//! From effects to messages: one batch for each agent, one event after the other for each
-//! framework.
+//! Converts the state machine's effects into wire messages: one batch per agent and an ordered list
+//! of events per framework.
 //!
-//! Looks everything up in the state at the moment of sending; what is no longer owed by then is not
-//! sent. Nothing here is remembered: what finds no room is still owed by the state.
+//! Details are read from the current state, so obsolete effects produce no message. Nothing is
+//! remembered, because a dropped message can be recomputed from the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use mete_proto::framework::v1 as framework_wire;
 use mete_proto::types::v1::RunRef;
 use mete_state::{AgentCondition, Effect, Run, State};
 
-/// Tasks of one message to an agent; keeps messages far below the limit of a gRPC message.
+/// Keeps messages far below gRPC's size limit.
 const TASKS_OF_A_MESSAGE: usize = 500;
 
-/// Bytes of specs and tasks in one message to an agent, roughly.
+/// Approximate limit for the specs and tasks in one message.
 const BYTES_OF_A_MESSAGE: usize = 2 << 20;
 
-/// What is to be sent to one agent.
+/// The messages for one agent.
 #[derive(Debug, Default)]
 pub struct ToAgent {
     starts: Vec<agent_wire::StartTasks>,
-    /// Of the last message in `starts`: where each spec stands, by its address, and the bytes.
+    /// For the last message in `starts`: each spec's index by its address, and the size.
     specs: BTreeMap<usize, u32>,
     bytes: usize,
     gates: Vec<RunRef>,
@@ -53,7 +53,7 @@ impl ToAgent {
     }
 
     fn start(&mut self, state: &State, run: &Run) {
-        // The state keeps one copy of equal specs: the address tells them apart.
+        // The state interns specs, so the address identifies one.
         let address = Arc::as_ptr(&run.spec).addr();
         let is_full = self.starts.last().is_none_or(|message| {
             message.tasks.len() >= TASKS_OF_A_MESSAGE || self.bytes >= BYTES_OF_A_MESSAGE
@@ -87,7 +87,7 @@ impl ToAgent {
     }
 }
 
-/// Runs that an agent must end and forget, in messages.
+/// Builds the messages that tell an agent to kill and forget runs.
 pub fn discards(runs: Vec<RunRef>) -> impl Iterator<Item = Message> {
     in_parts(runs).map(|runs| Message::DiscardRuns(agent_wire::DiscardRuns { runs }))
 }
@@ -117,10 +117,10 @@ fn write_start(state: &State, run: &Run, spec: u32) -> agent_wire::StartTask {
     }
 }
 
-/// What is to be sent to one framework.
+/// An event or instruction for one framework's stream.
 #[derive(Debug)]
 pub enum ToFramework {
-    /// An event that is persisted, with the run of a status that is no end.
+    /// An event from the log. The run is set for a non-terminal status, which may be merged.
     Event(Box<framework_wire::Event>, Option<RunId>),
     /// Streams of incarnations below this one end.
     Fence(u64),
@@ -128,7 +128,7 @@ pub enum ToFramework {
     End,
 }
 
-/// Everything that the effects of a turn come to.
+/// The messages for a batch of effects.
 #[derive(Debug, Default)]
 pub struct Dispatched {
     /// By agent.
@@ -142,7 +142,7 @@ impl Dispatched {
         self.agents.entry(agent).or_default()
     }
 
-    /// Adds what one effect comes to. `revision` is that of the command that gave it.
+    /// Adds the messages for one effect of the command at `revision`.
     pub fn add(&mut self, state: &State, revision: u64, effect: &Effect) {
         match effect {
             Effect::StartTask {
@@ -296,7 +296,7 @@ impl Dispatched {
         told.push(ToFramework::Event(Box::new(event), None));
     }
 
-    /// What a ticket wants of a framework now; nothing is said where nothing is left of it.
+    /// Adds a preemption notice that lists the framework's remaining victims.
     fn reclaim(&mut self, state: &State, revision: u64, framework: FrameworkId, id: TicketId) {
         let Some(ticket) = state.ticket(id) else {
             return;
@@ -344,7 +344,7 @@ impl Dispatched {
     }
 }
 
-/// Puts a run into the last event, if that is one of the same kind, agent and moment with room.
+/// Appends the run to the last event, if that has the same kind, agent and time and is not full.
 fn joins(
     last: Option<&mut ToFramework>,
     revision: u64,
@@ -368,7 +368,7 @@ fn joins(
     }
 }
 
-/// The condition as frameworks read it.
+/// Converts an agent's condition for the framework API.
 #[must_use]
 pub fn write_condition(condition: AgentCondition) -> framework_wire::AgentCondition {
     match condition {

@@ -1,8 +1,9 @@
-//! Agents that are lost again and again: they get no new work for a while, each time for longer.
+//! Flap damping: an agent that disconnects repeatedly is deactivated for a while, with exponential
+//! backoff.
 //!
-//! A loss is the end of an admitted stream, or silence; streams that this leader ends itself count
-//! for nothing, and those of an earlier leader are not known. Only the decision goes into the log:
-//! what is remembered here is small and may go with the term.
+//! A loss is the end of an admitted stream or a heartbeat timeout. Streams that this leader closes
+//! for its own reasons do not count. Only the deactivation is logged; the counts are in memory and
+//! restart with each leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,18 +15,17 @@ use super::replacements::is_held;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-/// When an agent is lost too often.
+/// When an agent counts as flapping, and how long it is deactivated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flaps {
-    /// After so many losses it gets no new work for a while; 0 = never.
+    /// The number of losses that deactivates it; 0 = never.
     pub losses: u64,
-    /// They count for so long.
+    /// The window in which losses are counted.
     pub within: Span,
-    /// How long it gets none the first time; twice as long each time after that.
+    /// The first deactivation's length. Each further one is twice as long.
     pub pause: Span,
 }
 
-/// The longest pause.
 const LONGEST_PAUSE: Span = Span::minutes(60);
 
 impl Default for Flaps {
@@ -39,7 +39,7 @@ impl Default for Flaps {
 }
 
 impl Flaps {
-    /// For an agent that had so many pauses in a row.
+    /// The pause for an agent that was already deactivated `times` times in a row.
     fn pause_after(&self, times: u32) -> Span {
         let longest = LONGEST_PAUSE.0.max(self.pause.0);
         let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
@@ -47,13 +47,13 @@ impl Flaps {
     }
 }
 
-/// Who was lost, and when.
+/// Recent losses of agents.
 #[derive(Debug)]
 pub(super) struct Flapping {
     flaps: Flaps,
-    /// The last losses of each agent, no more than count.
+    /// Each agent's latest losses, at most `flaps.losses` of them.
     losses: BTreeMap<AgentId, VecDeque<Monotonic>>,
-    /// Who has reached the number since it was last looked at.
+    /// Agents that have reached the threshold and are not deactivated yet.
     unsteady: BTreeSet<AgentId>,
     forget_again: Monotonic,
 }
@@ -68,7 +68,7 @@ impl Flapping {
         }
     }
 
-    /// The agent was lost.
+    /// Records a loss.
     pub(super) fn lost(&mut self, agent: AgentId, now: Now) {
         let Some(most) = usize::try_from(self.flaps.losses)
             .ok()
@@ -86,13 +86,13 @@ impl Flapping {
         }
     }
 
-    /// An operator trusts it again, or has removed it.
+    /// Forgets the losses of a reactivated or removed agent.
     pub(super) fn forget(&mut self, agent: AgentId) {
         self.losses.remove(&agent);
         self.unsteady.remove(&agent);
     }
 
-    /// So many agents are nearly as unsteady as one that would be left out.
+    /// The number of agents that are at most one loss below the threshold.
     fn shaky(&self, now: Now) -> usize {
         let nearly = usize::try_from(self.flaps.losses).unwrap_or(usize::MAX);
         let nearly = nearly.saturating_sub(1).max(1);
@@ -102,7 +102,7 @@ impl Flapping {
             .count()
     }
 
-    /// Drops what counts no more.
+    /// Forgets agents whose losses have all left the window.
     fn age(&mut self, now: Now) {
         if now.monotonic >= self.forget_again {
             self.forget_again = now.monotonic.after(self.flaps.within.0);
@@ -119,8 +119,7 @@ fn count(losses: &VecDeque<Monotonic>, flaps: &Flaps, now: Now) -> usize {
 }
 
 impl LeaderTerm {
-    /// Logs that one of the agents that were lost too often gets no new work for a while. If that
-    /// is refused, it is tried again.
+    /// Deactivates one flapping agent. A refused command is retried on the next call.
     pub(super) fn deactivate_unsteady(&mut self, state: &State, now: Now) {
         self.flapping.age(now);
         let Some(agent) = self.flapping.unsteady.first().copied() else {

@@ -1,5 +1,6 @@
-//! What is free, for frameworks that choose themselves where their tasks run: agents in pages, all
-//! of them or those that have changed.
+//! Paginated listing of free resources per agent, complete or as changes since a version.
+//!
+//! Frameworks read it to place tasks themselves with direct grants.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -12,31 +13,31 @@ use mete_state::{AgentCondition, State};
 use super::LeaderTerm;
 use crate::request::Refusal;
 
-/// Agents that are no more and are still told to those who ask for changes.
+/// How many removed agents are remembered for change listings.
 const GONE: usize = 10_000;
 
-/// A point from which on changes can be asked for.
+/// A version of the listing, from which changes can be requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Basis {
-    /// Of the leader who counts.
+    /// The leader's term.
     pub term: u64,
-    /// Counted in the term.
+    /// The change counter within that term.
     pub change: u64,
 }
 
-/// Which agents have changed since when, in the counting of one term.
+/// The last change of each agent within one term.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     count: u64,
     last: BTreeMap<AgentId, u64>,
-    /// Those that are no more, oldest first.
+    /// Removed agents, oldest first.
     gone: VecDeque<(u64, AgentId)>,
     /// Changes up to this one may be forgotten.
     forgotten: u64,
 }
 
 impl Changes {
-    /// Notes agents that change together, and which of them are no more.
+    /// Records one change of these agents, and which of them were removed.
     pub(super) fn note(&mut self, agents: &BTreeSet<AgentId>, is_gone: impl Fn(AgentId) -> bool) {
         if agents.is_empty() {
             return;
@@ -58,7 +59,7 @@ impl Changes {
         }
     }
 
-    /// Agents behind `after` that have changed since then.
+    /// Agents with ids above `after` that have changed since `change`.
     fn since(&self, change: u64, after: Bound<AgentId>) -> impl Iterator<Item = AgentId> {
         let later = self.last.range((after, Bound::Unbounded));
         let later = later.filter(move |(_, last)| **last > change);
@@ -66,47 +67,47 @@ impl Changes {
     }
 }
 
-/// A page that is asked for.
+/// A request for one page.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
-    /// Only what has changed since.
+    /// List only agents that have changed since this version.
     pub since: Option<Basis>,
-    /// The page behind this one.
+    /// The cursor from the previous page.
     pub next: Option<Next>,
-    /// Agents at the most.
+    /// The maximum number of agents.
     pub size: usize,
 }
 
-/// Where the next page of a view begins.
+/// The cursor for the next page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Next {
     basis: Basis,
-    /// The change behind which it began, if it is of changes only.
+    /// For a change listing, the change that it starts after.
     since: Option<u64>,
     after: AgentId,
 }
 
-/// One page of what is free.
+/// One page of free resources.
 #[derive(Debug)]
 pub struct Page {
     /// The state's revision.
     pub revision: u64,
-    /// For the next question.
+    /// The version to pass as `since` in the next listing.
     pub basis: Basis,
-    /// Of all agents, and not of those alone that have changed.
+    /// The listing covers all agents, not only the changed ones.
     pub whole: bool,
-    /// What is free by agent; `None` = nothing can be started there any more.
+    /// Free resources by agent; `None` if the agent cannot start tasks.
     pub agents: Vec<(AgentId, Option<Resources>)>,
-    /// Where it goes on.
+    /// The cursor for the next page, if there is one.
     pub next: Option<Next>,
 }
 
 impl LeaderTerm {
-    /// One page of what is free, as it is now. What has changed while pages are read is in the next
-    /// changes.
+    /// Lists one page of the current free resources. Changes made between two pages appear in the
+    /// next change listing.
     ///
     /// # Errors
-    /// `COMPACTED` when the pages before were another leader's.
+    /// `COMPACTED` if the earlier pages came from another leader.
     pub fn free_page(&self, state: &State, asked: Asked) -> Result<Page, Refusal> {
         let changes = self.kept.changes();
         let now = Basis {
@@ -133,7 +134,7 @@ impl LeaderTerm {
                 all.take(asked.size.saturating_add(1)).collect()
             }
             Some(change) => {
-                // What was not looked at yet is counted with the next change.
+                // Include changes that the view has not counted yet.
                 let fresh = self.stale.agents().iter();
                 let fresh = fresh.chain(self.book.touched_agents()).copied();
                 let fresh = fresh.filter(|agent| match after {
@@ -166,7 +167,7 @@ impl LeaderTerm {
         })
     }
 
-    /// What is free on an agent, if anything can be started there.
+    /// The agent's free resources, if it can start tasks.
     fn startable(&self, agent: AgentId, state: &State) -> Option<Resources> {
         let record = state.agent(agent)?;
         let is_ready = record.condition == AgentCondition::Ready && record.takes_new_work();
@@ -174,7 +175,7 @@ impl LeaderTerm {
             return None;
         }
         let mut free = self.free_on(agent, state);
-        // Tasks that pin nothing take CPU and no names: no more cores can be pinned than are left.
+        // Unpinned tasks use CPU without naming cores, so list no more cores than CPU is left.
         let most = free.cpu.0.checked_div(1000).unwrap_or(0);
         let most = u32::try_from(most).unwrap_or(u32::MAX);
         if free.cores.len() > most {
@@ -190,7 +191,7 @@ impl fmt::Display for Basis {
     }
 }
 
-/// A text that is none of those that were given out.
+/// The text is not a version or cursor that a leader issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Foreign;
 

@@ -1,10 +1,10 @@
-//! Direct grants: a framework that sees what is free takes it by name, without an offer.
+//! Direct grants, as in Omega: a framework reads what is free and takes it by name, without an
+//! offer.
 //!
-//! The command is that of an accept, and so is the law at the commit. Before it, four things are
-//! held against the grant that an offer has behind it: nobody else is offered the same, the agent
-//! is here, the quota leaves as much to the role, and no claim that goes first has the room kept.
-//! What is taken is booked like an accepted offer, so that nobody is offered it while it is on its
-//! way.
+//! The command and its checks on apply are those of an accept. Before proposing it, the leader
+//! checks what an offer would have guaranteed: the agent is connected, nobody else is offered the
+//! resources, the role's quota allows them, and no backfill reservation needs them. While the
+//! command is in flight, the resources are booked like an accepted offer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use super::{LeaderTerm, Now, view};
 use crate::event::ReplyTo;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal};
 
-/// What launches rest on.
+/// The call that a launch comes from.
 pub(super) enum Basis {
     Offers(Accept),
     Grant(Grant),
@@ -46,12 +46,12 @@ impl Basis {
     }
 }
 
-/// What became of launches since the term began.
+/// Launch outcomes since the term began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LaunchCounts {
     /// Granted.
     pub granted: u64,
-    /// Refused because somebody else had taken it, or had it on offer.
+    /// Refused because the resources were taken by or offered to another framework.
     pub conflicts: u64,
     /// Refused for any other reason.
     pub refused: u64,
@@ -60,22 +60,22 @@ pub struct LaunchCounts {
 /// The launches of one framework.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Launches {
-    /// Those on offers.
+    /// Launches that accepted an offer.
     pub on_offers: LaunchCounts,
-    /// Those without.
+    /// Direct grants.
     pub direct: LaunchCounts,
 }
 
-/// What the term knows of grants beside the offer book.
+/// Launch counters, and cached quota for direct grants.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
-    /// What everybody is due, until the view changes.
+    /// What each role may still take. Valid until the view changes.
     dues: Option<Direct>,
     launches: BTreeMap<FrameworkId, Launches>,
 }
 
 impl Grants {
-    /// What everybody is due may have changed.
+    /// Drops the cached quota.
     pub(super) fn look_again(&mut self) {
         self.dues = None;
     }
@@ -96,7 +96,7 @@ fn in_doubt() -> Refusal {
     Refusal::new(Code::Busy, detail)
 }
 
-/// Somebody else was quicker.
+/// Whether the launch lost a race for its resources.
 fn is_conflict(code: Code) -> bool {
     matches!(
         code,
@@ -104,7 +104,7 @@ fn is_conflict(code: Code) -> bool {
     )
 }
 
-/// The verdicts on a direct grant, for a framework that waits for no offer.
+/// Replaces the advice in the verdicts of a direct grant, whose framework expects no offer.
 pub(super) fn said(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     for verdict in &mut verdicts {
         if let Some(facts) = verdict.detail.strip_suffix("wait for the next offer") {
@@ -114,16 +114,16 @@ pub(super) fn said(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     verdicts
 }
 
-/// Where a launch goes. Each names its agent when it comes from the wire; nobody has this one.
+/// The launch's agent. The RPC layer requires one; the nil id matches no agent.
 fn agent_of(launch: &AcceptLaunch) -> AgentId {
     launch.agent.unwrap_or(AgentId(uuid::Uuid::nil()))
 }
 
-/// One agent as the launches before have left it.
+/// An agent's resources after the earlier launches of the same call.
 struct Here {
-    /// Free, and what is on offer to the framework itself.
+    /// Free, or offered to the calling framework.
     left: Resources,
-    /// Out on offer to others.
+    /// Offered to other frameworks.
     others: Resources,
 }
 
@@ -147,8 +147,8 @@ impl LeaderTerm {
         self.launch_judged(caller, (Basis::Grant(grant), judged), replies, state, now)
     }
 
-    /// Books what a command lets a run gain, as a grant of as much without a claim; `None` = it
-    /// lets none gain anything.
+    /// Validates and books the growth of a resized run like a direct grant without a claim. Returns
+    /// `None` if the command grows no run.
     pub(super) fn hold_growth(
         &mut self,
         command: &Command,
@@ -250,7 +250,7 @@ impl LeaderTerm {
         }
     }
 
-    /// What is neither granted on an agent, nor out on offer, nor kept for a ticket.
+    /// The agent's resources that are neither granted, offered nor earmarked for a ticket.
     pub(super) fn free_on(&self, agent: AgentId, state: &State) -> Resources {
         let reclaim = &self.reclaim;
         let offered = |ticket, agent| reclaim.offered(ticket, agent);
@@ -270,8 +270,8 @@ impl LeaderTerm {
         open.filter(is_own).collect()
     }
 
-    /// Takes a launch out of what is left, or says who else is offered it. What is granted already,
-    /// or kept for a ticket, the commit knows better.
+    /// Subtracts a launch from the agent's resources, or refuses it if it needs resources offered
+    /// to others. Conflicts with grants and tickets are left to the state's check.
     fn place(
         &self,
         launch: &AcceptLaunch,
@@ -303,9 +303,9 @@ impl LeaderTerm {
         Err(refusal(Code::NamesOffered, detail))
     }
 
-    /// Refuses what the quota does not leave to the role, and what is kept for claims that go
-    /// first. What is on offer for a claim was held against both already, wherever it is taken.
-    /// `left` is what stays free on each agent with all launches on it.
+    /// Refuses launches that exceed the role's quota or need a backfill reservation. Tasks that a
+    /// claim already has offers for passed both checks, on whichever agent they launch. `left` is
+    /// what stays free on each agent after all launches.
     fn hold_against_dues(
         &mut self,
         (framework, grant): (FrameworkId, &Grant),
@@ -362,8 +362,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Books what a grant takes until its command has applied. Offers to the framework itself that
-    /// are in the way are taken back.
+    /// Books a grant's resources until its command has applied. Rescinds the framework's own offers
+    /// if they are in the way.
     pub(super) fn hold(
         &mut self,
         caller: Caller,
@@ -409,7 +409,7 @@ impl LeaderTerm {
         held.collect()
     }
 
-    /// Counts what became of launches, for everybody and for their framework.
+    /// Counts launch outcomes, in total and for the framework.
     pub(super) fn count_launches(
         &mut self,
         framework: FrameworkId,
@@ -431,7 +431,7 @@ impl LeaderTerm {
         if direct {
             all.direct_grants = all.direct_grants.saturating_add(granted);
             if refused > 0 {
-                // What was refused was counted against what is due, and is not taken.
+                // The cached quota was charged for launches that were then refused.
                 self.grants.look_again();
             }
         }
@@ -451,7 +451,7 @@ impl LeaderTerm {
             .saturating_add(refused.saturating_sub(conflicts));
     }
 
-    /// What became of a framework's launches.
+    /// The framework's launch outcomes in this term.
     #[must_use]
     pub fn launches_of(&self, framework: FrameworkId) -> Launches {
         let known = self.grants.launches.get(&framework);

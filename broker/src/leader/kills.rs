@@ -1,4 +1,5 @@
-//! What the leader adds to the answers of kills: the state does not know which agents are awaited.
+//! Notes in a kill's verdict that the run's agent has not reconnected since the failover. Only the
+//! leader knows this; the replicated state does not.
 
 use mete_model::{Code, FrameworkId, RunId};
 use mete_state::{Command, State, Verdict};
@@ -6,7 +7,7 @@ use mete_state::{Command, State, Verdict};
 use super::LeaderTerm;
 
 impl LeaderTerm {
-    /// Says of each run whose kill has to wait for its agent that it does.
+    /// Adds a note to each run whose kill has to wait for a recovering agent.
     pub(super) fn tell_awaited(&self, command: &Command, verdict: &mut Verdict, state: &State) {
         let Verdict::Killed(items) = verdict else {
             return;
@@ -28,7 +29,7 @@ impl LeaderTerm {
     }
 }
 
-/// The runs that a command ends, in its order.
+/// The runs that a command kills, in order.
 fn killed(command: &Command) -> Vec<(FrameworkId, &RunId)> {
     if let Command::Kill { caller, runs, .. } = command {
         let runs = runs.iter().map(|run| (caller.framework, run));

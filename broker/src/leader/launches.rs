@@ -1,4 +1,4 @@
-//! Launches on their way through the log, on offers or without, and what their verdicts mean.
+//! Tracks accepts and direct grants in flight, and releases their offers when the result arrives.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use super::grants::{self, Basis};
 use super::{LeaderTerm, Now};
 use crate::request::Refuse;
 
-/// What of an accept is needed when it has applied.
+/// What the leader needs to finish a launch call once it has applied.
 #[derive(Debug)]
 pub(super) struct AcceptOnTheWay {
-    /// It rests on no offer: those that stand here hold its place in the book.
+    /// A direct grant: `offers` are placeholders in the book.
     pub(super) direct: bool,
     pub(super) offers: Vec<OfferId>,
     pub(super) role: RolePath,
-    /// What the offers carry, by agent.
+    /// The offered resources by agent.
     pub(super) offered: BTreeMap<AgentId, Resources>,
-    /// Where each logged task goes, and what it asks for.
+    /// Each proposed task's agent and resources.
     pub(super) asked: Vec<(AgentId, Resources)>,
     pub(super) refused: Vec<Option<LaunchVerdict>>,
     pub(super) unused_reason: String,
@@ -51,7 +51,8 @@ impl AcceptOnTheWay {
 }
 
 impl LeaderTerm {
-    /// An accept is over: its offers are out no longer, and what was not used may be refused.
+    /// Finishes a launch call: releases its offers, records a decline for the unused part if the
+    /// call asked for one, and returns all verdicts.
     pub(super) fn settle(
         &mut self,
         caller: Caller,

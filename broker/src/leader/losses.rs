@@ -1,8 +1,8 @@
-//! Agents and frameworks that are lost, until the record says so.
+//! Tracks in-flight commands that mark an agent unreachable or a framework disconnected.
 //!
-//! A loss is no call that somebody repeats: if its command is refused, on a disk that is nearly
-//! full or behind too many others, nobody asks again. So nothing is remembered of a loss but that
-//! it is on its way, and who is lost is worked out again from the record and from who is here.
+//! No client retries these commands if they are refused, for example on a full disk. The leader
+//! therefore remembers only which are in flight, and periodically compares the state with its
+//! connections to find the losses again.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +12,17 @@ use mete_state::{AgentCondition, State};
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-/// Between two comparisons of the record with who is here, in milliseconds; and how long nothing is
-/// tried again after a refusal.
+/// Milliseconds between two scans, and the backoff after a refusal.
 const TURN: u64 = 1000;
 
-/// What is on its way.
+/// Losses whose commands are in flight.
 #[derive(Debug)]
 pub(super) struct Losses {
     agents: BTreeSet<AgentId>,
     frameworks: BTreeSet<FrameworkId>,
-    /// When the record is compared again.
+    /// The time of the next scan.
     again: Monotonic,
-    /// Before this nothing is logged: it was refused.
+    /// No loss is proposed before this time, because the last one was refused.
     refused_until: Monotonic,
 }
 
@@ -41,12 +40,12 @@ impl Losses {
         self.agents.contains(&agent)
     }
 
-    /// The agent's loss goes into the log.
+    /// Notes that the agent's loss is in flight.
     pub(super) fn log_agent(&mut self, agent: AgentId) {
         self.agents.insert(agent);
     }
 
-    /// The framework's loss goes into the log; false if it is on its way there.
+    /// Notes that a command about the framework is in flight; false if one already was.
     pub(super) fn log_framework(&mut self, framework: FrameworkId) -> bool {
         self.frameworks.insert(framework)
     }
@@ -71,7 +70,7 @@ impl Losses {
 }
 
 impl LeaderTerm {
-    /// Logs who is lost by now.
+    /// Proposes the losses that the state does not record yet.
     pub(super) fn find_losses(&mut self, state: &State, now: Now) {
         if now.monotonic >= self.losses.again {
             self.losses.again = now.monotonic.after(TURN);

@@ -1,26 +1,13 @@
-//! What exists only while leading; dropped on step-down, with every offer in it.
+//! The leader's in-memory state for one Raft term. It is dropped on step-down, with every
+//! outstanding offer.
 //!
-//! The master's loop hands everything that happened to a [`LeaderTerm`], together with the state as
-//! it is, and takes out what is to be logged ([`LeaderTerm::take_work`]), what is to be answered,
-//! and what goes into the outboxes of streams. It promises: nothing is answered as done before it
-//! was applied; every caller is answered once; whatever a stream did not take is still owed by the
-//! state. It does not know the replica, nor how anything is stored or sent.
+//! The master's event loop passes each event and each applied command to a [`LeaderTerm`], together
+//! with the replicated state. It collects commands to propose ([`LeaderTerm::take_work`]) and
+//! replies to send; messages for agents and frameworks go straight into their outboxes. The leader
+//! knows nothing of Raft, storage or the network.
 //!
-//! ```text
-//! calls.rs accept.rs preflight.rs            from a call to a command, or to an answer
-//! launches.rs                                what follows from the verdicts of launches
-//! order.rs orders.rs                         calls in the order of their numbers
-//! agents.rs presence.rs losses.rs            agents' streams, and who is away for too long
-//! replacements.rs                            leave to replace what they ran
-//! flapping.rs                                who is lost again and again
-//! streams.rs opening.rs retold.rs            frameworks' streams
-//! applied.rs dispatch.rs                     from what was applied to answers and messages
-//! view.rs round.rs offer_book.rs declines.rs reasons.rs   who is offered what, and why not
-//! free.rs grants.rs                          what is free, and who takes it without an offer
-//! targets.rs reclaim.rs                      what is owed to whom, and how it comes back
-//! shadows.rs                                 what is kept for claims that waited long enough
-//! rehearsal.rs                               what a change of the quota would come to
-//! ```
+//! Promises: a call is reported as done only after it has applied; every caller gets one answer; a
+//! message that a stream did not take can be recomputed from the state.
 
 pub mod accept;
 mod agents;
@@ -86,15 +73,15 @@ use streams::Streams;
 use targets::Published;
 use view::{Facts, Kept, Stale};
 
-/// The caller's name for something on its way through the log.
+/// Identifies a proposed command or a read until its result arrives.
 pub type Token = u64;
 
-/// What both clocks show.
+/// A reading of both clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The wall clock, for stamps.
+    /// The wall clock, for timestamps.
     pub at: Timestamp,
-    /// The clock that never jumps, for deadlines.
+    /// The monotonic clock, for deadlines.
     pub monotonic: Monotonic,
 }
 
@@ -105,7 +92,7 @@ pub struct Counters {
     pub launches: u64,
     /// Tasks whose launch was refused, before or at the commit.
     pub launches_refused: u64,
-    /// Of these, those that somebody else had taken meanwhile.
+    /// Refused launches that lost a race for their resources.
     pub conflicts: u64,
     /// Tasks that were granted without an offer.
     pub direct_grants: u64,
@@ -115,30 +102,30 @@ pub struct Counters {
     pub acknowledged: u64,
     /// Calls of frameworks and operators.
     pub calls: u64,
-    /// Calls of which nothing was done.
+    /// Calls that were refused as a whole.
     pub calls_refused: u64,
     /// Rounds of the allocator.
     pub rounds: u64,
-    /// Of these, rounds that looked at everything.
+    /// Rounds that considered every claim and agent.
     pub full_rounds: u64,
-    /// Agents looked at in all rounds.
+    /// Agents examined in all rounds.
     pub agents_examined: u64,
-    /// Inputs that made a check panic: refused, never logged.
+    /// Commands whose check panicked. They were refused and never logged.
     pub quarantined: u64,
-    /// Messages that found no room in an outbox.
+    /// Messages dropped because an outbox was full.
     pub outbox_overflows: u64,
 }
 
-/// What a term wants of the loop.
+/// What the leader asks the event loop to pass to Raft.
 #[derive(Debug, Default)]
 pub struct Work {
-    /// To be logged, in this order.
+    /// Commands to propose, in order.
     pub commands: Vec<(Token, Stamped)>,
-    /// Reads that want a linearizable point.
+    /// Linearizable reads (ReadIndex requests).
     pub reads: Vec<Token>,
 }
 
-/// One term of leading.
+/// The leader's state for one Raft term.
 #[derive(Debug)]
 pub struct LeaderTerm {
     term: u64,
@@ -153,18 +140,18 @@ pub struct LeaderTerm {
     kept: Kept,
     stale: Stale,
     rounds: Rounds,
-    /// The state is in doubt: nothing new is offered.
+    /// The replicated state may be corrupt, so no new offers are made.
     offers_stopped: bool,
     links: BTreeMap<LinkId, Link>,
-    /// When each admitted stream is due its next beacon: the time between two is the same for all,
-    /// so the first in the row is the first that is due, and a turn looks at no other.
+    /// When each admitted link is due its next heartbeat. All links share one interval, so the
+    /// queue is sorted and only its front is examined.
     beacons: VecDeque<(Monotonic, LinkId)>,
     assurance: Assurance,
-    /// Links whose statuses came in this turn, in order of arrival.
+    /// Links with buffered statuses, in order of arrival.
     status_links: Vec<(LinkId, Now)>,
-    /// What clients are told to dial.
+    /// This master's address for clients.
     advertised: String,
-    /// Where all masters are dialled, this one included.
+    /// The addresses of all masters, this one included.
     masters: Vec<String>,
     streams: Streams,
     returning: Returning,
@@ -173,9 +160,9 @@ pub struct LeaderTerm {
     last_token: Token,
     work: Work,
     outputs: Vec<Output>,
-    /// Commands of time's on their way: not asked for again until they have applied.
+    /// Time-driven commands in flight. No more are proposed until they have applied.
     due_on_the_way: usize,
-    /// Commands of the loop's own on their way.
+    /// Commands of [`Self::log_own`] in flight.
     own_on_the_way: usize,
     due_again: Monotonic,
     replacements: Replacements,
@@ -188,7 +175,7 @@ pub struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    /// Takes over: everything known is awaited, nothing is offered yet.
+    /// Starts a term. Every ready agent counts as recovering, and no offers are outstanding.
     #[must_use]
     pub fn begin(
         term: u64,
@@ -239,7 +226,7 @@ impl LeaderTerm {
             returning,
             orders: Orders::default(),
             waiting: BTreeMap::new(),
-            // Tokens of an earlier term may still come back: never the same twice.
+            // Results of an earlier term may still arrive, so tokens must not repeat.
             last_token: term << 32,
             work: Work::default(),
             outputs: Vec::new(),
@@ -256,12 +243,12 @@ impl LeaderTerm {
         }
     }
 
-    /// Where all masters are dialled: what agents and frameworks are told when they come.
+    /// Sets the master addresses that agents and frameworks receive when they connect.
     pub(crate) fn know_masters(&mut self, addresses: Vec<String>) {
         self.masters = addresses;
     }
 
-    /// Takes one event in.
+    /// Handles one event.
     pub fn take(&mut self, event: Event, state: &State, now: Now) {
         match event {
             Event::Call { request, reply } => self.call(request, reply, state, now),
@@ -285,13 +272,13 @@ impl LeaderTerm {
             } => self.subscribe(stream, *request, outbox, reply, state, now),
             Event::StreamDrained { stream } => self.stream_drained(stream, state),
             Event::StreamClosed { stream } => self.stream_closed(stream, state, now),
-            // The loop's own.
+            // The event loop handles these.
             Event::Peer(_) | Event::Look(_) | Event::Stop => {}
         }
     }
 
-    /// Logs something that the loop itself wants, unless it changes nothing or one such thing is on
-    /// its way.
+    /// Proposes a command on the master's own initiative, unless it changes nothing or another such
+    /// command is in flight.
     pub fn log_own(&mut self, command: Command, state: &State, now: Now) {
         if self.own_on_the_way > 0 {
             return;
@@ -306,7 +293,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Does what time alone makes necessary.
+    /// Runs timers: offer expiry, heartbeats, timeouts and time-driven commands.
     pub fn on_time(&mut self, state: &State, now: Now) {
         self.expire_offers(state, now);
         self.declines.lapse(now.monotonic);
@@ -322,13 +309,13 @@ impl LeaderTerm {
         self.permit_replacements(state, now);
     }
 
-    /// What is to be logged and read, in order.
+    /// Takes the commands to propose and the reads to confirm.
     pub fn take_work(&mut self) -> Work {
         self.flush_statuses();
         std::mem::take(&mut self.work)
     }
 
-    /// Says whether something is to be logged or read.
+    /// Whether [`Self::take_work`] has anything to return.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.work.commands.is_empty()
@@ -336,12 +323,12 @@ impl LeaderTerm {
             || !self.status_links.is_empty()
     }
 
-    /// What is to be answered.
+    /// Takes the replies to send.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Ends the term: every caller and every stream is told, nothing is left waiting.
+    /// Ends the term: answers every waiting caller and closes every stream.
     pub fn end(mut self, leader: Leader) -> Vec<Output> {
         let why = Refusal {
             leader: Some(leader.clone()),
@@ -361,7 +348,7 @@ impl LeaderTerm {
         self.outputs
     }
 
-    /// Logs a command; what becomes of it is known by the token.
+    /// Proposes a command. `waiting` is resolved when its result arrives.
     fn log(&mut self, command: Command, now: Now, waiting: Waiting) -> Token {
         let token = self.next_token();
         self.waiting.insert(token, waiting);
@@ -373,7 +360,7 @@ impl LeaderTerm {
         token
     }
 
-    /// A token that no other thing of this process has.
+    /// A token that is unique within this process.
     pub(crate) fn next_token(&mut self) -> Token {
         self.last_token = self.last_token.saturating_add(1);
         self.last_token
@@ -408,19 +395,19 @@ impl LeaderTerm {
         self.term
     }
 
-    /// When it began.
+    /// When the term began.
     #[must_use]
     pub fn began(&self) -> Now {
         self.began
     }
 
-    /// What is out.
+    /// The outstanding offers.
     #[must_use]
     pub fn book(&self) -> &OfferBook {
         &self.book
     }
 
-    /// What was declined.
+    /// The declines in force.
     #[must_use]
     pub fn declines(&self) -> &Declines {
         &self.declines
@@ -432,7 +419,7 @@ impl LeaderTerm {
         &self.reasons
     }
 
-    /// What the allocator sees.
+    /// The allocator's view of the cluster.
     #[must_use]
     pub fn view(&self) -> &mete_allocator::View {
         self.kept.view()
@@ -444,24 +431,24 @@ impl LeaderTerm {
         self.counters
     }
 
-    /// The agent's stream is open.
+    /// Whether the agent is connected.
     #[must_use]
     pub fn agent_is_here(&self, agent: AgentId) -> bool {
         self.presence.link(agent).is_some()
     }
 
-    /// The agent is known as ready and not back since this leader took over.
+    /// Whether the agent is ready in the state but has not connected to this leader yet.
     #[must_use]
     pub fn agent_is_recovering(&self, agent: AgentId) -> bool {
         self.presence.is_awaited(agent)
     }
 
-    /// Agents known as ready and not back since this leader took over.
+    /// Agents that are ready in the state but have not connected to this leader yet.
     pub fn recovering_agents(&self) -> impl Iterator<Item = AgentId> {
         self.presence.awaited()
     }
 
-    /// How many entries there are of what is kept by framework, role or claim.
+    /// Sizes of the collections keyed by framework, role or claim, for leak tests.
     #[cfg(test)]
     pub(crate) fn sizes(&self) -> Vec<usize> {
         let others = [
@@ -476,18 +463,18 @@ impl LeaderTerm {
         [&book[..], &streams, &others].concat()
     }
 
-    /// The framework's stream is open.
+    /// Whether the framework is connected.
     #[must_use]
     pub fn framework_is_here(&self, framework: FrameworkId) -> bool {
         self.streams.is_here(framework)
     }
 }
 
-/// Something that waits for a leader outside of any term.
+/// Refuses an event that arrived while this master was not the leader.
 pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
     match event {
         Event::Call { reply, request } => {
-            // What was never looked at was never done.
+            // The request was never evaluated, so it had no effect.
             let _: Request = request;
             Some(Output::Reply {
                 to: reply,
@@ -516,8 +503,8 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
     }
 }
 
-/// Says whether the event is held until there is a leader. Agents are not: they come by the
-/// thousand, and wait at the door ([`crate::handle::Handle::wait_to_lead`]).
+/// Whether the event is queued until a leader is elected. Agents are not, because there are
+/// thousands; they wait in [`crate::handle::Handle::wait_to_lead`].
 #[must_use]
 pub(crate) fn may_be_held(event: &Event) -> bool {
     match event {

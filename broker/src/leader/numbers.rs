@@ -1,5 +1,5 @@
-//! What people are shown of each role, by kind: what it owns, uses, has borrowed and lent, and its
-//! part at this moment. Worked out when somebody asks.
+//! Computes the quota figures shown for each role and resource kind: guarantee, usage, borrowed,
+//! lent, target and demand. They are computed on request.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +9,20 @@ use mete_model::quota::numbers::{Held, lent};
 use mete_model::quota::{Charge, Kind};
 use mete_state::State;
 
-/// One kind of one role; roles below are counted in.
+/// The figures of one role for one resource kind, including its descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
-    /// Owned.
+    /// The role's guarantee.
     pub guarantee: u64,
     /// Granted.
     pub used: u64,
-    /// Used beyond what is owned.
+    /// Usage above the guarantee.
     pub borrowed: u64,
-    /// Own idle guarantee that siblings use.
+    /// Idle guarantee that siblings use.
     pub lent: u64,
-    /// Never passed; `None` = unlimited.
+    /// The usage limit; `None` = unlimited.
     pub limit: Option<u64>,
-    /// The role's part at this moment.
+    /// The role's current entitlement.
     pub target: u64,
     /// Used, offered and wanted together.
     pub demand: u64,
@@ -33,14 +33,13 @@ pub struct Numbers {
 /// By role and kind.
 pub type ByRole = BTreeMap<RolePath, BTreeMap<Kind, Numbers>>;
 
-/// The numbers of all roles, by kind. Kinds of which a role has nothing and wants nothing are left
-/// out.
+/// The figures of all roles. Kinds that a role neither has nor wants are omitted.
 #[must_use]
 pub fn numbers(state: &State, view: &View) -> ByRole {
     numbers_by(state, &targets(view), &view.capacity())
 }
 
-/// The same by targets that are worked out already, of a cluster that has so much.
+/// Like [`numbers`], from targets that are already computed and the cluster's capacity.
 #[must_use]
 pub fn numbers_by(state: &State, targets: &Targets, capacity: &Charge) -> ByRole {
     let mut numbers = ByRole::new();
@@ -85,7 +84,7 @@ fn of_role(state: &State, targets: &Targets, path: &RolePath) -> BTreeMap<Kind, 
     kinds
 }
 
-/// Roles by the one above them; `None` = those at the top.
+/// Groups roles by parent; `None` holds the top-level roles.
 fn families(targets: &Targets) -> BTreeMap<Option<RolePath>, Vec<RolePath>> {
     let mut families: BTreeMap<Option<RolePath>, Vec<RolePath>> = BTreeMap::new();
     for path in targets.roles.keys() {
@@ -96,7 +95,7 @@ fn families(targets: &Targets) -> BTreeMap<Option<RolePath>, Vec<RolePath>> {
     families
 }
 
-/// Fills in what each of the siblings has lent to the others. `amounts` is what they have together.
+/// Fills in what each sibling has lent to the others. `amounts` is their parent's target.
 fn lend(state: &State, amounts: &Charge, siblings: &[RolePath], numbers: &mut ByRole) {
     let borrowed = |path: &RolePath| {
         let kinds = numbers.get(path).into_iter().flatten();

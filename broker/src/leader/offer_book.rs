@@ -1,8 +1,8 @@
-//! Outstanding offers of one leader's term: made, accepted, declined, rescinded, expired.
+//! The offer book: the outstanding offers of one term, and a bounded history of ended ones.
 //!
-//! Pure: time is given. It only books and unbooks; who gets what, and whether an accept is right,
-//! is decided elsewhere. Every change of what is out is reported in [`OfferBook::take_touched`], so
-//! that the allocator's view can be patched. The book dies with its term, and its offers with it.
+//! It only keeps records; the allocator decides what to offer, and `accept` validates accepts.
+//! [`OfferBook::take_touched`] reports changes for the allocator's view. Offers are not replicated
+//! and end with the term. The caller supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -16,16 +16,14 @@ use crate::event::Monotonic;
 
 mod bundles;
 
-/// Ended offers that are remembered.
 const HISTORY: usize = 10_000;
 
-/// After so many expiries in a row the cap halves.
+/// A framework's offer cap halves after this many consecutive expiries.
 const EXPIRIES_TO_HALVE: u32 = 3;
 
-/// The cap is halved at most so often.
 const MOST_HALVINGS: u32 = 10;
 
-/// Why an offer was taken back.
+/// Why an offer was rescinded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
     /// Its agent is lost or has changed.
@@ -34,18 +32,18 @@ pub enum Why {
     RoleLeft,
     /// The role is suppressed.
     Suppressed,
-    /// The claim is withdrawn or has what it wants.
+    /// The claim was withdrawn or needs no more offers.
     ClaimWithdrawn,
-    /// An operator said so.
+    /// An operator rescinded it.
     Operator,
-    /// The framework has no stream, or a newer process, or does not read.
+    /// The framework disconnected, was superseded, or does not read its stream.
     FrameworkAway,
-    /// The framework took what it carries by a direct grant.
+    /// The framework took its resources by a direct grant.
     Granted,
 }
 
 impl Why {
-    /// The word on the wire.
+    /// The reason code on the wire.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -65,67 +63,67 @@ impl Why {
 pub enum How {
     /// An accept used it.
     Accepted,
-    /// The framework gave it back; with its reason.
+    /// The framework declined it, with this reason.
     Declined(String),
-    /// It was taken back.
+    /// The leader rescinded it.
     Rescinded(Why),
-    /// Its time had passed.
+    /// It expired.
     Expired,
 }
 
-/// An offer that is over.
+/// An offer that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// What it was.
+    /// The offer.
     pub offer: Offer,
     /// How it ended.
     pub how: How,
-    /// When.
+    /// When it ended.
     pub at: Timestamp,
 }
 
-/// An offer that is out.
+/// An outstanding offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Booked {
-    /// What it is.
+    /// The offer.
     pub offer: Offer,
     /// When it expires.
     pub expires: Monotonic,
-    /// An accept of it is on its way through the log: it neither expires nor is it taken back.
+    /// Its accept is in flight, so it can neither expire nor be rescinded.
     pub accepted: bool,
-    /// Nobody was offered it: it holds the place of a direct grant on its way through the log.
+    /// It is only a placeholder for a direct grant in flight.
     pub direct: bool,
 }
 
-/// What is asked to be offered.
+/// The contents of an offer to be made.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// To whom.
+    /// The recipient.
     pub framework: FrameworkId,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// `None` for a plain offer.
     pub claim: Option<ClaimId>,
-    /// Tasks in it.
+    /// The number of tasks that fit.
     pub slots: u32,
-    /// Where.
+    /// The agent.
     pub agent: AgentId,
-    /// The agent's topology.
+    /// The agent's topology epoch.
     pub topology_epoch: u64,
-    /// By name.
+    /// The resources, with cores and devices by name.
     pub resources: Resources,
 }
 
-/// What is out of one agent, to one framework, for one claim has changed.
+/// The agents, frameworks and claims whose outstanding offers have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Agents that have more or less out.
+    /// Agents whose offers changed.
     pub agents: BTreeSet<AgentId>,
-    /// Frameworks that have more or less out.
+    /// Frameworks whose offers changed.
     pub frameworks: BTreeSet<FrameworkId>,
-    /// Of these, frameworks that have less out than before.
+    /// Frameworks of which an offer ended.
     pub relieved: BTreeSet<FrameworkId>,
-    /// Claims.
+    /// Claims whose offers changed.
     pub claims: BTreeSet<(FrameworkId, ClaimId)>,
 }
 
@@ -136,13 +134,13 @@ pub struct Counts {
     pub made: u64,
     /// Used by an accept.
     pub accepted: u64,
-    /// Given back.
+    /// Declined.
     pub declined: u64,
-    /// Taken back.
+    /// Rescinded.
     pub rescinded: u64,
-    /// Lapsed.
+    /// Expired.
     pub expired: u64,
-    /// Milliseconds for which those that are over were out, all together.
+    /// The total time for which ended offers were outstanding, in milliseconds.
     pub held: u64,
 }
 
@@ -158,7 +156,7 @@ impl Counts {
         self.held = self.held.saturating_add(held.0);
     }
 
-    /// For how long an offer is out on average.
+    /// How long an offer was outstanding on average.
     #[must_use]
     pub fn average_hold(&self) -> Span {
         let answered = self.accepted.saturating_add(self.declined);
@@ -175,7 +173,7 @@ struct ByFramework {
     expiries_in_a_row: u32,
     halvings: u32,
     counts: Counts,
-    /// The framework is no more: this goes with its last offer.
+    /// The framework was removed. This entry is dropped with its last offer.
     is_gone: bool,
 }
 
@@ -191,12 +189,12 @@ pub struct OfferBook {
     by_framework: BTreeMap<FrameworkId, ByFramework>,
     slots: BTreeMap<(FrameworkId, ClaimId), u32>,
     history: VecDeque<Ended>,
-    /// Where an ended offer's number stands in `history`, counted from the first ever.
+    /// Each ended offer's position in the history, counted from the start of the term.
     ended: BTreeMap<u64, u64>,
     dropped_from_history: u64,
     touched: Touched,
     counts: Counts,
-    /// What is out of kinds that no agent has.
+    /// Offered amounts of cluster-wide counted resources, such as licences.
     pub(super) counted: mete_model::Counts,
 }
 
@@ -227,8 +225,8 @@ impl OfferBook {
         self.make_part(wanted, None, now, monotonic)
     }
 
-    /// Keeps the place of a direct grant until its command has applied, and gives the id to
-    /// [`Self::settle`] it by. It is no offer: it counts as none, and leaves no trace.
+    /// Books a placeholder for a direct grant until [`Self::settle`] releases it. A placeholder
+    /// appears in neither the counters nor the history.
     pub fn hold(&mut self, wanted: Wanted, now: Timestamp, monotonic: Monotonic) -> OfferId {
         let mut booked = self.booked_of(wanted, None, now, monotonic);
         let id = booked.offer.id;
@@ -288,7 +286,7 @@ impl OfferBook {
         }
     }
 
-    /// The offer, if it is out.
+    /// The offer, if it is outstanding.
     #[must_use]
     pub fn get(&self, id: OfferId) -> Option<&Booked> {
         (id.term == self.term)
@@ -313,7 +311,7 @@ impl OfferBook {
         self.term
     }
 
-    /// Says whether an offer of this number was ever made in this term.
+    /// Whether this offer was ever made in this term.
     #[must_use]
     pub fn was_made(&self, id: OfferId) -> bool {
         id.term == self.term && id.number >= 1 && id.number <= self.last_number
@@ -330,8 +328,8 @@ impl OfferBook {
         true
     }
 
-    /// The accept of an offer has applied, or was refused: it is out no longer. What the launch
-    /// took is the state's business, the rest is free again. `used` resets the framework's cap.
+    /// Ends an offer whose accept has applied or was rejected. `used` counts towards restoring the
+    /// framework's offer cap.
     pub fn settle(&mut self, id: OfferId, used: bool, now: Timestamp) {
         let Some(booked) = self.unbook(id).filter(|booked| !booked.direct) else {
             return;
@@ -344,7 +342,7 @@ impl OfferBook {
         self.end(booked.offer, How::Accepted, now);
     }
 
-    /// An accept of this offer was never logged: it is open again, and expires when it would have.
+    /// Reopens an offer whose accept was not logged. It keeps its expiry time.
     pub fn reopen(&mut self, id: OfferId) {
         if self.get(id).is_some_and(|booked| booked.direct) {
             self.unbook(id);
@@ -359,14 +357,14 @@ impl OfferBook {
         }
     }
 
-    /// Makes an accepted offer open again when nothing was launched on it, so that it can be given
-    /// back; true if it is open then.
+    /// Reopens an accepted offer that launched nothing, so that it can be declined. Returns whether
+    /// it is open.
     pub fn decline_accepted(&mut self, id: OfferId) -> bool {
         self.reopen(id);
         self.open_mut(id).is_some()
     }
 
-    /// Gives an open offer back; `None` if it is not open.
+    /// Declines an open offer; `None` if it is not open.
     pub fn decline(&mut self, id: OfferId, reason: &str, now: Timestamp) -> Option<Offer> {
         self.open_mut(id)?;
         let booked = self.unbook(id)?;
@@ -377,8 +375,7 @@ impl OfferBook {
         Some(booked.offer)
     }
 
-    /// Takes open offers back, with the bundles that they are part of, and gives those that were
-    /// open.
+    /// Rescinds open offers and the rest of their bundles, and returns them.
     pub fn rescind(&mut self, ids: &[OfferId], why: Why, now: Timestamp) -> Vec<Offer> {
         let mut taken = Vec::new();
         for id in &self.with_bundles(ids) {
@@ -393,8 +390,8 @@ impl OfferBook {
         taken
     }
 
-    /// The framework is no more, and so is what is known of it. Its open offers are taken back
-    /// before; one that is accepted still ends as it does.
+    /// Forgets a removed framework once its accepted offers have ended. The caller rescinds its
+    /// open offers first.
     pub fn forget_framework(&mut self, framework: FrameworkId) {
         if let Some(by) = self.by_framework.get_mut(&framework) {
             by.is_gone = true;
@@ -404,7 +401,7 @@ impl OfferBook {
         }
     }
 
-    /// When the last of these offers that are out was made; the beginning when none is.
+    /// When the newest outstanding offer among these was made; zero if there is none.
     #[must_use]
     pub fn last_made(&self, ids: &[OfferId]) -> Monotonic {
         let booked = ids.iter().filter_map(|id| self.get(*id));
@@ -419,7 +416,7 @@ impl OfferBook {
         self.open_among(numbers, |_| true)
     }
 
-    /// Open offers to a framework that `wanted` says yes to.
+    /// The framework's open offers that match `wanted`.
     #[must_use]
     pub fn open_of_framework(
         &self,
@@ -430,7 +427,7 @@ impl OfferBook {
         self.open_among(numbers, wanted)
     }
 
-    /// Lets every offer lapse whose time has come, and gives them.
+    /// Ends the offers that have expired, and returns them.
     pub fn expire(&mut self, now: Timestamp, monotonic: Monotonic) -> Vec<Offer> {
         let mut lapsed: Vec<Offer> = Vec::new();
         while let Some((expires, number)) = self.by_expiry.first().copied()
@@ -447,7 +444,7 @@ impl OfferBook {
             self.end(booked.offer.clone(), How::Expired, now);
             lapsed.push(booked.offer);
         }
-        // Offers that lapse together were made together: one silence, counted once.
+        // Offers that expire together were made together, so they count as one expiry.
         let silent: BTreeSet<FrameworkId> = lapsed.iter().map(|offer| offer.framework).collect();
         for framework in silent {
             let Some(by) = self.by_framework.get_mut(&framework) else {
@@ -461,25 +458,25 @@ impl OfferBook {
         lapsed
     }
 
-    /// When the next offer lapses.
+    /// When the next offer expires.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Monotonic> {
         self.by_expiry.first().map(|(expires, _)| *expires)
     }
 
-    /// What is out of an agent.
+    /// The sum of an agent's outstanding offers.
     #[must_use]
     pub fn offered_of_agent(&self, agent: AgentId) -> Option<&Resources> {
         self.by_agent.get(&agent).map(|(_, sum)| sum)
     }
 
-    /// What is out to a framework, by role.
+    /// The sum of a framework's outstanding offers, by role.
     #[must_use]
     pub fn offered_to(&self, framework: FrameworkId) -> Option<&BTreeMap<RolePath, Charge>> {
         self.by_framework.get(&framework).map(|by| &by.offered)
     }
 
-    /// What is out by role; a role stands once for each framework.
+    /// Offered amounts by role. A role appears once per framework.
     pub fn offered_by_role(&self) -> impl Iterator<Item = (&RolePath, &Charge)> {
         self.by_framework.values().flat_map(|by| &by.offered)
     }
@@ -492,7 +489,7 @@ impl OfferBook {
             .map_or(0, |by| by.halvings)
     }
 
-    /// Tasks of a claim that are out.
+    /// The number of tasks in a claim's outstanding offers.
     #[must_use]
     pub fn slots_of(&self, framework: FrameworkId, claim: &ClaimId) -> u32 {
         self.slots
@@ -506,31 +503,31 @@ impl OfferBook {
         std::mem::take(&mut self.touched)
     }
 
-    /// Agents of which more or less is out than when [`Self::take_touched`] was called last.
+    /// Agents whose offers have changed since the last [`Self::take_touched`].
     #[must_use]
     pub fn touched_agents(&self) -> &BTreeSet<AgentId> {
         &self.touched.agents
     }
 
-    /// Every offer that is out, in order of its number.
+    /// The outstanding offers, by number.
     pub fn iter(&self) -> impl Iterator<Item = &Booked> {
         self.booked.values().filter(|booked| !booked.direct)
     }
 
-    /// Those with a higher number than this.
+    /// The outstanding offers with a higher number than this.
     pub fn iter_after(&self, number: u64) -> impl Iterator<Item = &Booked> {
         let after = (Bound::Excluded(number), Bound::Unbounded);
         let booked = self.booked.range(after).map(|(_, booked)| booked);
         booked.filter(|booked| !booked.direct)
     }
 
-    /// How many are out.
+    /// The number of outstanding offers, placeholders included.
     #[must_use]
     pub fn len(&self) -> usize {
         self.booked.len()
     }
 
-    /// Says whether none is out.
+    /// Whether nothing is booked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.booked.is_empty()
@@ -541,8 +538,7 @@ impl OfferBook {
         self.history.iter().rev()
     }
 
-    /// Ended offers older than the one with this number in the history, newest first, each with its
-    /// number there.
+    /// Ended offers before this history position, newest first, each with its position.
     pub fn history_before(&self, before: u64) -> impl Iterator<Item = (u64, &Ended)> {
         let first = self.dropped_from_history;
         let older = usize::try_from(before.saturating_sub(first)).unwrap_or(usize::MAX);
@@ -559,14 +555,14 @@ impl OfferBook {
         self.counts
     }
 
-    /// Of the offers to one framework.
+    /// Counters for one framework.
     #[must_use]
     pub fn counts_of(&self, framework: FrameworkId) -> Counts {
         let by = self.by_framework.get(&framework);
         by.map(|by| by.counts).unwrap_or_default()
     }
 
-    /// How many entries each part holds that does not forget by itself.
+    /// Sizes of the unbounded collections, for leak tests.
     #[cfg(test)]
     pub(super) fn sizes(&self) -> [usize; 5] {
         [

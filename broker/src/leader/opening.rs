@@ -1,9 +1,8 @@
-//! How a framework's stream begins: who it is, everything the state knows of it in pages, the end
-//! of that; to a process that goes on, only what it may not know. Also the form in which a run is
-//! shown, here and by `Reconcile`.
+//! The snapshot that opens a framework's stream: `Subscribed`, pages of runs and claims, then
+//! `SnapshotEnd`. A resuming framework gets only the runs that it may not know.
 //!
-//! The pages are written from a copy of the state, where the stream is read: a framework may have
-//! millions of runs, and the loop has other things to do.
+//! A framework can have millions of runs, so the stream's reader builds the pages from a copy of
+//! the state, outside the event loop. `Reconcile` shares [`write_run_status`].
 
 use std::ops::Bound;
 
@@ -21,23 +20,23 @@ use super::returning::Returning;
 use crate::preemption_text;
 use crate::session::framework::{Source, Step};
 
-/// Bytes of one page, roughly.
+/// Approximate size of a page.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Runs or claims that are looked at in one step.
+/// Runs or claims examined in one step.
 pub(crate) const LOOKED_AT: usize = 256;
 
-/// The largest message that is sent or taken.
+/// The message size limit announced to frameworks.
 pub const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// The opening events of a stream, complete at the revision of the copied state.
 #[derive(Debug)]
 pub struct Snapshotting {
-    /// What concerns the framework.
+    /// The framework's part of the state.
     part: State,
     framework: FrameworkId,
     returning: Returning,
-    /// Runs that have not changed since this revision are left out; `None` = none is.
+    /// Runs unchanged since this revision are omitted; `None` sends all.
     since: Option<u64>,
     next: Next,
     page: Snapshot,
@@ -45,7 +44,6 @@ pub struct Snapshotting {
     bytes: usize,
 }
 
-/// What the next step is about.
 #[derive(Debug)]
 enum Next {
     Subscribed(Box<Subscribed>),
@@ -83,7 +81,6 @@ impl Snapshotting {
         }))
     }
 
-    /// The page that is full, or as full as it gets.
     fn take_page(&mut self) -> Step {
         let mut page = std::mem::take(&mut self.page);
         self.bytes = 0;
@@ -126,7 +123,7 @@ impl Snapshotting {
         self.page_or_working()
     }
 
-    /// Always all of them: they are few beside the runs.
+    /// Claims are always sent in full, because there are few.
     fn claims(&mut self, from: Bound<ClaimId>) -> Step {
         let mut last = None;
         let claims = self.part.claims_from(self.framework, from).take(LOOKED_AT);
@@ -170,8 +167,8 @@ impl Source for Snapshotting {
     }
 }
 
-/// Says whether the framework may not know the run as it is. What happened at the very revision may
-/// have reached it in part.
+/// Whether the framework may not know the run's current state. It may have received only some
+/// events of the revision `since` itself.
 fn is_news(state: &State, run: &Run, since: Option<u64>, returning: &Returning) -> bool {
     let Some(since) = since else {
         return true;
@@ -187,7 +184,7 @@ fn is_news(state: &State, run: &Run, since: Option<u64>, returning: &Returning) 
         || !state.agent(run.agent).is_some_and(ready)
 }
 
-/// A claim as the broker has it.
+/// Converts a claim for the framework API.
 #[must_use]
 pub fn write_claim_status(record: &ClaimRecord) -> ClaimStatus {
     ClaimStatus {
@@ -197,7 +194,7 @@ pub fn write_claim_status(record: &ClaimRecord) -> ClaimStatus {
     }
 }
 
-/// A run as its framework sees it.
+/// Converts a run for the framework API.
 #[must_use]
 pub fn write_run_status(
     state: &State,
@@ -227,7 +224,7 @@ pub fn write_run_status(
             .claim
             .as_ref()
             .map_or_else(String::new, ToString::to_string),
-        // Its framework goes by the size that it has asked for last.
+        // During a resize, report the size that the framework requested.
         resources: Some(write_resources(
             run.resizing
                 .get()

@@ -1,8 +1,8 @@
-//! The order of one framework's calls: by number, whatever order they arrived in.
+//! A reorder buffer that releases one framework's calls in numbered order.
 //!
-//! Pure: time is given. A call that comes too early waits for the ones before it, but no longer
-//! than two seconds; one that comes again joins the one that is on its way. Numbers begin where the
-//! client says that everything before is answered, so a new leader needs no memory of the old one.
+//! An early call waits up to two seconds for its predecessors, and a repeated call joins the one in
+//! flight. Numbering resumes after the client's last answered call, so a new leader needs no state
+//! from the old one. The caller supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -13,54 +13,54 @@ use crate::weight::{Budget, Room};
 /// Calls that may be unanswered at once.
 pub const WINDOW: u64 = 1024;
 
-/// Bytes of one framework's calls that may wait for others before them.
+/// Bytes of buffered calls per framework.
 pub const HELD_BYTES: usize = 32 << 20;
 
-/// Bytes of all frameworks' calls that may.
+/// Bytes of buffered calls for all frameworks together.
 pub const HELD_BYTES_IN_ALL: usize = 256 << 20;
 
 /// How long a gap is waited for, in milliseconds.
 pub const GAP: u64 = 2000;
 
-/// A call that waits for those before it.
+/// A call that waits for its predecessors.
 #[derive(Debug)]
 pub struct Held {
-    /// What it wants.
+    /// The request.
     pub action: FrameworkAction,
     /// Its header's `answered`.
     pub answered: u64,
-    /// Everyone who sent it.
+    /// One reply channel per copy received.
     pub replies: Vec<ReplyTo>,
-    /// When it is refused.
+    /// When it times out.
     pub until: Monotonic,
-    /// What it takes of the framework's bytes, and of all.
+    /// Its share of the framework's byte budget and of the global one.
     pub rooms: [Room; 2],
 }
 
 /// What to do with a call that has arrived.
 #[derive(Debug)]
 pub enum Arrived {
-    /// Do it now (in order, or a repeat of an older one that is not on its way).
+    /// Handle it now: it is next in order, or repeats an older call that is not in flight.
     Now(FrameworkAction, ReplyTo),
-    /// It waits; or it is on its way already and its answer goes to both.
+    /// It was buffered, or joined the same call in flight.
     Waits,
     /// More calls are unanswered than the window holds.
     WindowFull(ReplyTo),
-    /// More bytes wait for calls before them than are kept.
+    /// The buffer's byte budget is exhausted.
     TooMuch(ReplyTo),
 }
 
 /// The calls of one incarnation.
 #[derive(Debug)]
 pub struct Order {
-    /// Of this framework, and of all.
+    /// The framework's budget and the global one.
     budgets: [Budget; 2],
     /// The number of the next call in order.
     next: u64,
     held: BTreeMap<u64, Held>,
-    /// Refused for now, and to come again before any after them.
+    /// Calls that got a retryable refusal. Later calls wait for their retries.
     again: BTreeSet<u64>,
-    /// Logged and not applied yet; with those who sent the same call again meanwhile.
+    /// Calls in flight, each with the reply channels of its duplicates.
     on_the_way: BTreeMap<u64, Vec<ReplyTo>>,
 }
 
@@ -77,7 +77,7 @@ impl Order {
         }
     }
 
-    /// Takes a call in. `call` is not 0.
+    /// Takes a newly received call. `call` is not 0.
     pub fn arrive(
         &mut self,
         call: u64,
@@ -100,7 +100,7 @@ impl Order {
         if call.saturating_sub(answered) > WINDOW {
             return Arrived::WindowFull(reply);
         }
-        // The one that the others wait for: it goes on at once, and is what makes room.
+        // The call that the others wait for is always admitted, because it drains the buffer.
         let is_missing = call <= self.next && !self.is_before(call);
         match self.held.entry(call) {
             Entry::Occupied(mut held) => held.get_mut().replies.push(reply),
@@ -125,7 +125,7 @@ impl Order {
         Arrived::Waits
     }
 
-    /// Puts a call back that could not be judged yet: it is the next again.
+    /// Puts back a call that could not be evaluated yet, so that it is next again.
     pub fn put_back(
         &mut self,
         call: u64,
@@ -148,9 +148,9 @@ impl Order {
         self.held.insert(call, held);
     }
 
-    /// The next call, if it is here.
+    /// Takes the next call in order, if it has arrived.
     pub fn take_next(&mut self) -> Option<(u64, Held)> {
-        // Numbers that the client has since declared answered are passed.
+        // Skip numbers that the client has since declared answered.
         let first = *self.held.first_key_value()?.0;
         if first > self.next || self.is_before(first) {
             return None;
@@ -160,43 +160,43 @@ impl Order {
         Some((call, held))
     }
 
-    /// Its turn has come. Only now: one that has arrived and waits may be refused again, and then
-    /// none after it may pass either.
+    /// Advances past a call. This must not happen on arrival: a buffered call may time out, and
+    /// later calls must then still wait for it.
     fn goes_on(&mut self, call: u64) {
         self.again.remove(&call);
         self.next = self.next.max(call.saturating_add(1));
     }
 
-    /// The call is logged and on its way.
+    /// Marks the call as in flight.
     pub fn sent(&mut self, call: u64) {
         self.on_the_way.insert(call, Vec::new());
     }
 
-    /// The call is applied, or will never be: gives everyone who sent it again meanwhile.
+    /// The call has applied or was refused. Returns the reply channels of its duplicates.
     pub fn done(&mut self, call: u64) -> Vec<ReplyTo> {
         self.on_the_way.remove(&call).unwrap_or_default()
     }
 
-    /// The call was refused for now and comes again: until then none after it may pass. Those that
-    /// have passed already stay where they are. Does nothing for a call without a number.
+    /// Makes later calls wait for the retry of this one, except those already released. Ignores
+    /// unnumbered calls.
     pub fn comes_again(&mut self, call: u64) {
         if call != 0 && call < self.next {
             self.again.insert(call);
         }
     }
 
-    /// Says whether one that comes again is to be done before this one.
+    /// Whether an earlier call must be retried first.
     fn is_before(&self, call: u64) -> bool {
         self.again.first().is_some_and(|first| *first < call)
     }
 
-    /// Says whether a call waits for those before it.
+    /// Whether any call is buffered.
     #[must_use]
     pub fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Says whether a call is on its way through the log.
+    /// Whether any call is in flight.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         !self.on_the_way.is_empty()
@@ -208,7 +208,7 @@ impl Order {
         self.on_the_way.keys().next_back().copied()
     }
 
-    /// Calls whose gap was waited for long enough: to be refused with `CALL_GAP`.
+    /// Takes the buffered calls that have timed out, to be refused with `CALL_GAP`.
     pub fn take_overdue(&mut self, now: Monotonic) -> Vec<(u64, Held)> {
         if self.held.values().all(|held| held.until > now) || self.is_busy() {
             return Vec::new();
@@ -233,7 +233,7 @@ impl Order {
             .map_or(self.next, |first| self.next.min(*first))
     }
 
-    /// Everyone who waits for an answer, when the incarnation or the term is over.
+    /// The reply channels of buffered calls and of duplicates, when the incarnation or term ends.
     pub fn into_replies(self) -> impl Iterator<Item = ReplyTo> {
         let held = self.held.into_values().flat_map(|held| held.replies);
         held.chain(self.on_the_way.into_values().flatten())

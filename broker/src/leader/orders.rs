@@ -1,5 +1,4 @@
-//! The orders of all frameworks' calls: each for its framework's present incarnation, within bytes
-//! that they share.
+//! The reorder buffers of all frameworks: one per current incarnation, under a shared byte budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +10,13 @@ use crate::event::ReplyTo;
 use crate::request::Refusal;
 use crate::weight::Budget;
 
-/// The orders of all frameworks, each for its present incarnation.
+/// The call order of each framework's current incarnation.
 #[derive(Debug)]
 pub(super) struct Orders {
-    /// Bytes of calls that wait for others.
+    /// The shared budget for buffered calls.
     bytes: Budget,
     pub(super) by_framework: BTreeMap<FrameworkId, (u64, Order)>,
-    /// Frameworks with calls that wait for others.
+    /// Frameworks with buffered calls.
     pub(super) holding: BTreeSet<FrameworkId>,
 }
 
@@ -32,7 +31,7 @@ impl Default for Orders {
 }
 
 impl Orders {
-    /// The order of the caller's incarnation, begun if it is new.
+    /// The caller's call order, created on first use.
     pub(super) fn of(&mut self, caller: Caller) -> &mut Order {
         let bytes = &self.bytes;
         let entry = self
@@ -42,7 +41,7 @@ impl Orders {
         &mut entry.1
     }
 
-    /// The next call of a framework, if it is here, and its incarnation.
+    /// Takes the framework's next call in order, with its incarnation and number.
     pub(super) fn take_next(&mut self, framework: FrameworkId) -> Option<(u64, u64, Held)> {
         let (incarnation, order) = self.by_framework.get_mut(&framework)?;
         let (call, held) = order.take_next()?;
@@ -74,7 +73,7 @@ impl Orders {
         }
     }
 
-    /// The call was not logged and comes again: those after it wait for it.
+    /// Makes later calls wait for the retry of this one.
     pub(super) fn comes_again(&mut self, caller: Caller) {
         if let Some((incarnation, order)) = self.by_framework.get_mut(&caller.framework)
             && *incarnation == caller.incarnation
@@ -83,7 +82,7 @@ impl Orders {
         }
     }
 
-    /// The call has applied, or never will: everyone who sent it again meanwhile.
+    /// The call has applied or was refused. Returns the reply channels of its duplicates.
     pub(super) fn done(&mut self, caller: Caller) -> Vec<ReplyTo> {
         match self.by_framework.get_mut(&caller.framework) {
             Some((incarnation, order)) if *incarnation == caller.incarnation => {
@@ -93,12 +92,12 @@ impl Orders {
         }
     }
 
-    /// Frameworks with calls that wait for others.
+    /// Frameworks with buffered calls.
     pub(super) fn holding(&self) -> Vec<FrameworkId> {
         self.holding.iter().copied().collect()
     }
 
-    /// The framework is no more: everyone who still waits.
+    /// Forgets a removed framework and returns the reply channels that still wait.
     pub(super) fn forget(&mut self, framework: FrameworkId) -> Vec<ReplyTo> {
         self.holding.remove(&framework);
         let order = self.by_framework.remove(&framework);

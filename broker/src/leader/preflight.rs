@@ -1,8 +1,7 @@
-//! From a request to a command: the dry run, and what a refusal looks like before the log.
+//! Converts requests to commands, and checks each command before it is proposed.
 //!
-//! A command enters the log only after `State::check` said that it passes here and now. The dry run
-//! is guarded: an input that makes it panic is refused and reported, and never logged, since a
-//! panic at the commit would end every master, again and again.
+//! The check runs `State::check` under a panic guard. A command that panics is refused and never
+//! logged, because a panic on apply would stop every master on every restart.
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{AgentId, Code, RolePath};
@@ -14,7 +13,7 @@ use crate::guard;
 use crate::request::{FrameworkAction, OperatorAction, Refusal};
 
 impl LeaderTerm {
-    /// Says what the command would do; changes nothing, and gives the command back.
+    /// Checks the command against the state without applying it, and returns it with the result.
     pub(super) fn check(
         &mut self,
         state: &State,
@@ -32,7 +31,6 @@ impl LeaderTerm {
         (stamped.command, checked)
     }
 
-    /// The same for a command that is stamped already.
     fn check_stamped(&mut self, state: &State, stamped: &Stamped) -> Result<Preview, Refusal> {
         match guard::run_guarded_here(|| state.check(stamped)) {
             Ok(checked) => checked.map_err(Refusal::from),
@@ -49,7 +47,7 @@ impl LeaderTerm {
     }
 }
 
-/// The command of a framework's action; `None` for those that have none of their own.
+/// The command for a framework's action; `None` for actions that are handled separately.
 pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Option<Command> {
     Some(match action {
         FrameworkAction::UpdateDemand {
@@ -110,7 +108,7 @@ pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
     })
 }
 
-/// The role and its weight, if a change is about nothing else.
+/// The role and its weight, if the change sets nothing else.
 fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32>)> {
     let (path, patch) = change.roles.first_key_value()?;
     let patch = patch.as_ref()?;
@@ -126,10 +124,10 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
     is_alone.then(|| (path.clone(), patch.weight_milli))
 }
 
-/// The command of an operator's action; `None` for those that change no replicated thing.
+/// The command for an operator's action; `None` if the action changes no replicated state.
 ///
 /// # Errors
-/// `NOT_FOUND` for a master that is not named.
+/// `NOT_FOUND` for an unknown master.
 pub(super) fn operator_command(
     state: &State,
     actor: String,
@@ -155,7 +153,7 @@ pub(super) fn operator_command(
                 actor,
             };
             match weight_alone(&change) {
-                // Masters of an earlier release know this much, and may still be among them.
+                // At level 0, masters of an earlier release may be members; they know only this.
                 Some((path, weight_milli)) if state.level() == 0 => Command::SetRole {
                     path,
                     weight_milli,
@@ -225,7 +223,7 @@ pub(super) fn operator_command(
         }),
         OperatorAction::PromoteMaster { node } => reseated(state, node, Seat::Voter, actor)?,
         OperatorAction::RemoveMaster { node } => reseated(state, node, Seat::Leaving, actor)?,
-        // Judged by the loop, which knows the members.
+        // These need no command.
         OperatorAction::TransferLeadership { .. } | OperatorAction::RescindOffers { .. } => {
             return Ok(None);
         }
@@ -252,7 +250,7 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
     }))
 }
 
-/// What the state says that an agent holds.
+/// The runs that the state records on an agent.
 pub(super) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
     let held = state.runs_on(agent).map(|run| HeldRun {
         framework: run.framework,

@@ -1,8 +1,9 @@
-//! Which agents have a live stream, and since when the others have none. Soft: never in the log.
+//! Failure detector for agents: tracks connections and heartbeat timeouts, and rate-limits
+//! registrations with a token bucket.
 //!
-//! Pure: time is given. The leader asks what is overdue and commits that; whether an agent's
-//! capacity may be offered is answered here, since an agent that the state knows as ready may not
-//! be back yet since this leader took over.
+//! After a failover, an agent that is ready in the state is *awaited* until it connects to this
+//! leader, and its resources are not offered. Nothing here is replicated; the leader logs the
+//! agents that [`Presence::overdue`] returns. The caller supplies the time.
 
 use std::collections::BTreeMap;
 
@@ -10,52 +11,51 @@ use mete_model::AgentId;
 
 use crate::event::{LinkId, Monotonic};
 
-/// The longest time the window for returning agents stretches to.
+/// Upper bound of the reconnection window after a failover, in milliseconds.
 const LONGEST_WINDOW: u64 = 120_000;
 
-/// The longest that a stream is told to wait before it comes again.
+/// Upper bound of the retry delay for a rate-limited agent, in milliseconds.
 const LONGEST_WAIT: u64 = 60_000;
 
-/// Times that presence goes by, in milliseconds.
+/// Settings of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Without a beacon for so long an agent is unreachable.
+    /// The heartbeat timeout in milliseconds.
     pub silence: u64,
     /// Admissions of streams per second.
     pub admissions_per_second: u64,
 }
 
-/// How an agent that is not unreachable stands with this leader.
+/// The connection state of an agent that is not unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// Known from the state, not back since this leader took over.
+    /// Ready in the state, but not yet connected to this leader.
     Awaited,
     /// Its stream is open.
     Here {
-        /// Which.
         link: LinkId,
-        /// When something was last heard of its work loop.
+        /// The last heartbeat that showed progress.
         heard: Monotonic,
     },
     /// Its stream has closed; it may come back.
     Gone {
-        /// When something was last heard.
+        /// The last heartbeat that showed progress.
         heard: Monotonic,
     },
 }
 
-/// Who is there.
+/// The connection state of all agents.
 #[derive(Debug)]
 pub struct Presence {
     timing: Timing,
     began: Monotonic,
     agents: BTreeMap<AgentId, Seen>,
     by_link: BTreeMap<LinkId, AgentId>,
-    /// Streams that may still be admitted now, in thousandths.
+    /// The token bucket, in thousandths of a registration.
     tokens: u64,
     tokens_at: Monotonic,
     last_turned_away: Option<Monotonic>,
-    /// Up to when places are given to streams that were turned away, in microseconds.
+    /// The last retry slot given to a rate-limited agent, in microseconds.
     places_until: u64,
 }
 
@@ -75,11 +75,11 @@ impl Presence {
         }
     }
 
-    /// May one more stream be admitted now? Otherwise: come again in so many milliseconds.
+    /// Takes a token for one registration.
     ///
     /// # Errors
-    /// The time to come again: each that is turned away gets a place of its own behind those before
-    /// it, at the rate of admissions. Told the same time, all would come at once, again and again.
+    /// The retry delay in milliseconds. Each refused agent gets its own slot at the admission rate,
+    /// so that the retries do not all arrive at once.
     pub fn admit(&mut self, now: Monotonic) -> Result<(), u64> {
         let rate = self.timing.admissions_per_second.max(1);
         let earned = now.since(self.tokens_at).saturating_mul(rate);
@@ -101,8 +101,7 @@ impl Presence {
     }
 
     fn most_tokens(timing: Timing) -> u64 {
-        // A second's worth at once: the loop takes them in a few at a time, and whoever is turned
-        // away costs as much again.
+        // The burst is one second's worth: refusing an agent costs as much as admitting it.
         timing.admissions_per_second.max(1).saturating_mul(1000)
     }
 
@@ -117,14 +116,14 @@ impl Presence {
         older
     }
 
-    /// The agent's work loop has said something.
+    /// Records a heartbeat.
     pub fn heard(&mut self, link: LinkId, now: Monotonic) {
         if let Some(agent) = self.by_link.get(&link) {
             self.agents.insert(*agent, Seen::Here { link, heard: now });
         }
     }
 
-    /// A stream has closed. Gives its agent, if it was the agent's present one.
+    /// Records a closed link. Returns its agent, unless a newer link has replaced it.
     pub fn closed(&mut self, link: LinkId) -> Option<AgentId> {
         let agent = self.by_link.remove(&link)?;
         if let Some(Seen::Here { heard, .. }) = self.agents.get(&agent).copied() {
@@ -133,23 +132,22 @@ impl Presence {
         Some(agent)
     }
 
-    /// The agent is silent for too long: its stream counts no more. It stays overdue until its loss
-    /// is in the log. Gives the stream that it had.
+    /// Detaches and returns the link of an agent that timed out. The agent stays overdue until its
+    /// loss is logged.
     pub fn silent(&mut self, agent: AgentId) -> Option<LinkId> {
         let link = self.link(agent)?;
         self.closed(link);
         Some(link)
     }
 
-    /// The agent is unreachable by the log. One that has come back meanwhile is here.
+    /// Forgets an agent that the log marks unreachable, unless it has reconnected meanwhile.
     pub fn lost(&mut self, agent: AgentId) {
         if self.link(agent).is_none() {
             self.agents.remove(&agent);
         }
     }
 
-    /// The agent is none that anything is awaited of: gone by an operator's word, say. Gives its
-    /// stream, if it still has one.
+    /// Stops tracking an agent. Returns its link, if it has one.
     pub fn forget(&mut self, agent: AgentId) -> Option<LinkId> {
         let link = self.link(agent);
         if let Some(link) = link {
@@ -159,7 +157,7 @@ impl Presence {
         link
     }
 
-    /// Whose stream it is.
+    /// The agent on this link.
     #[must_use]
     pub fn agent(&self, link: LinkId) -> Option<AgentId> {
         self.by_link.get(&link).copied()
@@ -179,13 +177,13 @@ impl Presence {
         self.by_link.values().copied()
     }
 
-    /// The agent is known and not back since this leader took over.
+    /// Whether the agent has yet to connect to this leader.
     #[must_use]
     pub fn is_awaited(&self, agent: AgentId) -> bool {
         matches!(self.agents.get(&agent), Some(Seen::Awaited))
     }
 
-    /// Agents that are known and not back since this leader took over.
+    /// Agents that have yet to connect to this leader.
     pub fn awaited(&self) -> impl Iterator<Item = AgentId> {
         let awaited = |(agent, seen): (&AgentId, &Seen)| match seen {
             Seen::Awaited => Some(*agent),
@@ -194,8 +192,8 @@ impl Presence {
         self.agents.iter().filter_map(awaited)
     }
 
-    /// Begins to await those of `ready` (by id) of which nothing is known here: one that was
-    /// admitted while its stream closed, say.
+    /// Starts the timeout for untracked agents among `ready`, which is sorted by id. An agent is
+    /// untracked if its link closed while its admission was in flight, for example.
     pub fn await_others(&mut self, ready: impl Iterator<Item = AgentId>, now: Monotonic) {
         let mut known = self.agents.keys().copied().peekable();
         let mut others = Vec::new();
@@ -210,8 +208,7 @@ impl Presence {
             .extend(others.into_iter().map(|agent| (agent, gone)));
     }
 
-    /// How long something may still be heard of the agent before it counts as unreachable, in
-    /// milliseconds; 0 when that is overdue and not in the log yet. `None` = nothing is awaited.
+    /// Milliseconds until the agent times out: 0 if it is overdue, `None` if it is not tracked.
     #[must_use]
     pub fn awaited_for(&self, agent: AgentId, now: Monotonic) -> Option<u64> {
         let end = match self.agents.get(&agent)? {
@@ -221,10 +218,10 @@ impl Presence {
         Some(end.since(now))
     }
 
-    /// Until when agents of the term before may come back.
+    /// The end of the reconnection window after a failover.
     fn window_end(&self) -> Monotonic {
         let silence = self.timing.silence;
-        // While returning streams are still turned away, the missing ones are not to blame.
+        // The window is extended while the rate limit still refuses agents.
         match self.last_turned_away {
             Some(turned_away) => turned_away
                 .after(silence)
@@ -234,7 +231,7 @@ impl Presence {
         }
     }
 
-    /// Agents that have been silent for too long: to be committed as unreachable.
+    /// Agents that have timed out and are to be marked unreachable.
     #[must_use]
     pub fn overdue(&self, now: Monotonic) -> Vec<AgentId> {
         let (silence, window_end) = (self.timing.silence, self.window_end());

@@ -1,30 +1,31 @@
-//! Why claims wait: the allocator's last word on each, and a bounded ring of what it said before.
+//! Waiting reasons for `mete why`: the allocator's latest reason for each claim, and a bounded
+//! history of earlier ones.
 //!
-//! Read by `mete why`. A reason begins to hold when it first becomes the dominant one; deciding the
-//! same again moves only the time of the decision.
+//! A reason dates from the first round that gave it. Later rounds with the same reason update only
+//! the time of the decision.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use mete_allocator::{Bound, Short, Waiting};
 use mete_model::{ClaimId, Code, FrameworkId, Timestamp};
 
-/// Decisions kept in the ring, over all claims.
+/// Earlier decisions kept, over all claims.
 const RING: usize = 20_000;
 
-/// One decision about one claim.
+/// Why a claim waits, as decided in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Whose.
+    /// The claim's framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The claim.
     pub claim: ClaimId,
     /// Tasks that waited.
     pub remaining: u32,
     /// The dominant reason.
     pub reason: Code,
-    /// Want and have, where a kind is short.
+    /// The wanted and available amounts, if a resource kind is short.
     pub short: Option<Short>,
-    /// The quota that holds it back, where one does.
+    /// The quota that blocks the claim, if any.
     pub bound: Option<Bound>,
     /// The claim that goes first, for `ORDER`.
     pub behind: Option<(FrameworkId, ClaimId)>,
@@ -68,7 +69,7 @@ impl Reasons {
         self.now.insert(key, record);
     }
 
-    /// The claim waits for nothing any more.
+    /// Moves the claim's reason to the history, because it has stopped waiting.
     pub fn served(&mut self, framework: FrameworkId, claim: &ClaimId) {
         if let Some(record) = self.now.remove(&(framework, claim.clone())) {
             self.remember(record);

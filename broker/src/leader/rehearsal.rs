@@ -1,11 +1,11 @@
-//! What a change would come to: the leader's own rounds, on a copy of the state.
+//! Dry runs: forecasts the effect of a change by running the real leader logic on a copy of the
+//! state.
 //!
-//! Nothing of a leader's mind stands here a second time. A term begins on the copy, with the agents
-//! and frameworks that are here, and everybody does at once what is asked of him: offers are
-//! accepted, and what has to make room ends at its deadline and is wanted again. What nobody can
-//! know, such as when a task ends by itself, does not happen; nor what fairness evens out within
-//! the next hour, which goes on with and without the change. First the cluster comes to rest as it
-//! is, so that what happens after a change happens because of it.
+//! A [`LeaderTerm`] starts on the copy with the agents and frameworks that are connected. Simulated
+//! frameworks accept every offer at once; victims end at their deadline and are requested again.
+//! Tasks never end by themselves. A quota forecast also leaves out fair-share preemption, which
+//! happens with or without the change, and settles the cluster first, so that everything after the
+//! change is caused by it.
 
 mod forecast;
 mod outlook;
@@ -37,19 +37,19 @@ use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 pub use forecast::forecast;
 pub use outlook::{Edit, Leaving, Outlook};
 
-/// Rounds within which a cluster has to come to rest; then the outlook says that it is not whole.
+/// If the cluster has not settled after this many rounds, the forecast is incomplete.
 const MOST_ROUNDS: usize = 500;
 
-/// Rounds without any change after which none is expected: some rules wait for three.
+/// Rounds without a change after which the cluster has settled. Some rules wait three rounds.
 const QUIET: usize = 4;
 
-/// Claims for which one round plans to take something back: of more the next one does.
+/// Claims that the preemption planner considers in one round.
 const PLANNED_AT_ONCE: usize = 128;
 
-/// Answers to answers, within one round.
+/// Limit for commands that trigger further commands within one round.
 const MOST_TURNS: usize = 100;
 
-/// Who takes part, and what everything is like. Taken from the loop in a moment.
+/// The state and connections that a dry run starts from. Cheap to take on the event loop.
 #[derive(Debug)]
 pub struct Cast {
     state: State,
@@ -61,7 +61,7 @@ pub struct Cast {
 }
 
 impl LeaderTerm {
-    /// What a rehearsal begins with.
+    /// Captures the input of a dry run.
     #[must_use]
     pub fn cast(&self, state: &State) -> Cast {
         let frameworks = state.frameworks().map(|framework| framework.id);
@@ -75,7 +75,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Those who are here take their places in a term that nobody else hears of.
+    /// Connects the simulated agents and frameworks.
     fn attend(&mut self, cast: Cast, state: &State, now: Now) {
         for (number, agent) in (1..).zip(cast.agents) {
             self.presence.here(agent, LinkId(number), now.monotonic);
@@ -94,8 +94,8 @@ impl LeaderTerm {
     }
 }
 
-/// Says what a change of the role tree would come to. Takes a walk over the whole state and some
-/// rounds of the allocator; not for the loop.
+/// Forecasts the effect of a change to the role tree. It copies the whole state and runs several
+/// allocation rounds, so it must not run on the event loop.
 ///
 /// # Errors
 /// The rejection that the change itself would get.
@@ -135,12 +135,12 @@ struct Rehearsal {
     spec: Arc<TaskSpec>,
     /// Runs that were told to stop.
     stopping: BTreeSet<(FrameworkId, RunId)>,
-    /// Roles that hold more than their limit and had their time to change that.
+    /// Roles above their limit whose `limit_delay` has been simulated.
     waited_for: BTreeSet<RolePath>,
 }
 
-/// What the rounds of a leader look at. A framework without claims may do anything with an offer:
-/// it gets none.
+/// Keeps the parts of the state that allocation reads. Plain offers are switched off, because a
+/// framework's response to them cannot be predicted.
 fn needed(part: Part) -> Option<Part> {
     let is_past = matches!(
         part,
@@ -186,7 +186,7 @@ impl Rehearsal {
         })
     }
 
-    /// Lets everything happen that comes of what is; false if there is no end of it.
+    /// Runs rounds until the cluster settles; false if it does not.
     fn rest(&mut self) -> bool {
         let mut quiet: usize = 0;
         for _ in 0..MOST_ROUNDS {
@@ -207,7 +207,7 @@ impl Rehearsal {
         false
     }
 
-    /// One look of the leader at everything; false if nothing came of it.
+    /// Runs one round; false if nothing happened.
     fn round(&mut self) -> bool {
         let before = self.state.revision();
         self.pass(self.pause);
@@ -228,11 +228,11 @@ impl Rehearsal {
         };
     }
 
-    /// Lets time pass until the next deadline; false if nothing is due.
+    /// Advances time to the next deadline; false if there is none.
     fn wait(&mut self) -> bool {
         let open = self.state.open_tickets();
         let open = open.filter(|ticket| {
-            // A drain has its own time, and nothing to do with what anybody owns.
+            // Drains do not depend on quota.
             let is_due = ticket.evicted.is_none() && ticket.phase < TicketPhase::Earmarked;
             is_due && ticket.cause != Cause::Drain
         });
@@ -245,7 +245,7 @@ impl Rehearsal {
         true
     }
 
-    /// When a role that holds more than its limit has had its time; each has it once.
+    /// When the next role above its limit exhausts its `limit_delay`. Each role counts once.
     fn limit_is_due(&mut self) -> Option<Timestamp> {
         let is_beyond = |role: &&mete_state::record::Role| {
             let used = self.state.used_by_role(&role.path);
@@ -260,7 +260,7 @@ impl Rehearsal {
         Some(self.now.at.after(delay))
     }
 
-    /// Applies what the term wants in the log, and all that comes of it.
+    /// Applies the leader's proposals, and those that they trigger.
     fn carry_out(&mut self) {
         for _ in 0..MOST_TURNS {
             let work = self.term.take_work();
@@ -291,7 +291,7 @@ impl Rehearsal {
         })
     }
 
-    /// Something that the term has not asked for.
+    /// Applies a command that the leader did not propose.
     fn command(&mut self, command: Command) -> Result<(), Rejection> {
         let done = self.apply(Stamped {
             at: self.now.at,
@@ -370,7 +370,7 @@ impl Rehearsal {
         })
     }
 
-    /// Tickets whose time has come.
+    /// Evicts the tickets whose deadline has passed.
     fn evict(&mut self) {
         let now = self.now.at;
         let due = self.state.open_tickets().filter(|ticket| {
@@ -388,7 +388,7 @@ impl Rehearsal {
         }
     }
 
-    /// What was told to stop has stopped; what was taken from somebody is wanted again.
+    /// Ends the runs that are being killed, and requests the preempted ones again.
     fn end(&mut self) {
         let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, Status)>> = BTreeMap::new();
         let mut again: BTreeMap<(FrameworkId, ClaimId), (Run, u32)> = BTreeMap::new();
@@ -397,7 +397,7 @@ impl Rehearsal {
             let Some(run) = run.filter(|run| !run.phase.is_terminal()) else {
                 continue;
             };
-            // Of what is out of reach nobody can tell.
+            // Runs on a disconnected agent cannot report their end.
             if !self.term.agent_is_here(run.agent) {
                 continue;
             }
@@ -441,7 +441,7 @@ impl Rehearsal {
                 count: record.claim.count.saturating_add(count),
                 ..record.claim.clone()
             },
-            // Withdrawn once all of it ran.
+            // The claim was withdrawn once all its tasks ran.
             None => Claim {
                 id,
                 role: run.role.clone(),
@@ -453,7 +453,7 @@ impl Rehearsal {
                 terms: run.terms.clone(),
             },
         };
-        // Where the role may not want it any more, it does not wait either.
+        // If the role may not declare the claim any more, nothing waits.
         drop(self.command(Command::UpdateDemand {
             caller,
             version,
@@ -479,7 +479,7 @@ fn stopped(run: &Run, at: Timestamp) -> Status {
     }
 }
 
-/// What a run would ask for if it were wanted again.
+/// The shape that would request these resources.
 fn shape_of(resources: &Resources) -> Shape {
     let mut devices: BTreeMap<_, (u32, u32)> = BTreeMap::new();
     for share in &resources.devices {

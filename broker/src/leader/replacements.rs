@@ -1,14 +1,13 @@
-//! Leave to replace runs whose agents are unreachable: slowly, and not while too many are.
+//! Paces the replacement of runs on unreachable agents.
 //!
-//! That the time of a run has come is the state's knowledge; here is only how fast the leave is
-//! given. When the network heals, agents come back within seconds and nothing needs to be ended,
-//! unless somebody was too quick. So a new leader waits as long as it waits for agents to return,
-//! one agent's runs are marked in a second, and none while more than a fifth of all agents are
-//! unreachable: then it is not they who are lost.
+//! The state knows when a run's `replace_after` has passed; this module decides when to mark it
+//! replaceable. Agents return within seconds when a partition heals, so a new leader first waits
+//! one heartbeat timeout, then marks one agent per second, and marks none while more than a fifth
+//! of all agents are unreachable, which suggests a network fault.
 //!
-//! The state's time may jump with the clock of a new leader. A run that ends itself out of reach
-//! must have had that long, and its grace, by a clock that does not: so much passes here, from when
-//! this leader saw its agent unreachable or began to lead.
+//! The replicated clock can jump with a new leader. A `stop_if_silent` lease and its grace are
+//! therefore waited out on the monotonic clock, from when this leader saw the agent become
+//! unreachable or else from the start of its term.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +19,13 @@ use super::applied::Waiting;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-/// Between the runs of one agent and those of the next, in milliseconds.
+/// Milliseconds between marking one agent and the next.
 const TURN: u64 = 1000;
 
-/// No leave while more than one part in so many of the agents is unreachable.
+/// Replacement is suspended while more than one in this many agents is unreachable.
 const PARTS: usize = 5;
 
-/// How the leave stands.
+/// The pacing state.
 #[derive(Debug)]
 pub(super) struct Replacements {
     began: Monotonic,
@@ -54,9 +53,9 @@ impl Replacements {
         self.lost.remove(&agent);
     }
 
-    /// Whether a run that ends itself after so long out of reach is over by now. The last word that
-    /// its agent had is older than the agent's loss by `patience`, if this leader saw it lost; a
-    /// leader before may have given one until it ended.
+    /// Whether a lease of length `silence` and its grace have run out. If this leader saw the agent
+    /// become unreachable, the last acknowledgement is `patience` older than that. Otherwise the
+    /// previous leader may have sent one until this term began.
     fn is_over(&self, agent: AgentId, silence: Span, patience: Span, now: Now) -> bool {
         let (since, before) = match self.lost.get(&agent) {
             Some(lost) => (*lost, patience),
@@ -67,15 +66,15 @@ impl Replacements {
     }
 }
 
-/// Too many agents are unreachable for it to be their fault. A single one never is too many: a
-/// small cluster could otherwise replace nothing.
+/// Whether so many agents are affected that the network is the likely cause. A single agent never
+/// is, or a small cluster could replace nothing.
 #[must_use]
 pub fn is_held(unreachable: usize, agents: usize) -> bool {
     unreachable > 1 && unreachable.saturating_mul(PARTS) > agents
 }
 
 impl LeaderTerm {
-    /// Marks the runs of one agent of which the time has come.
+    /// Marks the overdue runs of one agent as replaceable.
     pub(super) fn permit_replacements(&mut self, state: &State, now: Now) {
         if self.due_on_the_way > 0 || now.monotonic < self.replacements.again {
             return;
@@ -100,7 +99,7 @@ impl LeaderTerm {
             return;
         }
         let may_be = |agent: &AgentId| {
-            // One that is on its way back is admitted in a moment.
+            // A reconnected agent is about to be admitted.
             let is_back = self.presence.link(*agent).is_some();
             let silence = state.longest_silence(*agent, now.at);
             let patience = self.timing.silence;

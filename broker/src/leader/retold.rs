@@ -1,5 +1,5 @@
-//! What a framework is told again when its reader has caught up: all that it is owed, from a copy
-//! of the state, put together where the stream is read.
+//! Resends everything that a framework is owed after its outbox overflowed. The stream's reader
+//! builds the events from a copy of the state, outside the event loop.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -14,16 +14,15 @@ use super::opening::LOOKED_AT;
 use super::returning::Returning;
 use crate::session::framework::{Source, Step};
 
-/// Events that are owed, a few runs at a time: statuses, then agents, then runs that may be
-/// replaced.
+/// Produces the owed events in small steps: statuses, then agent conditions, then replaceable runs.
 #[derive(Debug)]
 pub(super) struct Retold {
-    /// What concerns the framework.
+    /// The framework's part of the state.
     part: State,
     framework: FrameworkId,
     returning: Returning,
-    /// The revision of the first event that found no room. Everything is told with it: a process
-    /// that resumes in the middle must not count as having seen what it was not told.
+    /// The revision of the first dropped event. Every resent event carries it, so a framework that
+    /// resumes halfway does not skip the rest.
     missed: Option<u64>,
     next: Next,
     /// Agents with live runs of the framework.
@@ -33,7 +32,6 @@ pub(super) struct Retold {
     ready: VecDeque<Event>,
 }
 
-/// What the next step is about.
 #[derive(Debug)]
 enum Next {
     Statuses(Bound<RunId>),

@@ -1,5 +1,5 @@
-//! Agents that a new leader awaits, and those that came back to it: looked at also where streams'
-//! openings are put together, beside the loop.
+//! The agents that have yet to reconnect after a failover, and the revision at which the others
+//! did. Snapshots and resends read this outside the event loop, so it is shared behind a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -12,7 +12,7 @@ struct Inside {
     returned: BTreeMap<AgentId, u64>,
 }
 
-/// A cheap copy looks at the same. The loop is the only writer.
+/// A shared handle. Only the event loop writes.
 #[derive(Clone, Debug, Default)]
 pub struct Returning(Arc<RwLock<Inside>>);
 
@@ -26,7 +26,7 @@ impl Returning {
         })))
     }
 
-    /// An awaited agent is back; the state is at this revision.
+    /// Records that an awaited agent reconnected at this revision.
     pub fn back(&self, agent: AgentId, revision: u64) {
         let mut inside = self.write();
         if inside.awaited.remove(&agent) {
@@ -34,14 +34,14 @@ impl Returning {
         }
     }
 
-    /// The agent is awaited no more: it is unreachable, or gone for good.
+    /// Forgets an agent that is unreachable or removed.
     pub fn lost(&self, agent: AgentId) {
         let mut inside = self.write();
         inside.awaited.remove(&agent);
         inside.returned.remove(&agent);
     }
 
-    /// Known as ready, and not back since this leader took over.
+    /// Whether the agent has yet to connect to this leader.
     #[must_use]
     pub fn is_awaited(&self, agent: AgentId) -> bool {
         self.read().awaited.contains(&agent)

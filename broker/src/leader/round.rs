@@ -1,5 +1,6 @@
-//! When to run a round of the allocator, and what becomes of it: offers in the book and in
-//! outboxes, reasons for `mete why`.
+//! Schedules allocation rounds, and turns their results into offers and waiting reasons.
+//!
+//! A round is incremental after each change, and full at a fixed interval while claims wait.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +17,13 @@ use super::view::Facts;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-/// The work of one round; the rest is done in the next turn.
+/// Bounds the work of one round. The next round continues it.
 const LIMITS: Limits = Limits {
     placements: 5_000,
     agents: 500_000,
 };
 
-/// Bytes of one event with offers, roughly.
+/// Approximate size limit of one event with offers.
 const EVENT_BYTES: usize = 1 << 20;
 
 /// When rounds ran.
@@ -32,8 +33,7 @@ pub(super) struct Rounds {
 }
 
 impl LeaderTerm {
-    /// Brings the view up to date, and offers what may be offered. Says whether there is more to do
-    /// at once.
+    /// Updates the view and makes offers. Returns whether another round should follow at once.
     pub fn round(&mut self, state: &State, now: Now) -> bool {
         self.look_at_earmarked(state, now);
         self.kept.tell_time(now.at);
@@ -41,7 +41,7 @@ impl LeaderTerm {
         if self.offers_stopped {
             return false;
         }
-        // First what is set aside: its claims want nothing else then.
+        // Earmarks go first, so that their claims are not offered other resources.
         self.offer_earmarks(state, now);
         self.patch(state, Patching::Noting);
         let full_is_due = self
@@ -52,7 +52,7 @@ impl LeaderTerm {
             self.kept.look_at_all();
         }
         if !self.kept.is_dirty() {
-            // Nobody gets anything, and a role may still be promised something else.
+            // There is nothing to offer, but targets may still have changed.
             self.publish_targets(state, now);
             return false;
         }
@@ -83,12 +83,12 @@ impl LeaderTerm {
         unfinished
     }
 
-    /// Makes no new offers from now on, or does again. Everything else goes on.
+    /// Stops or resumes new offers. Everything else continues.
     pub fn stop_offers(&mut self, stopped: bool) {
         self.offers_stopped = stopped;
     }
 
-    /// The state is in doubt, and nothing new is offered.
+    /// Whether offers are stopped because the replicated state may be corrupt.
     #[must_use]
     pub fn are_offers_stopped(&self) -> bool {
         self.offers_stopped
@@ -120,7 +120,7 @@ impl LeaderTerm {
             Patching::Noting => self.kept.patch(stale, facts),
             Patching::Quietly => self.kept.patch_quietly(stale, facts),
         }
-        // Set at the root, which is no object that a command could name as changed.
+        // Counted totals are set at the root, which commands do not report as a changed object.
         self.published.is_stale |= counted != self.kept.view().counted().total;
     }
 
@@ -134,7 +134,7 @@ impl LeaderTerm {
             let bundle = bundle.filter(|key| round.bundles.contains(key));
             let wanted = wanted(placement, state);
             if let Some((framework, claim)) = bundle {
-                // The sets of a super-gang go by the name of the first.
+                // The sets of a super-gang form one bundle, keyed by the first set.
                 let record = state
                     .claim(framework, &claim)
                     .filter(|it| state.missing_sets(it) > 1);
@@ -167,7 +167,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Forgets why a claim waited, if all that it wants is out.
+    /// Clears a claim's waiting reason if all its tasks have offers.
     fn maybe_served(&mut self, framework: FrameworkId, claim: &ClaimId, state: &State) {
         let waits = state
             .claim(framework, claim)
@@ -187,7 +187,7 @@ impl LeaderTerm {
         let mut event: Vec<WireOffer> = Vec::new();
         let mut event_ids: Vec<OfferId> = Vec::new();
         let mut bytes: usize = 0;
-        // The bundle that was met last, and how many offers it has.
+        // The most recent bundle and its size.
         let mut counted: (Option<OfferId>, u32) = (None, 0);
         for id in ids {
             let Some(booked) = self.book.get(*id) else {
@@ -255,7 +255,7 @@ pub(super) fn wanted(placement: Placement, state: &State) -> Wanted {
     }
 }
 
-/// Whether a patch gives the next round something to look at.
+/// Whether a patch marks its changes for the next round.
 #[derive(Clone, Copy)]
 enum Patching {
     Noting,

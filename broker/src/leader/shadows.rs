@@ -1,5 +1,5 @@
-//! Room for claims that have waited long enough: the allocator keeps it, the leader tells it the
-//! time and when those who run will have ended.
+//! Supplies the expected end times of runs and offers, from which the allocator computes backfill
+//! reservations (its "shadows").
 
 use std::cell::{Cell, LazyCell};
 use std::collections::BTreeMap;
@@ -10,17 +10,17 @@ use mete_state::{Run, State};
 
 use super::{LeaderTerm, Now};
 
-/// Runs that are looked at in one go for when roles will have room in what they are due. Large
-/// roles come to that by what ends all the time; in small ones it is worth the look.
+/// The maximum number of runs examined per round to predict when roles have free quota. Large roles
+/// free quota all the time, so only small ones need the prediction.
 const RUNS_OF_ROLES: usize = 16_384;
 
 impl LeaderTerm {
-    /// Brings what is kept up to date, before a round gives it away.
+    /// Updates the backfill reservations before a round.
     pub(super) fn cast_shadows(&mut self, state: &State, now: Now) {
         if self.kept.note_ahead_of(&self.published.targets) {
             self.renew_targets(state, now);
         }
-        // What is on offer is as good as running: the next claim is planned behind it.
+        // Offered tasks count as running, so reservations are planned after them.
         let book = &self.book;
         let offered = LazyCell::new(|| {
             let mut by_agent: BTreeMap<AgentId, Vec<End<'_>>> = BTreeMap::new();
@@ -65,8 +65,7 @@ impl LeaderTerm {
     }
 }
 
-/// When a run will have ended, by what was said of it: it is being killed, it has a limit, or its
-/// claim says how long its tasks take.
+/// A run's expected end, from its kill, its time limit or its claim's expected runtime.
 fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
     let began = run.started.unwrap_or(run.launched);
     let killed = run.kill.as_ref().map(|kill| kill.since);
@@ -77,7 +76,7 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
     let claim = claim.and_then(|claim| state.claim(run.framework, claim));
     let expected = claim.and_then(|record| record.claim.expected_runtime);
     let expected = expected.map(|lasts| began.after(lasts));
-    // One that fills a hole has a shorter limit than its claim expects.
+    // A run in a backfill window has a shorter limit than its claim's expected runtime.
     let hole = limit.filter(|_| run.terms.shortest.is_some());
     let expected = hole.or(expected).map(|end| not_before(now, end));
     End {
@@ -99,7 +98,7 @@ fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> 
     }
 }
 
-/// An expected end. Who should have ended is given as long again as he is late by now.
+/// An overdue run is expected to overrun by as much again.
 fn not_before(now: Timestamp, end: Timestamp) -> Timestamp {
     end.max(now.after(now.since(end)))
 }

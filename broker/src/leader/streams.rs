@@ -1,4 +1,4 @@
-//! Frameworks' streams: who has one, what is sent on it, and what the end of one means.
+//! Framework streams: subscription, event delivery, heartbeats and disconnection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,25 +28,25 @@ struct Stream {
     incarnation: u64,
     outbox: Arc<FrameworkOutbox>,
     heartbeat_due: Monotonic,
-    /// Demand as the last heartbeat told it: version, and the hash worked out for it.
+    /// The demand version of the last heartbeat, with its cached hash.
     demand: Option<(u64, u64)>,
-    /// The revision of the first event that found no room and was not told again since.
+    /// The revision of the first dropped event that has not been resent.
     missed: Option<u64>,
 }
 
-/// A stream whose subscription is on its way through the log.
+/// A stream whose subscription is in flight.
 #[derive(Debug)]
 pub(super) struct Opening {
-    /// As the leader knew it when the subscription was logged.
+    /// The id that the leader knew or assigned when it proposed the subscription.
     pub(super) framework: FrameworkId,
     pub(super) stream: StreamId,
     pub(super) outbox: Arc<FrameworkOutbox>,
     pub(super) reply: SubscribeTo,
-    /// What the process goes on from, if it is not a new one.
+    /// Set if the framework resumes an earlier stream.
     pub(super) resume: Option<Resume>,
 }
 
-/// The process that goes on, and what it has seen.
+/// The resuming incarnation and the last revision that it received.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resume {
     incarnation: u64,
@@ -58,9 +58,9 @@ pub(super) struct Resume {
 pub(super) struct Streams {
     open: BTreeMap<StreamId, Stream>,
     by_framework: BTreeMap<FrameworkId, StreamId>,
-    /// Subscriptions on their way through the log.
+    /// Subscriptions in flight.
     coming: BTreeMap<FrameworkId, usize>,
-    /// Until when frameworks are awaited that had a stream with the leader before this one.
+    /// The end of the reconnection window after a failover.
     awaited_until: Monotonic,
 }
 
@@ -72,7 +72,7 @@ impl Streams {
         }
     }
 
-    /// How many entries each part holds.
+    /// Sizes of the collections, for leak tests.
     #[cfg(test)]
     pub(super) fn sizes(&self) -> [usize; 3] {
         [self.open.len(), self.by_framework.len(), self.coming.len()]
@@ -82,7 +82,7 @@ impl Streams {
         self.by_framework.contains_key(&framework)
     }
 
-    /// It has a stream, or one is about to begin.
+    /// Whether the framework has a stream or a subscription in flight.
     fn is_here_or_coming(&self, framework: FrameworkId) -> bool {
         self.is_here(framework) || self.coming.contains_key(&framework)
     }
@@ -92,7 +92,7 @@ impl Streams {
         *coming = coming.saturating_add(1);
     }
 
-    /// A subscription has applied, or never will.
+    /// A subscription has applied or was refused.
     pub(super) fn arrived(&mut self, framework: FrameworkId) {
         if let Some(coming) = self.coming.get_mut(&framework) {
             *coming = coming.saturating_sub(1);
@@ -110,7 +110,7 @@ impl Streams {
         self.open.get_mut(self.by_framework.get(&framework)?)
     }
 
-    /// The same process on a new connection: whoever reads the old one has moved on.
+    /// Closes the stream that the same process has abandoned for a new one.
     fn close_older(&mut self, framework: FrameworkId) {
         if let Some(older) = self.by_framework.remove(&framework)
             && let Some(older) = self.open.remove(&older)
@@ -119,7 +119,7 @@ impl Streams {
         }
     }
 
-    /// Gives a framework a stream that nobody reads: for a rehearsal.
+    /// Gives a framework a stream without a reader, for a dry run.
     pub(super) fn stand_in(&mut self, framework: FrameworkId, incarnation: u64, id: StreamId) {
         let stream = Stream {
             framework,
@@ -133,7 +133,7 @@ impl Streams {
         self.by_framework.insert(framework, id);
     }
 
-    /// Drops what waits in streams that nobody reads.
+    /// Empties the outboxes of a dry run.
     pub(super) fn hear_nothing(&self) {
         for stream in self.open.values() {
             let empty = FrameworkQueue::new(usize::MAX);
@@ -161,12 +161,11 @@ fn end_outbox(outbox: &FrameworkOutbox, why: &Refusal) {
     });
 }
 
-/// From which revision on a process must be told; `None` = from the beginning.
+/// The revision from which a resuming framework needs changes; `None` for a full snapshot.
 ///
-/// Every record in the state carries the revision of its last change, so any revision will do that
-/// this state has passed. What is no longer in the state the process itself has taken out of it: a
-/// run leaves when its end is acknowledged, which only the present incarnation can do. Another
-/// process, or one that has seen more than there is, gets everything.
+/// Every record carries the revision of its last change, so any past revision works. Deletions need
+/// no notice: a run leaves the state only when the current incarnation acknowledges its end.
+/// Another incarnation, or one that is ahead of this state, gets everything.
 fn since(resume: Option<Resume>, incarnation: u64, state: &State) -> Option<u64> {
     let resume = resume.filter(|resume| resume.incarnation == incarnation)?;
     (resume.revision <= state.revision()).then_some(resume.revision)
@@ -204,7 +203,7 @@ impl LeaderTerm {
         });
         let (command, checked) = self.check(state, command, now);
         match checked {
-            // As with calls: a leader that was deposed may not know the process yet.
+            // Confirm leadership first: a deposed leader may not know the incarnation yet.
             Err(refusal) if !refusal.code().is_retryable() => {
                 let token = self.next_token();
                 let refused = Box::new((opening, refusal));
@@ -212,7 +211,7 @@ impl LeaderTerm {
                 self.work.reads.push(token);
             }
             Err(refusal) => self.refuse_stream(opening, refusal),
-            // Logged all the same: whoever subscribes counts as connected from a revision on.
+            // Always logged, so that the framework counts as connected from a known revision.
             Ok(Preview::NoChange(_) | Preview::Repeat { .. } | Preview::Change) => {
                 self.streams.comes(framework);
                 self.log(command, now, Waiting::Subscribe(opening));
@@ -227,7 +226,7 @@ impl LeaderTerm {
         });
     }
 
-    /// The subscription has applied: the stream begins with a snapshot of the state as it is.
+    /// Opens the stream of an applied subscription, starting with a snapshot.
     pub(super) fn open_stream(
         &mut self,
         opened: Opening,
@@ -247,7 +246,7 @@ impl LeaderTerm {
         };
         let present = state.framework(framework).map(|record| record.incarnation);
         if present != Some(incarnation) {
-            // Superseded, or torn down, within the same turn.
+            // Superseded or torn down within the same batch.
             let detail = "a newer process of this framework has subscribed meanwhile";
             self.refuse_stream(opened, Refusal::new(Code::StaleIncarnation, detail));
             return;
@@ -281,13 +280,13 @@ impl LeaderTerm {
             framework,
             incarnation,
             outbox: opened.outbox,
-            // One at once: a new client learns where its demand stands.
+            // Send one at once, so that the client learns its demand version.
             heartbeat_due: now.monotonic,
             demand: None,
             missed: None,
         };
         self.streams.open.insert(opened.stream, stream);
-        // Offers that an older stream had seen mean nothing to this one.
+        // The new stream does not know the offers sent on the old one.
         let open = self.book.open_of_framework(framework, |_| true);
         self.rescind_quietly(&open, Why::FrameworkAway, now);
         self.stale.framework(framework);
@@ -306,8 +305,8 @@ impl LeaderTerm {
         self.may_have_left(stream.framework, state, now);
     }
 
-    /// Logs that a framework has no stream, if that is so and the record does not say it. A
-    /// subscription on its way comes first: what is logged behind it would outlast it.
+    /// Logs that a framework is disconnected, unless the state already says so. If a subscription
+    /// is in flight, a disconnect logged after it would wrongly outlast it.
     fn may_have_left(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
@@ -325,9 +324,8 @@ impl LeaderTerm {
         self.log(command, now, Waiting::Left(framework));
     }
 
-    /// The end of an older stream was logged after a subscription that has opened a newer one: the
-    /// framework is here and counts as away, which nothing else would ever change. It is said again
-    /// that it is here.
+    /// Logs that a framework is connected if it has a stream but the state says that it is away.
+    /// This happens when an old stream's disconnect is logged after a newer subscription.
     pub(super) fn connect_again(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
@@ -347,8 +345,8 @@ impl LeaderTerm {
         self.log(command, now, Waiting::Left(framework));
     }
 
-    /// Frameworks that have no stream, and should have one by the record, begin to be away: those
-    /// that did not come back to this leader, and those whose end could not be logged.
+    /// Logs disconnects for frameworks without a stream: those that did not reconnect after a
+    /// failover, and those whose disconnect was refused.
     pub(super) fn disconnect_missing(&mut self, state: &State, now: Now) {
         if now.monotonic < self.streams.awaited_until {
             return;
@@ -363,21 +361,21 @@ impl LeaderTerm {
         }
     }
 
-    /// Says whether a framework without a stream may end, as far as this leader knows: frameworks
-    /// have time to come back to it first, since nobody could while no master led.
+    /// Whether a framework's failover timeout may remove it. It first gets time to reconnect to
+    /// this leader, because it could not connect during the election.
     pub(super) fn may_expire(&self, framework: FrameworkId, now: Now) -> bool {
         now.monotonic >= self.streams.awaited_until && !self.streams.is_here_or_coming(framework)
     }
 
-    /// The framework has no stream: its offers are taken back at once.
+    /// Rescinds the offers of a disconnected framework.
     fn framework_is_away(&mut self, framework: FrameworkId, now: Now) {
         let open = self.book.open_of_framework(framework, |_| true);
         self.rescind(&open, Why::FrameworkAway, now);
         self.stale.framework(framework);
     }
 
-    /// Everything that is owed is told again, from a copy of the state as it is: however much that
-    /// is, the turn only hands it over.
+    /// Resends what the framework is owed, now that its outbox has drained. This only hands a copy
+    /// of the state to the stream's reader.
     pub(super) fn stream_drained(&mut self, stream: StreamId, state: &State) {
         let Some(stream) = self.streams.open.get_mut(&stream) else {
             return;
@@ -395,7 +393,8 @@ impl LeaderTerm {
         });
     }
 
-    /// Puts events into a framework's outbox; what finds no room, or no stream, stays owed.
+    /// Queues events for a framework. Events for a full outbox or a disconnected framework are
+    /// dropped and recomputed from the state later.
     pub(super) fn send_to_framework(
         &mut self,
         framework: FrameworkId,

@@ -1,4 +1,5 @@
-//! Targets as they were last published: what people see, and what reclaim goes by.
+//! Caches the roles' targets (their current entitlements) for the admin API, backfill and
+//! preemption. They are recomputed after changes, at a limited rate.
 
 use mete_allocator::{Targets, targets};
 use mete_model::Span;
@@ -7,7 +8,6 @@ use mete_state::State;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-/// Between two publications at the least.
 const PAUSE: Span = Span(200);
 
 /// The last targets with their revision.
@@ -15,15 +15,15 @@ const PAUSE: Span = Span(200);
 pub struct Published {
     /// What every role is entitled to.
     pub targets: Targets,
-    /// The state's revision from which on they hold.
+    /// The revision at which the targets last changed.
     pub revision: u64,
     at: Option<Monotonic>,
-    /// Something has changed that they may follow from.
+    /// An input of the targets has changed.
     pub(super) is_stale: bool,
 }
 
 impl Published {
-    /// None yet, and to be worked out at once.
+    /// Empty targets that are due at once.
     pub(super) fn begin() -> Self {
         Self {
             is_stale: true,
@@ -51,14 +51,14 @@ impl Published {
 }
 
 impl LeaderTerm {
-    /// Works the targets out anew, unless that was done a moment ago or nothing has changed.
+    /// Recomputes stale targets, subject to the rate limit.
     pub(super) fn publish_targets(&mut self, state: &State, now: Now) {
         if self.published.is_due(now) {
             self.work_out_targets(state, now);
         }
     }
 
-    /// The same without a pause: nobody loses anything by what was true a moment ago.
+    /// Recomputes stale targets at once, for decisions that must not use old ones.
     pub(super) fn renew_targets(&mut self, state: &State, now: Now) {
         if self.published.is_stale {
             self.work_out_targets(state, now);

@@ -1,8 +1,7 @@
-//! State and offer book as the allocator sees them: patched by what changed, rebuilt only when a
-//! term begins.
+//! Maintains the allocator's view incrementally from the replicated state, the offer book and the
+//! declines. The view is built from scratch only when a term begins.
 //!
-//! Each piece of the view is worked out by one function from the present facts, whether it is
-//! patched or built: that is why both come out the same.
+//! Building and patching use the same function for each part of the view, so they agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,22 +19,22 @@ use super::free::Changes;
 use super::offer_book::{OfferBook, Touched};
 use super::reclaim::promised;
 
-/// What the view is worked out from, beside the state.
+/// The inputs of the view.
 #[derive(Clone, Copy)]
 pub struct Facts<'a> {
-    /// The replicated truth.
+    /// The replicated state.
     pub state: &'a State,
-    /// What is offered.
+    /// The outstanding offers.
     pub book: &'a OfferBook,
-    /// What was declined.
+    /// The declines in force.
     pub declines: &'a Declines,
     /// Agents whose stream is open.
     pub agent_is_here: &'a dyn Fn(AgentId) -> bool,
     /// Frameworks whose stream is open.
     pub framework_is_here: &'a dyn Fn(FrameworkId) -> bool,
-    /// How often what a framework waits for is halved.
+    /// How many times a framework's waiting demand is halved as a penalty.
     pub doubts_of: &'a dyn Fn(FrameworkId) -> u32,
-    /// What of that which a ticket keeps on an agent is offered to its claim.
+    /// The part of a ticket's earmark on an agent that is offered to its claim.
     pub offered_of_ticket: &'a dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
 }
 
@@ -45,7 +44,7 @@ impl std::fmt::Debug for Facts<'_> {
     }
 }
 
-/// Objects whose part of the view must be worked out again.
+/// Objects whose part of the view must be recomputed.
 #[derive(Debug, Default)]
 pub struct Stale {
     agents: BTreeSet<AgentId>,
@@ -59,7 +58,7 @@ pub struct Stale {
 }
 
 impl Stale {
-    /// Nothing is to be worked out again.
+    /// Whether nothing is stale, apart from tickets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.agents.is_empty()
@@ -85,8 +84,8 @@ impl Stale {
             Change::Claim(framework, claim) => {
                 self.claims.insert((*framework, claim.clone()));
             }
-            // A run's part in the view is its agent's, its framework's and its claim's; masters
-            // offer nothing of their own.
+            // A run appears in the view through its agent, framework and claim. Masters have no
+            // resources.
             Change::Run(..) | Change::Master(_) => {}
             Change::Ticket(_) => self.tickets = true,
         }
@@ -105,7 +104,6 @@ impl Stale {
         self.declines.extend(keys);
     }
 
-    /// Agents whose part is old.
     pub(super) fn agents(&self) -> &BTreeSet<AgentId> {
         &self.agents
     }
@@ -122,13 +120,13 @@ impl Stale {
     }
 }
 
-/// The view of a term, and what a round must look at.
+/// The allocator's view, and the changes that the next round must consider.
 #[derive(Debug)]
 pub struct Kept {
     view: View,
     dirty: Dirty,
     changes: Changes,
-    /// Claims for which the targets were worked out anew, and that may still be ahead of them.
+    /// Claims that have already caused a recomputation of the targets and may still exceed them.
     ahead: BTreeSet<(FrameworkId, ClaimId)>,
 }
 
@@ -151,7 +149,7 @@ impl Kept {
         }
     }
 
-    /// Brings the view up to date, and notes what the next round must look at.
+    /// Updates the view and marks the changes for the next round.
     pub fn patch(&mut self, stale: Stale, facts: Facts<'_>) {
         let better = self.bring_up_to_date(stale, facts);
         self.dirty.agents.extend(better.agents);
@@ -159,12 +157,12 @@ impl Kept {
         self.dirty.frameworks.extend(better.frameworks);
     }
 
-    /// Brings the view up to date with what a round itself has made: nothing new to look at.
+    /// Updates the view with a round's own offers, which need no further round.
     pub fn patch_quietly(&mut self, stale: Stale, facts: Facts<'_>) {
         self.bring_up_to_date(stale, facts);
     }
 
-    /// Gives what has changed for the better.
+    /// Returns the changes that may allow new offers.
     fn bring_up_to_date(&mut self, stale: Stale, facts: Facts<'_>) -> Dirty {
         let mut better = Dirty::default();
         let mut claims = stale.claims;
@@ -174,7 +172,7 @@ impl Kept {
         for role in stale.roles {
             let value = role_view(facts, &role);
             if highest_band(self.view.role(&role)) != highest_band(value.as_ref()) {
-                // Its claims are as urgent as it may be.
+                // The role's highest band caps the bands of its claims.
                 let own = self
                     .view
                     .claims()
@@ -220,14 +218,15 @@ impl Kept {
         }
         for key in stale.declines {
             let value = refusal_view(facts, &key);
-            // Lifted, maybe: what was hidden may be offered.
+            // The decline may have been lifted.
             better.frameworks.push(key.0);
             self.view.patch(Patch::Refusal(key.0, key.1, key.2, value));
         }
         better
     }
 
-    /// Brings up to date what no agent has; gives the claims that want it if more is free.
+    /// Updates the cluster-wide counted resources. If more is free, returns the claims that want
+    /// them.
     fn settle_counted(&mut self, facts: Facts<'_>) -> Vec<(FrameworkId, ClaimId)> {
         let (before, now) = (self.view.counted(), counted_view(facts));
         if *before == now {
@@ -242,7 +241,7 @@ impl Kept {
         }
     }
 
-    /// Labels and devices hardly ever change: they are compared, and not built each time.
+    /// Labels and devices rarely change, so compare them before rebuilding.
     fn settle_site(&mut self, agent: AgentId, facts: Facts<'_>) {
         let known = self.view.site(agent);
         let record = facts.state.agent(agent);
@@ -258,20 +257,19 @@ impl Kept {
         }
     }
 
-    /// Tells the view the time.
+    /// Sets the view's clock.
     pub fn tell_time(&mut self, now: Timestamp) {
         self.view.patch(Patch::Clock(now));
     }
 
-    /// Brings up to date what is kept for claims that have waited long enough; what is no longer
-    /// kept is for the next round to look at.
+    /// Updates the backfill reservations, and marks released agents for the next round.
     pub fn cast_shadows(&mut self, facts: shadow::Facts<'_>) {
         let brighter = shadow::cast(&mut self.view, self.dirty.all, facts);
         self.dirty.agents.extend(brighter);
     }
 
-    /// Says whether these targets are too old for the shadow of a claim that has changed; for each
-    /// claim once, since one that a limit holds back is ahead of new targets too.
+    /// Whether a changed claim needs newer targets for its backfill reservation. Each claim counts
+    /// once, because one that a limit blocks also exceeds the new targets.
     pub(super) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
         let before = self.ahead.len();
         let changed = self.dirty.claims.iter();
@@ -280,7 +278,7 @@ impl Kept {
         self.ahead.len() > before
     }
 
-    /// Forgets the claims that these targets know of.
+    /// Forgets the claims that these targets cover.
     pub(super) fn caught_up(&mut self, targets: &Targets) {
         self.ahead
             .retain(|key| shadow::is_ahead_of(targets, &self.view, key));
@@ -292,17 +290,17 @@ impl Kept {
         &self.view
     }
 
-    /// Which agents have changed since when.
+    /// The last change of each agent.
     pub(super) fn changes(&self) -> &Changes {
         &self.changes
     }
 
-    /// What the next round must look at.
+    /// Takes the changes that the next round must consider.
     pub fn take_dirty(&mut self) -> Dirty {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Says whether there is anything for a round to look at.
+    /// Whether a round has anything to consider.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
         let dirty = &self.dirty;
@@ -312,13 +310,13 @@ impl Kept {
             || !dirty.frameworks.is_empty()
     }
 
-    /// The next round looks at everything.
+    /// Makes the next round a full one.
     pub fn look_at_all(&mut self) {
         self.dirty.all = true;
     }
 }
 
-/// Says whether an agent has more to give than before.
+/// Whether an agent has more to offer than before.
 fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
     match (before, now) {
         (_, None) => false,
@@ -329,7 +327,7 @@ fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
     }
 }
 
-/// The whole view, piece by piece.
+/// The patches that build the whole view.
 pub fn everything(facts: Facts<'_>) -> Vec<Patch> {
     let mut patches = vec![
         Patch::Counted(counted_view(facts)),
@@ -370,7 +368,7 @@ pub fn everything(facts: Facts<'_>) -> Vec<Patch> {
     patches
 }
 
-/// What there is of kinds that no agent has, and what of it may be offered.
+/// The total and offerable amounts of cluster-wide counted resources.
 fn counted_view(facts: Facts<'_>) -> CountedView {
     let total = facts.state.counted_total();
     if total.is_empty() {
@@ -417,8 +415,8 @@ fn agent_view(facts: Facts<'_>, id: AgentId) -> Option<AgentView> {
     })
 }
 
-/// What of an agent may be out on offer. What is kept for a ticket is offered to its claim only,
-/// and then counted as offered.
+/// The agent's free resources less ticket earmarks. Earmarks that are already offered are not
+/// subtracted, because the caller subtracts outstanding offers.
 pub(super) fn for_offers<'a>(
     state: &State,
     agent: AgentId,
@@ -461,7 +459,7 @@ fn framework_view(facts: Facts<'_>, id: FrameworkId) -> Option<FrameworkView> {
     })
 }
 
-/// How urgent the claims of a role may be.
+/// The highest band that a role's claims may use.
 fn highest_band(role: Option<&RoleView>) -> Band {
     role.map_or_else(Band::default, |role| role.quota.max_band)
 }
@@ -479,7 +477,7 @@ fn claim_view(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> Option<
     if waiting == 0 {
         return None;
     }
-    // Nothing could be launched beside the first bundle of a super-gang before that is accepted.
+    // While one bundle of a super-gang is outstanding, a second one could not be launched.
     let mut sets = facts.state.waiting_sets(record);
     let is_held = facts.state.missing_sets(record) > 1
         && sets.any(|set| facts.book.slots_of(framework, &set.claim.id) > 0);
@@ -506,7 +504,7 @@ fn priority_of(state: &State, record: &ClaimRecord) -> i32 {
     }
 }
 
-/// Where the tasks of a claim are, live or offered; nowhere if they do not mind one another.
+/// A claim's live and offered tasks per agent; empty unless their placement depends on each other.
 fn members(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<AgentId, u32> {
     let record = facts.state.claim(framework, id);
     if !record.is_some_and(|record| record.claim.terms.mind_others()) {

@@ -1,9 +1,8 @@
-//! How long this master's disk needs to make things durable, and when that is too long.
+//! Detects a slow disk from the median latency of recent log flushes, with hysteresis.
 //!
-//! The loop stands still while a turn is flushed: its time is a part of every commit, and
-//! heartbeats wait for it too. One slow flush says nothing. A disk is slow when the median of the
-//! recent flushes is, and stays so for a while; it is well again by the same measure, at half the
-//! time. No clock: both the times of the flushes and the moments are given.
+//! The event loop blocks during a flush, which delays commits and heartbeats. The disk counts as
+//! slow once the median has stayed above a threshold for five seconds, and as healthy again once it
+//! has stayed below half of that. The caller supplies latencies and the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,49 +11,47 @@ use mete_model::Span;
 
 use crate::event::Monotonic;
 
-/// Flushes that count: the newest ones.
 const RECENT: usize = 64;
 
-/// Older ones say nothing of how the disk is, in milliseconds.
+/// Older samples are dropped, in milliseconds.
 const RECENT_FOR: u64 = 60_000;
 
-/// Fewer say nothing.
+/// With fewer samples the disk does not count as slow.
 const FEWEST: usize = 8;
 
-/// How long the median has to say the same before it is believed, in milliseconds.
+/// How long the median must disagree with the verdict to change it, in milliseconds.
 const LASTS: u64 = 5_000;
 
-/// Between two looks, in milliseconds.
+/// Milliseconds between two evaluations.
 const LOOK_EVERY: u64 = 1_000;
 
-/// The recent flushes in numbers; all zero where there were none.
+/// Statistics of the recent flushes; all zero if there were none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlushTimes {
-    /// How many.
+    /// The number of samples.
     pub count: usize,
-    /// Half of them took at least so many microseconds.
+    /// The median latency in microseconds.
     pub median: u32,
-    /// The slowest one took so many.
+    /// The highest latency in microseconds.
     pub longest: u32,
     /// The disk has been slow for a while.
     pub slow: bool,
 }
 
-/// See the module.
+/// Recent flush latencies and the verdict on the disk.
 #[derive(Debug)]
 pub(super) struct Flushes {
-    /// From so many microseconds on a flush is slow: half of the time between two heartbeats of a
-    /// leader.
+    /// The threshold in microseconds: half the Raft heartbeat interval.
     limit: u32,
     recent: VecDeque<(Monotonic, u32)>,
     look_again: Monotonic,
     times: FlushTimes,
-    /// Since when the median speaks against what is believed.
+    /// Since when the median has disagreed with the verdict.
     otherwise: Option<Monotonic>,
 }
 
 impl Flushes {
-    /// Of a master whose leader sends heartbeats so often.
+    /// `heartbeat` is the Raft heartbeat interval.
     pub(super) fn new(heartbeat: Span) -> Self {
         let limit = heartbeat.0.saturating_mul(1_000) / 2;
         Self {
@@ -66,22 +63,22 @@ impl Flushes {
         }
     }
 
-    /// A flush has taken so long.
+    /// Records a flush.
     pub(super) fn note(&mut self, took: Duration, now: Monotonic) {
         if self.recent.len() >= RECENT {
             self.recent.pop_front();
         }
         let took = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        // Zero stands for "nobody knows".
+        // Zero means unknown.
         self.recent.push_back((now, took.max(1)));
     }
 
-    /// What was seen at the last look.
+    /// The result of the last evaluation.
     pub(super) fn times(&self) -> FlushTimes {
         self.times
     }
 
-    /// Looks at the recent ones, at most once a second.
+    /// Evaluates the recent flushes, at most once a second.
     pub(super) fn look(&mut self, now: Monotonic) -> FlushTimes {
         if now < self.look_again {
             return self.times;

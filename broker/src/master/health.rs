@@ -1,5 +1,7 @@
-//! How this master is: looked at now and then, told to the others, and a reason to let another one
-//! lead.
+//! Monitors this master's disk and replicated state, and reports the result to its peers.
+//!
+//! An unhealthy leader transfers leadership to a healthier voter. If the state violates an
+//! invariant or diverges without a majority, the leader stops making offers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,16 +16,16 @@ use crate::event::PeerHealth;
 use crate::format;
 use crate::leader::Now;
 
-/// A leader whose disk is slow stays for so long all the same: two whose disks are slow in turn
-/// must not pass the leadership to and fro. In milliseconds.
+/// A leader with a slow disk leads for at least this many milliseconds, so that two slow masters do
+/// not pass leadership back and forth.
 const LEAST_TERM: u64 = 60_000;
 
-/// What is known of this master's own health beside what its replica says.
+/// Health information that the replica does not track.
 #[derive(Debug)]
 pub(super) struct Health {
     flushes: Flushes,
     checks: Checks,
-    /// Of each other master that answers the last place in the log that both have looked at.
+    /// For each responsive peer, the latest comparison of state digests.
     compared: BTreeMap<u64, Compared>,
     stops_offers: bool,
 }
@@ -38,27 +40,26 @@ impl Health {
         }
     }
 
-    /// The state is in doubt: a leader makes no new offers.
+    /// Whether a leader must stop offers because the state may be corrupt.
     pub(super) fn stops_offers(&self) -> bool {
         self.stops_offers
     }
 
-    /// The turn's slowest flush has taken so long.
+    /// Records the slowest flush of an iteration.
     pub(super) fn flushed(&mut self, took: Duration, now: Now) {
         self.flushes.note(took, now.monotonic);
     }
 }
 
 impl Master {
-    /// How fast this master's disk has been lately.
+    /// Recent flush latencies of this master's disk.
     #[must_use]
     pub fn flush_times(&self) -> FlushTimes {
         self.health.flushes.times()
     }
 
-    /// Tells the others how this master is. One that leads with a state that a majority does not
-    /// share, with one that breaks its rules here only, on a disk without room, or on a slow one,
-    /// hands over to one that is better off.
+    /// Reports this master's health to its peers. A leader transfers leadership if its state is
+    /// outvoted or alone violates an invariant, or if its disk is full or slow.
     pub(super) fn look_at_own_health(&mut self, now: Now) {
         let flushes = self.health.flushes.look(now.monotonic);
         let health = PeerHealth {
@@ -84,7 +85,7 @@ impl Master {
             let transferee = self.read_seats(|facts| facts.sounder_transferee());
             (transferee, "its state breaks no rule")
         } else if health.space_low {
-            // What this one must refuse, the other one can log.
+            // The other master can log what this one must refuse.
             let transferee = self.read_seats(|facts| facts.roomy_transferee());
             (transferee, "there is room on its disk")
         } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= LEAST_TERM {
@@ -98,7 +99,7 @@ impl Master {
         }
     }
 
-    /// Compares what this master and the others had at the same places in the log.
+    /// Compares this master's state digests with its peers' at the same log index.
     fn compare_states(&mut self) {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
@@ -114,7 +115,7 @@ impl Master {
             let Some(ours) = self.health.checks.digest_at(index) else {
                 continue;
             };
-            // Another release may work it out in another form.
+            // Another release may compute digests differently.
             if !format::knows_form(theirs.digest) {
                 continue;
             }
@@ -139,7 +140,7 @@ impl Master {
         }
     }
 
-    /// Judges all states by what is known of them here.
+    /// Evaluates the digest comparisons and invariant reports of all masters.
     fn weigh_states<T>(&self, judge: impl FnOnce(&Looks<'_>) -> T) -> T {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
@@ -168,7 +169,7 @@ impl Master {
         last.is_some_and(|last| self.weigh_states(|looks| looks.is_sounder(node, last.index)))
     }
 
-    /// Stops new offers while the state that all have may be wrong.
+    /// Stops new offers while the replicated state may be corrupt.
     fn doubt_the_state(&mut self) {
         let (undecided, broken) =
             self.weigh_states(|looks| (looks.is_undecided(), looks.is_broken()));
@@ -186,7 +187,7 @@ impl Master {
         }
     }
 
-    /// Why the state may be wrong, in sentences.
+    /// Warnings about invariant violations and divergence between masters.
     #[must_use]
     pub fn doubts(&self) -> Vec<String> {
         let own = self.replica.identity().node;

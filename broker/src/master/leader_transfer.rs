@@ -1,20 +1,20 @@
-//! Transfers of leadership: one attempt at a time, and seldom again.
+//! Rate-limits Raft leadership transfers: one attempt at a time, with a backoff after a failure.
 //!
-//! While one goes on nothing new is logged, and to name another transferee breaks it off. The
-//! replica gives it up when it has taken as long as votes are held back.
+//! Nothing new is logged during a transfer, and naming another transferee aborts it. The replica
+//! abandons an attempt after one election timeout.
 
 use crate::event::Monotonic;
 
-/// After an attempt that has not come off, in milliseconds.
+/// Milliseconds to wait after a failed attempt.
 const PAUSE: u64 = 5_000;
 
-/// A reason that did not show for so long is news again, in milliseconds.
+/// A reason is logged as a warning again after this many milliseconds without an attempt.
 const NEWS_AFTER: u64 = 60_000;
 
-/// Who is to lead in place of this master.
+/// The requested transfer and the last attempt.
 #[derive(Debug)]
 pub(super) struct LeaderTransfer {
-    /// For the replica's next turn.
+    /// To be passed to the replica's next step.
     transferee: Option<u64>,
     last: Option<Attempt>,
     /// The replica gives an attempt up after so many milliseconds.
@@ -36,14 +36,14 @@ impl LeaderTransfer {
         }
     }
 
-    /// This one is to lead now: somebody has asked for it.
+    /// Starts a transfer at once, for an operator or a shutdown.
     pub(super) fn demand(&mut self, transferee: u64, now: Monotonic) {
         self.transferee = Some(transferee);
         let why = "it was asked for";
         self.last = Some(Attempt { at: now, why });
     }
 
-    /// This one is better off, unless an attempt goes on or has failed a moment ago.
+    /// Starts a transfer, unless one is in progress or has just failed.
     pub(super) fn attempt(&mut self, transferee: u64, why: &'static str, now: Monotonic) {
         let wait = self.lasts.saturating_add(PAUSE);
         if self.last.is_some_and(|last| now.since(last.at) < wait) {
@@ -59,7 +59,7 @@ impl LeaderTransfer {
         self.last = Some(Attempt { at: now, why });
     }
 
-    /// This master does not lead.
+    /// Clears the backoff, because this master is not the leader.
     pub(super) fn is_done(&mut self) {
         self.last = None;
     }

@@ -1,9 +1,8 @@
-//! The other masters, as this one knows them beside the log: who was heard when, where each is
-//! dialled, and what goes to and comes from the network in a turn.
+//! Tracks the other masters: their addresses, health and last contact, and the network events for
+//! the replica's next step. None of this is replicated.
 //!
-//! Soft: everything here may be lost. What the seats shall be stands in the state, what they are in
-//! the log's membership; [`crate::seats`] decides. This room gathers the facts for it, and carries
-//! out what it says.
+//! It also drives Raft membership changes. The state holds the desired membership and the log the
+//! actual one; [`crate::seats`] computes the next step from the facts gathered here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -23,22 +22,22 @@ use crate::request::{OperatorAction, Refusal, Reply, Request};
 use crate::seats::{self, Facts, Peer, Said, Step};
 use crate::session::peers::Outlet;
 
-/// Masters that have connected and are not named: remembered at the most.
+/// How many connected masters that are not in the state are remembered.
 const MOST_UNNAMED: usize = 32;
 
-/// Between two looks at the seats, in milliseconds.
+/// Milliseconds between two membership checks.
 const LOOK_EVERY: u64 = 100;
 
-/// Whoever has what the leader had so long ago has caught up.
+/// A peer has caught up if it has the log that the leader had this many milliseconds ago.
 const CAUGHT_UP_WITHIN: u64 = 1_000;
 
-/// A change of two majorities that is open for so long was left by its leader.
+/// A joint configuration older than this many milliseconds was abandoned by its leader.
 const STUCK_AFTER: u64 = 2_000;
 
-/// How long a handing over is waited for when the process ends.
+/// Milliseconds to wait for the leadership transfer at shutdown.
 const FAREWELL: u64 = 1_500;
 
-/// Where the log ended a moment ago: whoever has that much has caught up.
+/// Recent ends of the log, which decide whether a peer has caught up.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     /// When the newest mark was set, and where the log ended then.
@@ -47,15 +46,15 @@ struct Mark {
     before: Option<u64>,
 }
 
-/// How long a word of the others is waited for, in milliseconds.
+/// Timeouts for peers, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Patience {
-    /// A master that was not heard for so long does not count as answering. Ten heartbeats.
+    /// After this a peer counts as unresponsive. Ten heartbeats.
     silent: u64,
-    /// A leader that was not heard for so long may be gone: nobody is sent to it. Three heartbeats,
-    /// and not longer than the others wait before they stand for election.
+    /// After this, clients are not redirected to the leader. Three heartbeats, and at most the
+    /// election timeout.
     missed: u64,
-    /// An attempt to transfer the leadership is given up then.
+    /// After this a leadership transfer is abandoned.
     transfer: u64,
 }
 
@@ -70,22 +69,22 @@ impl Patience {
     }
 }
 
-/// Where, and what of it, the others are.
+/// What this master knows of the others.
 pub(super) struct Peers {
     outlet: Box<dyn Outlet>,
     patience: Patience,
     heard: BTreeMap<u64, Monotonic>,
-    /// The connection to them has broken since they were heard.
+    /// Peers whose connection has failed since their last message.
     broken: BTreeSet<u64>,
-    /// When each had last acknowledged something; of a leader only.
+    /// Each peer's last acknowledgement. Kept by the leader only.
     acknowledged: BTreeMap<u64, Monotonic>,
-    /// What each said of itself when it connected.
+    /// What each peer reported when it connected.
     told: BTreeMap<u64, PeerFacts>,
-    /// How each is, as it said the last time.
+    /// Each peer's last health report.
     health: BTreeMap<u64, PeerHealth>,
-    /// What was last told of this one.
+    /// This master's last health report.
     own_health: PeerHealth,
-    /// Where each is dialled, this one included.
+    /// The addresses of all masters, this one included.
     directory: BTreeMap<u64, String>,
     look_again: Monotonic,
     mark: Mark,
@@ -133,12 +132,12 @@ impl Peers {
         self.outlet.health(self.own_health);
     }
 
-    /// What was last told of this master.
+    /// This master's last health report.
     pub(super) fn own_health(&self) -> PeerHealth {
         self.own_health
     }
 
-    /// Tells all others how this master is; gives what they were told before.
+    /// Reports this master's health to its peers, and returns the previous report.
     pub(super) fn tell_health(&mut self, health: PeerHealth) -> PeerHealth {
         let before = std::mem::replace(&mut self.own_health, health);
         if health != before {
@@ -156,7 +155,7 @@ impl Peers {
         self.broken.remove(&node);
     }
 
-    /// One that nobody has named yet may join: a few of them are remembered.
+    /// Records a peer's hello. Unknown masters may be about to join, so a few are remembered.
     fn tell(&mut self, facts: PeerFacts, state: &State) {
         let unnamed = |node: &u64| state.master(*node).is_none();
         let room = self.told.keys().filter(|node| unnamed(node)).count() < MOST_UNNAMED;
@@ -169,13 +168,13 @@ impl Peers {
         self.told.get(&node)
     }
 
-    /// Whether it was heard a moment ago, and nothing speaks against it since.
+    /// Whether the peer sent something very recently and its connection has not failed since.
     pub(super) fn is_heard(&self, node: u64, now: Monotonic) -> bool {
         let heard = self.heard_at(node);
         !self.broken.contains(&node) && heard.is_some_and(|at| now.since(at) < self.patience.missed)
     }
 
-    /// Whether it was heard lately: what it said of itself is true still.
+    /// Whether the peer is responsive, so that its health report is current.
     pub(super) fn answers(&self, node: u64, now: Monotonic) -> bool {
         let heard = self.heard_at(node);
         heard.is_some_and(|at| now.since(at) < self.patience.silent)
@@ -190,7 +189,7 @@ impl Peers {
         address.filter(|address| !address.is_empty())
     }
 
-    /// Moves what came from the network and what is to be asked of the membership into a turn.
+    /// Moves the buffered network events and membership requests into the replica's input.
     pub(super) fn fill(&mut self, input: &mut Input, change_token: Option<u64>) {
         input.messages.append(&mut self.messages);
         input.unreachable.append(&mut self.unreachable);
@@ -205,17 +204,17 @@ impl Peers {
         self.change.is_some()
     }
 
-    /// Other masters have said something of the log.
+    /// Whether Raft messages are buffered.
     pub(super) fn has_messages(&self) -> bool {
         !self.messages.is_empty()
     }
 
-    /// Something waits for the next turn of the replica.
+    /// Whether a membership change or a transfer waits for the replica's next step.
     pub(super) fn has_work(&self) -> bool {
         self.change.is_some() || self.transfer.waits()
     }
 
-    /// Where everybody is dialled: by the state's records, or by what they said themselves.
+    /// Updates the address directory from the state and from the peers' own reports.
     fn look_at_addresses(&mut self, state: &State, own: u64, advertised: &str) {
         self.told.retain(|node, _| !state.has_left(*node));
         let told = &self.told;
@@ -232,8 +231,8 @@ impl Peers {
         let named = state
             .masters()
             .map(|master| (master.node, master.address.clone()));
-        // What one says of itself is newer than what a leader has recorded: when all have moved
-        // there is no leader to record it.
+        // A peer's own report overrides the state: if all masters have moved, no leader exists to
+        // record the new addresses.
         let mut directory: BTreeMap<u64, String> = named.chain(said).collect();
         if !advertised.is_empty() {
             directory.insert(own, advertised.to_owned());
@@ -244,7 +243,7 @@ impl Peers {
         }
     }
 
-    /// Where all masters are dialled, this one included.
+    /// The addresses of all masters, this one included.
     pub(super) fn addresses(&self) -> Vec<String> {
         let known = self.directory.values();
         known
@@ -264,35 +263,34 @@ impl Peers {
     }
 }
 
-/// The way out, one of the process ending: hand the leadership over first, but not for ever.
+/// Shutdown state. A leader first transfers leadership, within a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stopping {
-    /// Nobody has said so.
+    /// No shutdown was requested.
     No,
-    /// As soon as another one leads, or at this moment.
+    /// Stop as soon as another master leads, or at this time.
     Until(Monotonic),
 }
 
 impl Master {
-    /// Gives everything for other masters to `outlet` from here on.
+    /// Sets the transport for messages to other masters.
     pub fn connect(&mut self, outlet: Box<dyn Outlet>) {
         self.peers.connect(outlet);
     }
 
-    /// Where a master is dialled, if that is known.
+    /// A master's address, if known.
     #[must_use]
     pub fn address_of(&self, node: u64) -> Option<&str> {
         self.peers.address(node)
     }
 
-    /// What a master said of itself when it connected here.
+    /// What a master reported when it connected.
     #[must_use]
     pub fn told_by(&self, node: u64) -> Option<&PeerFacts> {
         self.peers.told(node)
     }
 
-    /// How a master is, as it says itself. Nothing is known of one that is silent: what it said
-    /// before may be over, or it is gone for good.
+    /// A master's own health report. The report of an unresponsive master is stale and ignored.
     #[must_use]
     pub fn health_of(&self, node: u64) -> PeerHealth {
         if node == self.replica.identity().node {
@@ -309,7 +307,7 @@ impl Master {
         self.peers.heard_at(node)
     }
 
-    /// The others as seats are decided from; of a leader only.
+    /// The peers' replication progress and health. Meaningful on the leader only.
     pub(crate) fn seat_peers(&self) -> Vec<Peer> {
         let mark = self.peers.mark.before;
         let silent = self.peers.patience.silent;
@@ -323,16 +321,16 @@ impl Master {
                 health: self.health_of(peer.node),
                 doubtful: self.is_doubtful(peer.node),
                 sounder: self.is_sounder(peer.node),
-                // One that has answered since the last look is not noted yet.
+                // `active` covers acknowledgements since the last check.
                 answers: peer.active || acknowledged.is_some_and(|at| now.since(*at) < silent),
-                // As long as nothing is known of the moment before, nobody has.
+                // Nobody has caught up until the first mark is old enough.
                 caught_up: mark.is_some_and(|mark| peer.matched >= mark) && !peer.in_snapshot,
             }
         });
         peers.collect()
     }
 
-    /// Looks at the facts of the seats.
+    /// Reads the inputs of membership decisions.
     pub(crate) fn read_seats<T>(&self, look: impl FnOnce(&Facts<'_>) -> T) -> T {
         let now = self.now().monotonic;
         let masters: Vec<_> = self.read_state(|state| state.masters().cloned().collect());
@@ -346,7 +344,8 @@ impl Master {
         })
     }
 
-    /// Keeps the addresses, and as a leader brings the seats to what the state says.
+    /// Updates addresses and health. A leader also moves the Raft membership towards the desired
+    /// one.
     pub(super) fn tend_masters(&mut self, now: Now) {
         if now.monotonic < self.peers.look_again {
             return;
@@ -414,7 +413,7 @@ impl Master {
         }
     }
 
-    /// What every master that is known says of itself, this one included.
+    /// What each known master, this one included, reports about itself.
     fn said(&self) -> Vec<Said<'_>> {
         let others = self.peers.told.values().map(|told| Said {
             node: told.node,
@@ -432,8 +431,8 @@ impl Master {
         others.chain([own]).collect()
     }
 
-    /// Calls about the masters themselves that must not go on as they are: refused, or carried out
-    /// here. Gives back what goes on.
+    /// Answers or refuses operator calls that depend on Raft membership. Returns the event if the
+    /// leader logic is to handle it.
     pub(super) fn judge_seats(&mut self, event: Event) -> Option<Event> {
         let Event::Call {
             request:
@@ -483,7 +482,7 @@ impl Master {
         };
         if let Some(answer) = answer {
             match &mut self.leader {
-                // By the time a majority has confirmed this leader, another one may lead.
+                // A transfer is answered at once, because it may depose this leader first.
                 Some(leader) if !matches!(answer, Ok(Reply::LeadershipTransferred { .. })) => {
                     leader.answer_confirmed(None, vec![reply], answer);
                 }
@@ -501,7 +500,7 @@ impl Master {
         })
     }
 
-    /// The answer to a call that was answered before, or cannot be taken as it is.
+    /// The answer to an `AddMaster` call that is a repeat or conflicts with a member.
     fn added_before(&self, address: &str, replaces: u64) -> Option<Result<Reply, Refusal>> {
         let known = self.read_seats(|facts| seats::same_again(facts, address, replaces));
         match known {
@@ -555,7 +554,7 @@ impl Master {
         Ok(Reply::LeadershipTransferred { to: transferee })
     }
 
-    /// The process is about to end: whoever leads hands over first.
+    /// Begins the shutdown. A leader transfers leadership first.
     pub(super) fn begin_to_stop(&mut self, now: Now) {
         let transferee = match &self.leader {
             Some(_) => self.read_seats(|facts| facts.transferee()),
@@ -578,12 +577,12 @@ impl Master {
         }
     }
 
-    /// Takes in what happened between this master and another one.
+    /// Handles a network event from a peer.
     pub(super) fn take_peer(&mut self, event: PeerEvent, now: Now) {
         match event {
             PeerEvent::Hello(facts) => {
                 self.peers.outlet.arrived(facts.node);
-                // It says anew how it is; after a short break the last word holds until then.
+                // The peer will report its health again. After a short break the old report holds.
                 if !self.peers.answers(facts.node, now.monotonic) {
                     self.peers.health.remove(&facts.node);
                 }
@@ -637,11 +636,12 @@ impl Master {
         self.outputs.push(Output::Removed { by });
     }
 
-    /// The membership has changed: am I still in it? One that is about to join has none yet.
+    /// Detects this master's own removal after a membership change. A joining master has no
+    /// membership yet.
     pub(super) fn look_at_own_seat(&mut self) {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let known = self.read_state(|state| own <= state.last_master());
-        // In the middle of a step that needs both majorities those who leave are still needed.
+        // A joint configuration still needs the members that are leaving.
         if known && !members.changing && !members.voters.is_empty() && !members.has(own) {
             self.removed_by(None);
         }

@@ -1,4 +1,4 @@
-//! Bundles: offers of several agents that are accepted, given back and taken back as one.
+//! Bundles: offers on several agents that are accepted, declined and rescinded together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::{OfferBook, Wanted};
 use crate::event::Monotonic;
 
 impl OfferBook {
-    /// Books a bundle: offers that stand and fall together.
+    /// Books offers as one bundle.
     pub fn make_bundle(
         &mut self,
         wanted: Vec<Wanted>,
@@ -26,7 +26,7 @@ impl OfferBook {
             .collect()
     }
 
-    /// These offers with all others of their bundles that are out; a bundle's stand together, once.
+    /// Expands each offer to its whole bundle. Every bundle appears once, contiguously.
     #[must_use]
     pub fn with_bundles(&self, ids: &[OfferId]) -> Vec<OfferId> {
         let mut all = Vec::with_capacity(ids.len());
@@ -46,7 +46,7 @@ impl OfferBook {
         all
     }
 
-    /// Where the tasks are for which offers of a claim are out.
+    /// The number of tasks offered to a claim on each agent.
     #[must_use]
     pub fn places_of(&self, framework: FrameworkId, claim: &ClaimId) -> BTreeMap<AgentId, u32> {
         let mut places: BTreeMap<AgentId, u32> = BTreeMap::new();

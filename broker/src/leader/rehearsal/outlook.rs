@@ -1,4 +1,5 @@
-//! What has come of a change: who found a place, who had to leave, who waits since.
+//! The result of a quota dry run: the tasks that start, the runs that are preempted and the claims
+//! that wait as a consequence.
 
 use std::collections::BTreeMap;
 
@@ -18,56 +19,56 @@ type RoleSettings = (RoleQuota, RoleExtras);
 /// All settings of the root.
 type RootSettings = (RootQuota, RoleExtras);
 
-/// What is set of a role before and after a change; `None` = there is no such role.
+/// A role's settings before and after a change; `None` if the role does not exist.
 pub type Edit = (Option<RoleSettings>, Option<RoleSettings>);
 
-/// What a change of the quota would come to.
+/// The forecast effect of a quota change.
 #[derive(Clone, Debug, Default)]
 pub struct Outlook {
-    /// Log index of the state that it begins with.
+    /// The log index of the state that the forecast started from.
     pub revision: u64,
-    /// What changes of each role.
+    /// The roles that change.
     pub edits: BTreeMap<RolePath, Edit>,
-    /// What is set at the root before and after, if that changes.
+    /// The root's settings before and after, if they change.
     pub root: Option<(RootSettings, RootSettings)>,
-    /// Tasks that find a place because of it: by claim, and where.
+    /// Tasks that start because of the change, by claim and agent.
     pub starts: BTreeMap<ClaimKey, BTreeMap<AgentId, u32>>,
-    /// Runs that have to make room because of it.
+    /// Runs that are preempted because of the change.
     pub leaves: Vec<Leaving>,
-    /// Claims of which more waits than before, and why.
+    /// Claims with more waiting tasks than before, with their reasons.
     pub waits: Vec<Record>,
-    /// What people are shown of each role, before it and once the cluster is at rest again.
+    /// The roles' figures before the change.
     pub before: ByRole,
-    /// See `before`.
+    /// The roles' figures once the cluster has settled again.
     pub after: ByRole,
-    /// The cluster came to rest; else this is only what happens first.
+    /// The cluster settled. Otherwise the forecast shows only the first effects.
     pub is_whole: bool,
 }
 
-/// A run that has to make room.
+/// A run that the change would preempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaving {
-    /// Whose.
+    /// Its framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The run.
     pub run: RunId,
-    /// Who is charged for it.
+    /// The role that it is charged to.
     pub role: RolePath,
-    /// The claim that it is of.
+    /// Its claim.
     pub claim: Option<ClaimId>,
     /// Where it runs.
     pub agent: AgentId,
-    /// What it gives back.
+    /// The resources that it frees.
     pub resources: Resources,
-    /// By which rule.
+    /// The preemption rule.
     pub cause: Cause,
-    /// For whom; `None` = for nobody, a limit is lower.
+    /// The beneficiary; `None` if a lowered limit is enforced.
     pub claimant: Option<Claimant>,
     /// From the notice to its eviction.
     pub grace: Span,
 }
 
-/// The moment in front of a change.
+/// The state just before the change.
 #[derive(Debug)]
 pub(super) struct Mark {
     index: u64,
@@ -104,7 +105,7 @@ impl Rehearsal {
         )
     }
 
-    /// What is different since then.
+    /// Compares the current state with the baseline.
     pub(super) fn since(&self, mark: Mark, is_whole: bool) -> Outlook {
         let root = self.root_settings();
         let root = (root != mark.root).then_some((mark.root, root));
@@ -135,7 +136,7 @@ impl Rehearsal {
         outlook
     }
 
-    /// A run that was taken from its role.
+    /// Describes the run as a victim, if it was preempted.
     fn leaving(&self, run: &Run) -> Option<Leaving> {
         let reclaimed = run.kill.as_ref()?.reclaimed?;
         let ticket = self.state.ticket(reclaimed.ticket);
@@ -153,7 +154,7 @@ impl Rehearsal {
     }
 }
 
-/// Roles that are not as they were.
+/// The roles whose settings differ.
 fn edits(
     before: BTreeMap<RolePath, RoleSettings>,
     mut after: BTreeMap<RolePath, RoleSettings>,

@@ -1,4 +1,4 @@
-//! Agents that come while nobody leads.
+//! Agents that connect while there is no leader.
 
 use mete_model::{AgentId, Inventory, NodeKey};
 use mete_state::command::AdmitAgent;

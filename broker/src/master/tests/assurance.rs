@@ -1,4 +1,4 @@
-//! What an agent hears of a master that may lead no more.
+//! Lease confirmation: a possibly deposed leader does not acknowledge agents.
 
 use mete_proto::agent::v1::master_message::Message;
 

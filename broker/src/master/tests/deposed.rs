@@ -1,5 +1,4 @@
-//! A leader that another one has followed, and that does not know it yet: what it finds wrong may
-//! be right by now, so it says so only when a majority has confirmed it.
+//! A deposed leader has a stale state, so it sends a refusal only after a quorum confirms it.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Devices that many want at once: while grants are on their way through the log of three masters,
-//! while the leader is lost, and as a gang.
+//! Contended devices: with grants in flight on three masters, across a failover, and in a gang.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A state that breaks its own rules, or differs between masters: seen, said, and no new offers.
+//! Invariant violations and divergence between masters are detected, reported, and stop new offers.
 
 use mete_model::GrantId;
 use mete_proto::explain::v1 as wire;

@@ -1,5 +1,4 @@
-//! Nodes that get no new work: by an operator's word, or because their agents are lost again and
-//! again.
+//! Node deactivation, by an operator or because the agent is flapping.
 
 use mete_model::Code;
 use mete_proto::framework::v1::event;

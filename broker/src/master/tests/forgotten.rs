@@ -1,4 +1,4 @@
-//! What a leader keeps of frameworks and roles goes with them.
+//! The leader frees its records of removed frameworks and roles.
 
 use mete_model::{Span, TaskPhase};
 

@@ -1,4 +1,4 @@
-//! Tasks that start together: one bundle over several agents, used or lost as one.
+//! Gangs: one bundle over several agents, accepted or lost as a whole.
 
 use mete_model::{ClaimTerms, Code, OfferId, TaskPhase, Terms};
 use mete_proto::agent::v1::master_message::Message;

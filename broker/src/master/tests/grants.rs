@@ -1,4 +1,4 @@
-//! Direct grants: two frameworks that see the same and choose themselves, and what holds them back.
+//! Direct grants: conflicts between two frameworks, and the limits set by quota and reservations.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Other times between the heartbeats of a leader.
+//! Non-default Raft heartbeat intervals.
 
 use super::trio::Trio;
 

@@ -1,4 +1,4 @@
-//! A framework whose reader stands still while its agents go and come back.
+//! A framework that stops reading its stream while its agents disconnect and return.
 
 use mete_model::TaskPhase;
 use mete_proto::framework::v1::{self as wire, event};

@@ -1,4 +1,4 @@
-//! A cluster that has gone on to a level of commands that only a newer release knows.
+//! A cluster whose command level only a newer release supports.
 
 use mete_model::Code;
 use mete_state::LEVEL;

@@ -1,5 +1,4 @@
-//! Licences: they are on no node, and the whole cluster has so many. From the number at the root of
-//! the role tree to tasks that hold some.
+//! Licences and other cluster-wide counted resources, from the root's total to running tasks.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a role may have at the most holds for every leader, also before all agents are back.
+//! A role's limit holds under every leader, even before all agents have reconnected.
 
 use std::collections::BTreeMap;
 

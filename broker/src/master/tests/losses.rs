@@ -1,4 +1,4 @@
-//! Who is lost while nothing can be logged, or in a busy turn, is lost all the same.
+//! Losses of agents and frameworks are recorded even if logging fails at first or the loop is busy.
 
 use std::sync::Arc;
 

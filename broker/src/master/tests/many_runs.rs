@@ -1,4 +1,4 @@
-//! A framework with many runs: the loop hands over what it is told, and writes none of it.
+//! The event loop does not serialize the runs of a large framework itself.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Who is offered what, when offers end, and what a refusal hides.
+//! Who gets offers, when offers end, and what a decline filters.
 
 use mete_model::{Code, Span};
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! A term beside its state, with a log and polls that go on when the test says so.
+//! A leader and its state without Raft. The test decides when commands commit and reads succeed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A plan of the quota says what then happens.
+//! A quota plan forecasts what applying it does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Claims that cannot be served, or not everywhere, and those behind them.
+//! Claims that cannot be placed, and the claims queued after them.
 
 use mete_model::quota::RolePatch;
 use mete_model::{ClaimTerms, Code, Span, TaskPhase};

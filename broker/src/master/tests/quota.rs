@@ -1,5 +1,4 @@
-//! What stories about quota have in common: roles that own something or may have so much, and
-//! claims that take whatever they are offered.
+//! Helpers for quota tests: roles with guarantees or limits, and claims that accept every offer.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What is lent comes back in time, the whole way from a claim that waits to its tasks.
+//! Preemption of lent resources, from the waiting claim to its running tasks.
 
 use mete_model::quota::{Band, RolePatch};
 use mete_model::{ClaimTerms, Code, Span, TaskPhase};

@@ -1,4 +1,4 @@
-//! Room is made only where the claim that it is for may run, and for as many as start together.
+//! Preemption frees resources only where the claim may run, and for a gang's whole minimum.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Runs whose agents are away for too long: marked, told, replaced, and ended when they are back.
+//! Runs on long-unreachable agents: marking, notification, replacement, and the agent's return.
 
 use std::sync::Arc;
 

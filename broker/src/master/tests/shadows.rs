@@ -1,4 +1,4 @@
-//! A large task is not starved by small ones: the whole way from its claim to its offer.
+//! Backfill reservations keep small tasks from starving a large one.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! An agent that has less than before.
+//! An agent whose resources have shrunk.
 
 use mete_model::{Code, Inventory};
 

@@ -1,4 +1,4 @@
-//! The story of one offer, and what survives a restart in the middle of it.
+//! The life cycle of one offer, and what survives a restart in the middle of it.
 
 use mete_model::{Code, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;

@@ -1,4 +1,4 @@
-//! Three masters beside each other: what one gives for another arrives in the other's next turn.
+//! A three-master test cluster. Each message arrives in the recipient's next iteration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

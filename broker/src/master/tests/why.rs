@@ -1,5 +1,4 @@
-//! Whatever one asks about, there is one reason, and it is true: found again by looking at
-//! everything.
+//! `mete why` gives one reason for every object, which an exhaustive search confirms.
 
 use std::collections::BTreeSet;
 
