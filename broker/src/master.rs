@@ -261,7 +261,7 @@ impl Master {
     /// # Errors
     /// [`Fault`] if the disk fails.
     pub fn close(mut self) -> Result<Vec<Output>, Fault> {
-        let detail = "this master is ending";
+        let detail = "this master is shutting down";
         let refusal = Refusal::new(Code::NoLeader, detail);
         if let Some(leader) = self.leader.take() {
             self.outputs.extend(leader.end(Leader {
@@ -329,10 +329,7 @@ impl Master {
             && *until <= now.monotonic
             && let Some((_, event, _)) = self.held.pop_front()
         {
-            let detail = format!(
-                "no master leads; the call was held for {}",
-                self.timing.hold
-            );
+            let detail = format!("no leader was elected within {}", self.timing.hold);
             let refusal = Refusal::new(Code::NoLeader, detail);
             self.outputs.extend(leader::refuse_event(event, &refusal));
         }
@@ -399,13 +396,14 @@ impl Master {
                     self.held.push_back((until, event, room));
                 }
                 None => {
-                    let detail = "no master leads, and as many calls wait for one as are held";
+                    let detail =
+                        "there is no leader, and the queue of calls waiting for one is full";
                     let refusal = Refusal::new(Code::NoLeader, detail);
                     self.outputs.extend(leader::refuse_event(event, &refusal));
                 }
             }
         } else {
-            let refusal = Refusal::new(Code::NoLeader, "no master leads");
+            let refusal = Refusal::new(Code::NoLeader, "there is no leader");
             self.outputs.extend(leader::refuse_event(event, &refusal));
         }
     }
@@ -415,10 +413,12 @@ impl Master {
         let address = address.unwrap_or_default().to_owned();
         let detail = match leader {
             Some(node) if address.is_empty() => {
-                format!("this master does not lead; master {node} leads term {term}")
+                format!("this master is not the leader; master {node} leads term {term}")
             }
-            Some(_) => format!("this master does not lead; the leader of term {term} is {address}"),
-            None => format!("this master does not lead, and no other is known in term {term}"),
+            Some(_) => {
+                format!("this master is not the leader; the leader of term {term} is {address}")
+            }
+            None => format!("this master is not the leader and knows of none in term {term}"),
         };
         Refusal {
             leader: Some(Leader { address, term }),
@@ -454,7 +454,7 @@ impl Master {
 
     fn digest(&mut self, progress: Progress<Box<Done>>, now: Now) {
         for refused in &progress.frames_refused {
-            tracing::debug!(%refused, "frame of a peer refused");
+            tracing::debug!(%refused, "refused a frame from a peer");
         }
         if let Some(revision) = progress.restored {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
@@ -493,8 +493,8 @@ impl Master {
                     .map(|token| (*token, Refusal::unknown())),
             )
             .chain(progress.reads_dropped.iter().map(|token| {
-                let detail = "no majority of the masters confirmed this leader while the read \
-                              waited; ask again";
+                let detail = "a majority of the masters did not confirm this leader in time; \
+                     retry the call";
                 (*token, Refusal::new(Code::NoLeader, detail))
             }))
             .collect();
@@ -530,20 +530,21 @@ impl Master {
         match why {
             replica::NotLogged::NotLeader { leader, term } => self.not_leader(leader, term),
             replica::NotLogged::Busy => {
-                let detail = "more waits for the disks of the masters than is kept; come again";
+                let detail = "too many writes are waiting for the masters' disks; retry later";
                 Refusal::busy(detail, Span::seconds(1))
             }
             replica::NotLogged::SpaceLow => {
                 let detail = "DISK_FULL: the disk of this master's state directory is nearly \
-                              full, so nothing new is logged; free space there";
+                     full, so the master refuses changes; free space there";
                 Refusal::busy(detail, DISK_FULL_AGAIN)
             }
             replica::NotLogged::TooLarge { bytes, limit } => {
-                let fault = format!("{bytes} bytes when stored, at most {limit} are permitted");
+                let fault =
+                    format!("the request takes {bytes} bytes in the log; the limit is {limit}");
                 Refusal::field("", fault)
             }
             replica::NotLogged::ChangePending => {
-                Refusal::busy("a change of the masters is on its way", Span::seconds(1))
+                Refusal::busy("a Raft membership change is in progress", Span::seconds(1))
             }
         }
     }
@@ -560,7 +561,7 @@ impl Master {
             return;
         }
         if let Some(leader) = self.leader.take() {
-            tracing::info!(term = leader.term(), "leads no more");
+            tracing::info!(term = leader.term(), "stepped down as leader");
             let address = standing.leader.and_then(|node| self.peers.address(node));
             self.outputs.extend(leader.end(Leader {
                 address: address.unwrap_or_default().to_owned(),
@@ -570,7 +571,7 @@ impl Master {
         if !leads {
             return;
         }
-        tracing::info!(term = standing.term, "leads");
+        tracing::info!(term = standing.term, "became leader");
         let mut leader = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());

@@ -135,7 +135,7 @@ fn judge_offers(
         if !seen.insert(*id) {
             return Err((
                 Code::Invalid,
-                format!("offer {id} stands twice in the accept"),
+                format!("offer {id} appears twice in the accept"),
             ));
         }
         let booked = match book.get(*id) {
@@ -146,7 +146,7 @@ fn judge_offers(
                 ));
             }
             Some(booked) if booked.accepted => {
-                let detail = format!("offer {id} is used by an accept before this one");
+                let detail = format!("offer {id} is already used by an earlier accept");
                 return Err((Code::OfferRescinded, detail));
             }
             Some(booked) => &booked.offer,
@@ -160,7 +160,8 @@ fn judge_offers(
             claims: BTreeSet::new(),
         });
         if offers.bundle != booked.bundle {
-            let detail = "offers beside a bundle in one accept; accept each bundle alone";
+            let detail =
+                "the accept mixes a bundle with other offers; accept each bundle separately";
             return Err((Code::BundleSplit, detail.to_owned()));
         }
         if let Some((other, _)) = offers.epochs.first_key_value()
@@ -168,21 +169,21 @@ fn judge_offers(
             && *other != booked.agent
         {
             let detail = format!(
-                "offers of agents {other} and {} in one accept; accept those of each agent alone",
+                "the accept mixes offers of agents {other} and {}; send one accept per agent",
                 booked.agent
             );
             return Err((Code::BundleSplit, detail));
         }
         if offers.role != booked.role {
             let detail = format!(
-                "offers for roles {} and {} in one accept; accept those of each role alone",
+                "the accept mixes offers for roles {} and {}; send one accept per role",
                 offers.role, booked.role
             );
             return Err((Code::BundleSplit, detail));
         }
         offers.add(booked);
     }
-    offers.ok_or_else(|| (Code::Invalid, "an accept without offers".to_owned()))
+    offers.ok_or_else(|| (Code::Invalid, "the accept names no offers".to_owned()))
 }
 
 /// Explains why an offer is not outstanding.
@@ -195,7 +196,8 @@ pub fn why_gone(
 ) -> No {
     if id.term != book.term() {
         let detail = format!(
-            "offer {id} was made in term {}, this is term {}: offers end with their leader",
+            "offer {id} is from term {}, but the current term is {}; offers do not survive a \
+             leader change",
             id.term,
             book.term()
         );
@@ -203,7 +205,10 @@ pub fn why_gone(
     }
     let Some(ended) = book.ended(id) else {
         return if book.was_made(id) {
-            (Code::OfferExpired, format!("offer {id} is over"))
+            (
+                Code::OfferExpired,
+                format!("offer {id} is no longer outstanding"),
+            )
         } else {
             (Code::NotFound, format!("offer {id} was never made"))
         };
@@ -225,7 +230,7 @@ pub fn why_gone(
             (Code::AgentUnavailable, detail)
         }
         How::Rescinded(why) => {
-            let detail = format!("offer {id} was taken back: {}", why.as_str());
+            let detail = format!("offer {id} was rescinded: {}", why.as_str());
             (Code::OfferRescinded, detail)
         }
         How::Accepted => (
@@ -238,7 +243,7 @@ pub fn why_gone(
 
 fn judge_launches(accept: &Accept, offers: Offers) -> Judged {
     if offers.bundle.is_some() && accept.each_alone {
-        let detail = "a bundle is accepted as a whole; leave the mode out";
+        let detail = "a bundle must be accepted as a whole; omit the accept's mode";
         let refused = accept.launches.iter();
         let refused = refused.map(|_| refusal(Code::BundleSplit, detail.to_owned()));
         return Judged::Refused(refused.collect());
@@ -321,24 +326,29 @@ fn judge_launch(
             None => "no claim".to_owned(),
         };
         return Some(format!(
-            "the launch names {named}, for which none of the offers was made"
+            "the launch names {named}, which matches none of the offers"
         ));
     }
     let Some(agent) = agent_of(launch, offers) else {
-        return Some("the offers are of several agents, and the launch names none".to_owned());
+        return Some(
+            "the launch must name its agent, because the offers span several agents".to_owned(),
+        );
     };
     let Some(left) = left.get_mut(&agent) else {
-        return Some(format!("none of the offers is of agent {agent}"));
+        return Some(format!("none of the offers is for agent {agent}"));
     };
     if let Some((name, want, have)) = left.counted.shortage(&launch.resources.counted) {
         let name = name.as_str();
         return Some(format!(
-            "not in what is left of the offers: wants {want} of count/{name}, {have} there"
+            "the launch exceeds the remaining offered resources: wants {want} of count/{name}, \
+             {have} left"
         ));
     }
     match left.subtract(&launch.resources) {
         Ok(()) => None,
-        Err(shortage) => Some(format!("not in what is left of the offers: {shortage}")),
+        Err(shortage) => Some(format!(
+            "the launch exceeds the remaining offered resources: {shortage}"
+        )),
     }
 }
 
@@ -371,8 +381,12 @@ pub fn merge(
 ) -> Vec<LaunchVerdict> {
     let mut committed = committed.into_iter();
     let merged = refused.into_iter().map(|no| {
-        no.or_else(|| committed.next())
-            .unwrap_or_else(|| refusal(Code::Internal, "the commit gave no verdict".to_owned()))
+        no.or_else(|| committed.next()).unwrap_or_else(|| {
+            refusal(
+                Code::Internal,
+                "the applied command returned no verdict for this launch".to_owned(),
+            )
+        })
     });
     merged.collect()
 }
@@ -403,7 +417,7 @@ pub fn recall(
         Some(_) | None => others.next().unwrap_or_else(|| {
             refusal(
                 Code::NotOffered,
-                "refused before the commit, as answered before".to_owned(),
+                "the launch was refused when this call was first received".to_owned(),
             )
         }),
     });

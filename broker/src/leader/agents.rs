@@ -106,7 +106,7 @@ impl LeaderTerm {
             return;
         }
         if let Err(again_in) = self.presence.admit(now.monotonic) {
-            let detail = "more agents come back at once than are admitted; come again";
+            let detail = "too many agents are connecting at once; retry later";
             end_outbox(&outbox, &Refusal::busy(detail, Span(again_in)));
             return;
         }
@@ -171,7 +171,7 @@ impl LeaderTerm {
 
     fn turn_away(&mut self, link: LinkId, refusal: &Refusal) {
         if let Some(link) = self.links.remove(&link) {
-            tracing::warn!(node = %link.hello.node_name, %refusal, "agent turned away");
+            tracing::warn!(node = %link.hello.node_name, %refusal, "refused to register an agent");
             link.end(refusal);
         }
     }
@@ -228,7 +228,7 @@ impl LeaderTerm {
         {
             let refusal = Refusal::new(
                 mete_model::Code::StaleIncarnation,
-                "a newer stream of the same agent has replaced this one",
+                "a newer connection from the same agent replaced this one",
             );
             older.end(&refusal);
             self.flapping.lost(agent, now);
@@ -291,8 +291,8 @@ impl LeaderTerm {
             });
             if !is_owed {
                 // Discards cannot be recomputed from the state, only from a new registration.
-                let detail =
-                    "this agent does not keep up; what it was to be told follows its return";
+                let detail = "the agent reads its messages too slowly; the master resends them \
+                     when it reconnects";
                 link.end(&Refusal::busy(detail, Span::seconds(1)));
             }
             self.counters.outbox_overflows = self.counters.outbox_overflows.saturating_add(dropped);
@@ -316,7 +316,7 @@ impl LeaderTerm {
         if statuses.len() < received {
             tracing::warn!(
                 ?link,
-                "an agent's statuses have impossible numbers; they are passed"
+                "ignored agent statuses with out-of-range sequence numbers"
             );
         }
         // The link is not admitted or was replaced. The agent resends on its next one.
@@ -425,7 +425,7 @@ impl LeaderTerm {
             if let Some(link) = self.presence.silent(agent)
                 && let Some(link) = self.links.remove(&link)
             {
-                let detail = "nothing was heard of the agent's work loop for too long";
+                let detail = "the agent's heartbeat timed out";
                 link.end(&Refusal::new(mete_model::Code::Unreachable, detail));
                 self.flapping.lost(agent, now);
             }
@@ -450,7 +450,7 @@ impl LeaderTerm {
         if let Some(link) = self.presence.forget(agent)
             && let Some(link) = self.links.remove(&link)
         {
-            let detail = "an operator said that this node never comes back";
+            let detail = "an operator removed this node permanently";
             link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
         }
         self.declines.forget_agent(agent);

@@ -314,7 +314,7 @@ impl LeaderTerm {
             Waiting::Statuses { count, .. } => match result {
                 Ok(_) => self.counters.statuses = self.counters.statuses.saturating_add(count),
                 Err(rejection) => {
-                    tracing::warn!(%rejection, revision, "statuses of an agent were refused");
+                    tracing::warn!(%rejection, revision, "an agent's statuses were rejected");
                 }
             },
             Waiting::Read { reply, .. } => self.read_of(reply, revision),
@@ -570,7 +570,7 @@ impl LeaderTerm {
         self.grants.forget(framework);
         self.declines.forget_framework(framework);
         let waiting = self.orders.forget(framework);
-        let detail = "the framework was ended on purpose";
+        let detail = "the framework was torn down or removed";
         if !waiting.is_empty() {
             self.refuse_all(waiting, &Refusal::new(Code::TornDown, detail));
         }

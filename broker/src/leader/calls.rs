@@ -78,7 +78,7 @@ impl LeaderTerm {
             }
             Arrived::WindowFull(reply) => {
                 let detail = format!(
-                    "call {} is more than {WINDOW} above the last answered one ({}); wait for \
+                    "call {} is more than {WINDOW} above the last answered call ({}); wait for \
                      answers",
                     caller.call, caller.answered
                 );
@@ -86,8 +86,8 @@ impl LeaderTerm {
             }
             Arrived::TooMuch(reply) => {
                 let detail = format!(
-                    "call {} would wait for those before it, and more bytes wait so already than \
-                     are kept; send the missing calls first",
+                    "call {} arrived out of order and the reorder buffer is full; send the \
+                     missing calls first",
                     caller.call
                 );
                 self.refuse_all(vec![reply], &Refusal::new(Code::Busy, detail));
@@ -287,7 +287,7 @@ impl LeaderTerm {
         };
         if accept.offers.is_empty() || accept.offers.len() > OFFERS_OF_AN_ACCEPT {
             let fault = format!(
-                "{} offers are not within 1 to {OFFERS_OF_AN_ACCEPT}",
+                "an accept must name 1 to {OFFERS_OF_AN_ACCEPT} offers, not {}",
                 accept.offers.len()
             );
             self.refuse_all(replies, &Refusal::field("offers", fault));
@@ -489,7 +489,7 @@ impl LeaderTerm {
         match self.book.get(id) {
             Some(booked) if booked.offer.framework == caller.framework => (
                 Code::OfferRescinded,
-                format!("offer {id} is used by an accept before this one"),
+                format!("offer {id} is already used by an earlier accept"),
             ),
             Some(_) => (
                 Code::NotFound,
@@ -517,7 +517,7 @@ impl LeaderTerm {
         let command = match operator_command(state, actor, action) {
             Ok(Some(command)) => command,
             Ok(None) => {
-                let detail = "this call is answered before it comes here";
+                let detail = "internal error: the leader has no command for this call";
                 let refusal = Refusal::new(mete_model::Code::Internal, detail);
                 return self.refuse_all(vec![reply], &refusal);
             }
@@ -551,7 +551,7 @@ impl LeaderTerm {
             .map(|id| match self.book.get(*id) {
                 Some(booked) if booked.accepted => ItemVerdict {
                     code: Code::OfferRescinded,
-                    detail: format!("offer {id} is accepted; it cannot be taken back"),
+                    detail: format!("offer {id} is already accepted and cannot be rescinded"),
                 },
                 Some(_) => ItemVerdict {
                     code: Code::Ok,
@@ -559,7 +559,7 @@ impl LeaderTerm {
                 },
                 None => ItemVerdict {
                     code: Code::NotFound,
-                    detail: format!("no offer {id} is out"),
+                    detail: format!("offer {id} is not outstanding"),
                 },
             })
             .collect();
@@ -587,7 +587,8 @@ impl LeaderTerm {
             let missing = order.next();
             for (call, held) in order.take_overdue(now.monotonic) {
                 let detail = format!(
-                    "call {missing} has not arrived, so call {call} was not done; send both again"
+                    "call {call} was not applied because call {missing} has not arrived; send \
+                     both again"
                 );
                 self.refuse_all(held.replies, &Refusal::new(Code::CallGap, detail));
             }

@@ -139,7 +139,7 @@ impl LeaderTerm {
 
 fn may_return(holder: &Agent, left: u64) -> Refusal {
     let detail = format!(
-        "node {} belongs to agent {}, which may come back within {}; this agent asks again",
+        "node {} belongs to agent {}, which may reconnect within {}; this agent will retry",
         holder.node_name,
         holder.id,
         Span(left)

@@ -135,8 +135,8 @@ impl LeaderTerm {
             tracing::warn!(
                 shaky,
                 agents,
-                "too many agents are lost again and again for it to be their fault: none of them \
-                 is deactivated for it"
+                "too many agents are flapping, which suggests a network fault; none is \
+                 deactivated"
             );
             self.flapping.unsteady.clear();
             return;

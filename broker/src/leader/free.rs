@@ -116,7 +116,8 @@ impl LeaderTerm {
         };
         let (basis, since, after) = match asked.next {
             Some(next) if next.since.is_some() && next.basis.term != self.term => {
-                let detail = "the leader has changed while the view was read; read it anew";
+                let detail =
+                    "the leader changed between two pages; read the view again from the start";
                 return Err(Refusal::new(Code::Compacted, detail));
             }
             Some(next) => (next.basis, next.since, Bound::Excluded(next.after)),

@@ -91,8 +91,8 @@ impl Grants {
 }
 
 fn in_doubt() -> Refusal {
-    let detail = "nothing new is started while the masters' state is in doubt; \
-                  `mete status` says why";
+    let detail = "the leader grants no resources while the replicated state may be corrupt; \
+         see `mete status`";
     Refusal::new(Code::Busy, detail)
 }
 
@@ -297,7 +297,7 @@ impl LeaderTerm {
         let within = expires.max().unwrap_or_default();
         let within = within.saturating_sub(now.monotonic.0);
         let detail = format!(
-            "agent {agent}: {shortage} beside what is offered to others, who answer within \
+            "agent {agent}: {shortage}, not counting offers to other frameworks that end within \
              {within} ms; read the view again"
         );
         Err(refusal(Code::NamesOffered, detail))
@@ -470,26 +470,27 @@ fn held_back(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
         }) => (
             Code::QuotaLimit,
             format!(
-                "role '{role}' holds {held} of {kind}, may hold {most}, and this is {want} more"
+                "role '{role}' holds {held} of {kind} and is limited to {most}; the launch needs \
+                 {want} more"
             ),
         ),
         Withheld::Short(Short { kind, want, have }) => (
             Code::NotEnough,
-            format!("wants {want} of {kind}, {have} are neither in use nor on offer"),
+            format!("the launch wants {want} of {kind}, {have} are neither in use nor offered"),
         ),
         Withheld::Due => (
             Code::QuotaBorrowExhausted,
             format!(
-                "role '{role}' has what is due to it, and what is idle is kept for others; declare \
-                 a claim for what it is entitled to"
+                "role '{role}' has no quota left for this launch, and the idle resources are held \
+                 for other roles; declare a claim to use the role's entitlement"
             ),
         ),
         Withheld::For(framework, claim) => (
             Code::Order,
             format!(
-                "room is kept for claim '{claim}' of framework {framework}, which has waited \
-                 longer; take another node, or say how long the task runs in a claim: what ends \
-                 before that one can start may use the room"
+                "the resources are reserved for claim '{claim}' of framework {framework}, which \
+                 has waited longer; use another node, or declare the task's expected runtime in a \
+                 claim so that it can backfill"
             ),
         ),
     };

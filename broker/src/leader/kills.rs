@@ -20,8 +20,8 @@ impl LeaderTerm {
                 && self.presence.is_awaited(agent.id)
             {
                 item.detail = format!(
-                    "agent '{}' is not back since this leader took over; the kill is owed until \
-                     it is back or gone",
+                    "agent '{}' has not reconnected since the leader changed; the kill is \
+                     delivered when it does",
                     agent.node_name
                 );
             }

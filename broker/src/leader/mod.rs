@@ -289,7 +289,9 @@ impl LeaderTerm {
                 self.log(command, now, Waiting::Own);
             }
             (_, Ok(_)) => {}
-            (command, Err(refusal)) => tracing::debug!(?command, %refusal, "not logged"),
+            (command, Err(refusal)) => {
+                tracing::debug!(?command, %refusal, "own command failed its check")
+            }
         }
     }
 
@@ -334,7 +336,7 @@ impl LeaderTerm {
             leader: Some(leader.clone()),
             ..Refusal::new(
                 mete_model::Code::NotLeader,
-                "this master does not lead any more",
+                "this master is no longer the leader",
             )
         };
         for (_, waiting) in std::mem::take(&mut self.waiting) {

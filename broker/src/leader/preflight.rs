@@ -36,10 +36,10 @@ impl LeaderTerm {
             Ok(checked) => checked.map_err(Refusal::from),
             Err(panic) => {
                 self.counters.quarantined = self.counters.quarantined.saturating_add(1);
-                tracing::error!(%panic, ?stamped, "a command made its check panic; not logged");
+                tracing::error!(%panic, ?stamped, "refused a command whose check panicked");
                 let detail = format!(
-                    "a defect of mete: checking this call failed ({panic}); nothing was done, \
-                     please report it with the call"
+                    "internal error: checking this call panicked ({panic}); nothing was changed; \
+                     please report this bug together with the call"
                 );
                 Err(Refusal::new(Code::Internal, detail))
             }
@@ -237,7 +237,7 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
         let known = known.join(", ");
         return Err(Refusal::new(
             Code::NotFound,
-            format!("no master {node} is known; known are {known}"),
+            format!("master {node} does not exist; the masters are {known}"),
         ));
     }
     Ok(Command::SetMaster(SetMaster {

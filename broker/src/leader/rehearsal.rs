@@ -157,7 +157,7 @@ impl Rehearsal {
     fn begin(cast: Cast) -> Result<Self, Rejection> {
         let state = State::from_parts(cast.state.to_parts().filter_map(needed));
         let state = state.map_err(|bad| {
-            let detail = format!("a copy of the state does not hold together: {bad}");
+            let detail = format!("the dry run's copy of the state is inconsistent: {bad}");
             Rejection::new(Code::Internal, detail)
         })?;
         let now = Now {

@@ -90,8 +90,8 @@ impl LeaderTerm {
             tracing::error!(
                 unreachable,
                 agents,
-                "too many agents are unreachable: no run is replaced until more are back, or were \
-                 removed for good"
+                "too many agents are unreachable: no run is replaced until more reconnect or are \
+                 removed"
             );
         }
         self.replacements.held = held;
@@ -109,7 +109,7 @@ impl LeaderTerm {
         let Some(agent) = state.replaceable_agents(now.at).find(may_be) else {
             return;
         };
-        tracing::warn!(%agent, "unreachable for too long: its runs may be replaced");
+        tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
         self.due_on_the_way = self.due_on_the_way.saturating_add(1);
         self.log(Command::MarkReplaceable { agent }, now, Waiting::Due);
     }

@@ -240,7 +240,10 @@ impl LeaderTerm {
             known,
         } = verdict
         else {
-            let refusal = Refusal::new(Code::Internal, "a subscription got an odd verdict");
+            let refusal = Refusal::new(
+                Code::Internal,
+                "internal error: unexpected verdict for a subscription",
+            );
             self.refuse_stream(opened, refusal);
             return;
         };
@@ -422,7 +425,7 @@ impl LeaderTerm {
                 }
                 ToFramework::Fence(incarnation) => self.fence(framework, incarnation, now),
                 ToFramework::End => {
-                    let detail = "the framework was ended on purpose";
+                    let detail = "the framework was torn down or removed";
                     self.end_stream(framework, &Refusal::new(Code::TornDown, detail), now);
                     self.declines.forget_framework(framework);
                 }

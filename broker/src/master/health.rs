@@ -80,17 +80,20 @@ impl Master {
         let Some(leader) = &self.leader else { return };
         let (transferee, why) = if self.weigh_states(|looks| looks.outvoted().is_some()) {
             let transferee = self.read_seats(|facts| facts.sound_transferee());
-            (transferee, "a majority has another state")
+            (
+                transferee,
+                "this master's state differs from the majority's",
+            )
         } else if health.state_broken {
             let transferee = self.read_seats(|facts| facts.sounder_transferee());
-            (transferee, "its state breaks no rule")
+            (transferee, "this master's state violates an invariant")
         } else if health.space_low {
             // The other master can log what this one must refuse.
             let transferee = self.read_seats(|facts| facts.roomy_transferee());
-            (transferee, "there is room on its disk")
+            (transferee, "this master's disk is nearly full")
         } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= LEAST_TERM {
             let transferee = self.read_seats(|facts| facts.quicker_transferee(health.flush_us));
-            (transferee, "its disk is much faster")
+            (transferee, "this master's disk is slow")
         } else {
             return;
         };
@@ -134,7 +137,7 @@ impl Master {
                     index,
                     ours,
                     theirs,
-                    "two masters hold other states"
+                    "state digests of two masters differ"
                 );
             }
         }
@@ -180,9 +183,13 @@ impl Master {
         if let Some(leader) = &mut self.leader {
             leader.stop_offers(stops);
             if stops {
-                tracing::error!(broken, undecided, "the state is in doubt: no new offers");
+                tracing::error!(
+                    broken,
+                    undecided,
+                    "the replicated state may be corrupt; stopped making offers"
+                );
             } else {
-                tracing::info!("the state is in doubt no more: offers are made again");
+                tracing::info!("the replicated state is trusted again; resumed making offers");
             }
         }
     }
@@ -193,11 +200,14 @@ impl Master {
         let own = self.replica.identity().node;
         let wrong = self.health.checks.wrong();
         let wrong =
-            wrong.map(|wrong| format!("the state of master {own} breaks its rules, {wrong}"));
+            wrong.map(|wrong| format!("the state of master {own} violates an invariant, {wrong}"));
         let voters = self.replica.members().voters.iter();
         let others = voters.filter(|node| **node != own && self.health_of(**node).state_broken);
         let others = others.map(|node| {
-            format!("master {node} says that its state breaks its rules; its log has the details")
+            format!(
+                "master {node} reports that its state violates an invariant; its log has the \
+                 details"
+            )
         });
         let apart = self.health.compared.iter();
         let apart = apart.filter(|(_, compared)| !compared.same);
@@ -206,9 +216,9 @@ impl Master {
         });
         let code = Code::StateBroken;
         let offers = if self.health.stops_offers {
-            "no new offers are made, running tasks go on"
+            "the leader makes no new offers, and running tasks continue"
         } else {
-            "what this master has is sound, so offers go on"
+            "this master's state is sound, so offers continue"
         };
         let doubts = wrong.into_iter().chain(others).chain(apart);
         doubts
@@ -219,7 +229,7 @@ impl Master {
 
 fn say(health: PeerHealth, flushes: FlushTimes) {
     if health.is_well() {
-        tracing::info!("all is well here again");
+        tracing::info!("this master is healthy again");
         return;
     }
     let PeerHealth {
@@ -239,6 +249,6 @@ fn say(health: PeerHealth, flushes: FlushTimes) {
         flush_us,
         state_broken,
         longest_flush_us = flushes.longest,
-        "not all is well here"
+        "this master is unhealthy"
     );
 }

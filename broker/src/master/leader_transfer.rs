@@ -39,7 +39,7 @@ impl LeaderTransfer {
     /// Starts a transfer at once, for an operator or a shutdown.
     pub(super) fn demand(&mut self, transferee: u64, now: Monotonic) {
         self.transferee = Some(transferee);
-        let why = "it was asked for";
+        let why = "the transfer was requested";
         self.last = Some(Attempt { at: now, why });
     }
 
@@ -51,9 +51,9 @@ impl LeaderTransfer {
         }
         let known = |last: Attempt| last.why == why && now.since(last.at) < wait + NEWS_AFTER;
         if self.last.is_some_and(known) {
-            tracing::debug!(transferee, why, "is to lead: once more");
+            tracing::debug!(transferee, why, "retrying the leadership transfer");
         } else {
-            tracing::warn!(transferee, why, "is to lead in place of this master");
+            tracing::warn!(transferee, why, "transferring leadership");
         }
         self.transferee = Some(transferee);
         self.last = Some(Attempt { at: now, why });

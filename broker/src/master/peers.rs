@@ -394,7 +394,7 @@ impl Master {
                 None
             }
             Some(Step::TransferLeadership(transferee)) => {
-                let why = "this master is to leave";
+                let why = "this master is being removed";
                 self.peers.transfer.attempt(transferee, why, now.monotonic);
                 None
             }
@@ -522,14 +522,14 @@ impl Master {
                     let present = facts.present();
                     Refusal::new(
                         Code::QuorumLoss,
-                        format!("no other voter has everything and answers: {present}"),
+                        format!("no other voter is both responsive and caught up: {present}"),
                     )
                 }),
                 Some(node) if node == own => Ok(own),
                 Some(node) if !voter(node) => Err(Refusal::new(
                     Code::NotFound,
                     format!(
-                        "master {node} has no vote; voters: {:?}",
+                        "master {node} is not a voter; voters: {:?}",
                         facts.members.voters
                     ),
                 )),
@@ -632,7 +632,7 @@ impl Master {
         if self.leader.is_some() || std::mem::replace(&mut self.peers.removed, true) {
             return;
         }
-        tracing::error!(own, by, "this master is no member of its cluster any more");
+        tracing::error!(own, by, "this master was removed from its cluster");
         self.outputs.push(Output::Removed { by });
     }
 

@@ -84,7 +84,7 @@ fn masters_with_different_states_are_named_and_offers_go_on_only_with_a_majority
     let warning = said(trio.master(1));
     let parts = [
         "STATE_BROKEN: masters 1 and 2 hold different states",
-        "offers go on",
+        "offers continue",
     ];
     assert!(parts.iter().all(|part| warning.contains(part)), "{warning}");
     assert!(!trio.master(1).leader().unwrap().are_offers_stopped());
@@ -116,11 +116,11 @@ fn what_a_master_said_before_it_was_gone_stops_nothing_and_is_not_shown() {
     let are_stopped = |trio: &Trio| trio.master(1).leader().unwrap().are_offers_stopped();
     trio.until("offers stop", are_stopped);
     let warning = said(trio.master(1));
-    let parts = ["master 2 says that its state breaks", "nearly full"];
+    let parts = ["master 2 reports that its state violates", "nearly full"];
     assert!(parts.iter().all(|part| warning.contains(part)), "{warning}");
 
     trio.cut_off(2);
-    trio.until("offers go on", |trio| !are_stopped(trio));
+    trio.until("offers continue", |trio| !are_stopped(trio));
     assert_eq!(said(trio.master(1)), "");
 
     // Nor does it count when it is back, and has not yet said how it is now.
@@ -145,7 +145,7 @@ fn a_broken_rule_in_one_masters_memory_stops_no_offers_of_the_next_leader() {
     let leader = trio.master(transferee);
     let warning = said(leader);
     assert!(
-        warning.contains("master 1 says that its state"),
+        warning.contains("master 1 reports that its state"),
         "{warning}"
     );
     assert!(!leader.leader().unwrap().are_offers_stopped(), "{warning}");
@@ -165,7 +165,7 @@ fn a_leader_whose_state_a_majority_does_not_share_hands_over_to_one_of_them() {
     let warning = said(leader);
     let apart = format!("masters {transferee} and 1 hold different states");
     assert!(
-        warning.contains(&apart) && warning.contains("offers go on"),
+        warning.contains(&apart) && warning.contains("offers continue"),
         "{warning}"
     );
 }

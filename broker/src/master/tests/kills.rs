@@ -50,7 +50,10 @@ fn a_kill_is_answered_for_runs_that_are_awaited_over_or_unknown() {
         };
         let codes: Vec<Code> = items.iter().map(|item| item.code).collect();
         assert_eq!(codes, [Code::Ok, Code::AlreadyTerminal, Code::NotFound]);
-        assert!(items[0].detail.contains("n1' is not back"), "{items:?}");
+        assert!(
+            items[0].detail.contains("n1' has not reconnected"),
+            "{items:?}"
+        );
     }
     world.agent_back(agent, 8000, Vec::new());
 }
