@@ -1,9 +1,8 @@
-//! Takes capacity back for those who are owed it: from a claim that waits although it is entitled
-//! to a ticket, and from what a ticket has set aside to offers for its claim.
+//! Preemption policy: decides which waiting claims may preempt, and plans their tickets.
 //!
-//! Planned once in each full round, for one claim after the other, on one survey of the cluster. A
-//! ticket is judged again when it applies; what it means for runs and for capacity is the state's
-//! business.
+//! Planning runs after each full allocation round, one claim at a time, on one snapshot of the
+//! cluster. The allocator's planner chooses the victims. The state validates each ticket again when
+//! it applies, and carries it out.
 
 mod balance;
 mod cycles;
@@ -37,36 +36,35 @@ use places::Group;
 use survey::{Found, Sources, Survey};
 use trust::{Doubts, Trust};
 
-/// Claims that are planned for in one round. Those that were not looked at for the longest time
-/// come first.
+/// Claims planned in one round, least recently examined first.
 const CLAIMS: usize = 128;
 
-/// Agents that are looked at in one round, for all its claims together: heartbeats wait meanwhile.
+/// Agents examined in one round, over all claims. This bounds the delay of heartbeats.
 const AGENTS: usize = 500_000;
 
-/// So many rounds earlier than others a claim has its turn that asks for what its role owns.
+/// The head start, in rounds, of a claim for resources that its role owns.
 const AHEAD: u64 = 16;
 
-/// What the term knows of tickets beside the state.
+/// The leader's in-memory preemption state.
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
-    /// Offers of what tickets keep, by ticket and agent.
+    /// Outstanding offers of earmarks, by ticket and agent.
     offers: BTreeMap<(TicketId, AgentId), Earmarked>,
-    /// Tickets that may have something to offer that is not offered.
+    /// Tickets that may have an earmark that is not offered yet.
     awake: BTreeSet<TicketId>,
-    /// Tickets on their way through the log: nothing is planned before they have applied.
+    /// Ticket commands in flight. Nothing is planned until they have applied.
     on_the_way: usize,
-    /// What the last plan said of a claim that gets no ticket.
+    /// The result of each claim's last plan.
     verdicts: BTreeMap<ClaimKey, Verdict>,
     /// Roles that hold more than their limit, and since when.
     over_limit: BTreeMap<RolePath, Timestamp>,
-    /// How many rounds have planned.
+    /// The number of planning rounds so far.
     rounds: u64,
-    /// Roles that wait for their fair part.
+    /// Roles that wait below their targets.
     lacking: Lacking,
-    /// What was taken lately.
+    /// Recent preemptions.
     past: Past,
-    /// Who asked for what he did not take.
+    /// Frameworks that left earmarks unused.
     doubts: Doubts,
 }
 
@@ -79,67 +77,67 @@ struct Earmarked {
     slots: u32,
 }
 
-/// Why a claim gets no ticket, and in which round that was found.
+/// Why a claim got no ticket, and in which round.
 #[derive(Clone, Debug)]
 struct Verdict {
     why: Option<(Code, Option<Short>)>,
     round: u64,
-    /// It asked for what its role owns, and lacked then.
+    /// The claim asked for resources that its role owned but did not have.
     is_owned: bool,
 }
 
 impl Reclaim {
-    /// What of that which a ticket keeps on an agent is offered to its claim at this moment.
+    /// The part of a ticket's earmark on an agent that is currently offered to its claim.
     pub(super) fn offered(&self, ticket: TicketId, agent: AgentId) -> Option<&Resources> {
         let earmarked = self.offers.get(&(ticket, agent))?;
         Some(&earmarked.resources)
     }
 
-    /// The offer is of what a ticket has set aside.
+    /// Whether the offer is of an earmark.
     pub(super) fn is_earmarked(&self, offer: OfferId) -> bool {
         self.offers.values().any(|it| it.offer == offer)
     }
 
-    /// A ticket has changed: there may be more to offer.
+    /// Marks a changed ticket, which may have more to offer.
     pub(super) fn wake(&mut self, ticket: TicketId) {
         self.awake.insert(ticket);
     }
 
-    /// How often what a framework waits for is halved before it counts.
+    /// How many times a framework's waiting demand is halved.
     pub(super) fn doubts_of(&self, framework: FrameworkId) -> u32 {
         self.doubts.of(framework)
     }
 
-    /// A framework has taken something that it was offered.
+    /// A framework has accepted an offer.
     pub(super) fn accepted(&mut self, framework: FrameworkId) {
         self.doubts.accepted(framework);
     }
 
-    /// Something of its own has applied, or was not logged.
+    /// A ticket command has applied or was refused.
     pub(super) fn arrived(&mut self) {
         self.on_the_way = self.on_the_way.saturating_sub(1);
     }
 
-    /// In which round a claim was last planned for; the sets of a super-gang have one turn.
+    /// The round in which a claim was last planned. The sets of a super-gang share one turn.
     fn looked_at(&self, record: &ClaimRecord, state: &State) -> u64 {
         let all = state.waiting_sets(record).chain([record]);
         let verdicts = all.filter_map(|it| self.verdicts.get(&(it.framework, it.claim.id.clone())));
         verdicts.map(|verdict| verdict.round).max().unwrap_or(0)
     }
 
-    /// Tasks of a claim for which its tickets are offered.
+    /// The number of tasks in the offers of these tickets.
     fn slots_of(&self, tickets: &[&Ticket]) -> u32 {
         let all = self.offers.iter();
         let own = all.filter(|((of, _), _)| tickets.iter().any(|ticket| ticket.id == *of));
         own.fold(0, |sum, (_, earmarked)| sum.saturating_add(earmarked.slots))
     }
 
-    /// Takes back only what somebody owns, or has more of than he may.
+    /// Limits preemption to guarantees, bands and limits.
     pub(super) fn leave_out_fairness(&mut self) {
         self.lacking.leave_out();
     }
 
-    /// The reason why a claim waits, as far as tickets have a part in it.
+    /// Refines a claim's waiting reason with its tickets and its last plan.
     pub(super) fn explained(
         &self,
         mut waiting: StillWaiting,
@@ -174,7 +172,7 @@ impl Reclaim {
     }
 }
 
-/// Whether what the planner found says more than the allocator's reason.
+/// Whether the planner's reason is more informative than the allocator's.
 fn overrides(found: Code, reason: Code) -> bool {
     wants_room(reason) && (reason, found) != (Code::QuotaLimit, Code::NoShape)
 }
@@ -199,8 +197,8 @@ fn wants_room(reason: Code) -> bool {
 }
 
 impl LeaderTerm {
-    /// Forgets offers of earmarks that are over. One that was declined ends its ticket: its claim
-    /// does not want what was taken back for it.
+    /// Forgets earmark offers that have ended. A decline cancels the ticket, because its claim does
+    /// not want the resources.
     pub(super) fn look_at_earmarked(&mut self, state: &State, now: Now) {
         let mut declined: Vec<TicketId> = Vec::new();
         let book: &OfferBook = &self.book;
@@ -227,7 +225,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Offers what tickets have set aside to their claims.
+    /// Offers the tickets' earmarked resources to their claims.
     pub(super) fn offer_earmarks(&mut self, state: &State, now: Now) {
         for id in std::mem::take(&mut self.reclaim.awake) {
             let ticket = state.ticket(id).filter(|ticket| !ticket.phase.is_over());
@@ -239,7 +237,7 @@ impl LeaderTerm {
         }
     }
 
-    /// What a ticket has ready for its claim, and is not offered.
+    /// The ticket's ready earmarks that are not offered yet.
     fn earmarks_of(
         &self,
         ticket: &Ticket,
@@ -247,7 +245,7 @@ impl LeaderTerm {
         state: &State,
     ) -> Vec<(TicketId, Wanted)> {
         let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
-        // What starts together is offered together: as long as one agent is away, all of it waits.
+        // A gang is offered as a whole, so it waits while any of its agents is disconnected.
         let is_away = |(agent, _): &(AgentId, _)| self.presence.link(*agent).is_none();
         if record.claim.terms.is_gang() && state.earmarks(ticket).iter().any(is_away) {
             return Vec::new();
@@ -324,8 +322,8 @@ impl LeaderTerm {
         self.send_offers(framework, (&made, &BTreeMap::new()), state, now);
     }
 
-    /// Opens tickets for claims that wait although they are entitled, and for limits that were
-    /// passed for too long.
+    /// Plans tickets for entitled claims, and for roles that have exceeded their limit for too
+    /// long.
     pub(super) fn take_back(&mut self, state: &State, now: Now) {
         if self.reclaim.on_the_way > 0 {
             return;
@@ -368,7 +366,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Forgets what was said of claims that wait no more, or no more for the same.
+    /// Forgets the results for claims that have stopped waiting or lost their entitlement.
     fn forget_verdicts(&mut self, state: &State) {
         let mut verdicts = std::mem::take(&mut self.reclaim.verdicts);
         verdicts.retain(|key, verdict| {
@@ -378,14 +376,14 @@ impl LeaderTerm {
         self.reclaim.verdicts = verdicts;
     }
 
-    /// Makes tickets smaller by which their roles would get more than they own.
+    /// Shrinks tickets that would give their roles more than their guarantees.
     pub(super) fn take_back_less(&mut self, state: &State, now: Now) {
         for smaller in excess::excess(state, &self.published.targets) {
             self.log_reclaim(smaller, state, now);
         }
     }
 
-    /// Learns from the tickets that are over since the last time.
+    /// Reads the tickets that have ended since the last round.
     fn read_past(&mut self, state: &State, now: Now) {
         let Reclaim { past, doubts, .. } = &mut self.reclaim;
         doubts.keep(|framework| state.framework(framework).is_some());
@@ -403,11 +401,13 @@ impl LeaderTerm {
                 self.log(command, now, Waiting::Reclaim);
             }
             (_, Ok(_)) => {}
-            (command, Err(refusal)) => tracing::debug!(?command, %refusal, "not logged"),
+            (command, Err(refusal)) => {
+                tracing::debug!(?command, %refusal, "own command failed its check")
+            }
         }
     }
 
-    /// Says whether a claim still asks for something that its role owns.
+    /// Whether a claim still asks for resources that its role owns.
     fn asks_for_its_own(&self, state: &State, (framework, id): &ClaimKey) -> bool {
         state.claim(*framework, id).is_some_and(|record| {
             let (role, shape) = (&record.claim.role, &record.claim.shape);
@@ -415,8 +415,8 @@ impl LeaderTerm {
         })
     }
 
-    /// Claims that wait for room to which their roles are entitled, or that are more urgent than
-    /// something that runs, or that have lacked their fair part for some rounds.
+    /// The claims that may preempt: by guarantee, by band, or by fair share once their role has
+    /// been below its target for several rounds.
     fn wishes<'a>(&mut self, state: &'a State, now: Now) -> Vec<Wish<'a>> {
         let mut wishes: Vec<Wish<'a>> = Vec::new();
         let pace = fairness::pace(state, &self.kept.view().capacity(), now.at);
@@ -468,7 +468,7 @@ impl LeaderTerm {
             let promised = tickets.iter().map(|ticket| ticket.slots()).sum::<usize>();
             let promised = u32::try_from(promised).unwrap_or(u32::MAX);
             let offered = self.book.slots_of(record.framework, &claim.id);
-            // What is idle comes first: nobody has to leave for tasks that have an offer of it.
+            // Idle resources come first: nothing is preempted for tasks that have an offer.
             let idle = offered.saturating_sub(self.reclaim.slots_of(&tickets));
             let tasks = sets::wanted(record, state).saturating_sub(promised);
             let tasks = tasks.saturating_sub(idle);
@@ -508,7 +508,7 @@ impl LeaderTerm {
         self.whose_turn_it_is(wishes, state)
     }
 
-    /// Says whether what the claim's role is due is kept for others that go first.
+    /// Whether the role's quota is reserved for earlier claims.
     fn goes_later(&self, record: &ClaimRecord, task: &Charge) -> bool {
         let view = self.kept.view();
         let mut with_first = view.kept_before(record.framework, &record.claim.id);
@@ -520,7 +520,7 @@ impl LeaderTerm {
         targets.permits(role, task) && !targets.permits(role, &with_first)
     }
 
-    /// Those of all wishes that are planned for in this round, in order.
+    /// Selects and orders the candidates for this round.
     fn whose_turn_it_is<'a>(&self, mut wishes: Vec<Wish<'a>>, state: &State) -> Vec<Wish<'a>> {
         wishes.sort_by_key(|wish| {
             let claim = &wish.record.claim;
@@ -536,7 +536,7 @@ impl LeaderTerm {
         sets::one_at_the_end(wishes, most.clamp(1, CLAIMS), state)
     }
 
-    /// Roles that have held more than their limit for as long as is borne with.
+    /// Roles that have exceeded their limit for longer than their `limit_delay`.
     fn limits_passed(&mut self, state: &State, now: Now) -> Vec<RolePath> {
         let mut since = std::mem::take(&mut self.reclaim.over_limit);
         let mut due = Vec::new();
@@ -596,7 +596,7 @@ fn plan_all<'a>(
             Found::Ending => Some((Code::Ending, None)),
             Found::Nothing(why) => {
                 if why == NoPlan::Later {
-                    // It keeps its turn.
+                    // It keeps its place in the queue.
                     round = wish.looked_at;
                 }
                 reason(&why, wish.is_owned)
@@ -615,7 +615,7 @@ fn plan_all<'a>(
     (verdicts, planned)
 }
 
-/// By which rules a claim may take, if by any.
+/// The rules by which a claim may preempt, if any.
 fn rules(lacks_part: bool, starves: bool, is_owed: bool) -> Option<Rules> {
     match (lacks_part, starves) {
         (true, true) => Some(Rules::Starved),
@@ -635,21 +635,21 @@ pub(super) fn above_limit(state: &State) -> impl Iterator<Item = &Role> {
     })
 }
 
-/// What a claim still wants.
+/// A claim that may preempt.
 #[derive(Clone, Copy, Debug)]
 struct Wish<'a> {
     record: &'a ClaimRecord,
-    /// Tasks that no ticket and no offer is for.
+    /// Tasks that have neither a ticket nor an offer.
     tasks: u32,
-    /// So many of them start together or not at all.
+    /// How many of them must start together.
     together: u32,
     grace: Span,
     rules: Rules,
-    /// How urgent it is.
+    /// The band that it preempts with.
     band: Band,
-    /// In which round it was last planned for.
+    /// The round in which it was last planned.
     looked_at: u64,
-    /// It asks for what its role owns.
+    /// It asks for resources that its role owns.
     is_owned: bool,
 }
 
@@ -658,10 +658,10 @@ impl Wish<'_> {
         (self.record.framework, self.record.claim.id.clone())
     }
 
-    /// As the planner is told, with the place of its role.
+    /// The planner's description of the claim. `role` is the role's index.
     fn claimant(&self, role: usize, group: Group) -> reclaim::Claimant {
         let claim = &self.record.claim;
-        // What a gang has above its minimum is elastic, and takes nothing by urgency.
+        // A gang's tasks above its minimum are elastic and do not preempt by band.
         let is_elastic = claim.terms.is_gang() && self.together == 0;
         reclaim::Claimant {
             role,
@@ -691,8 +691,8 @@ fn reason(why: &NoPlan, is_owned: bool) -> Option<(Code, Option<Short>)> {
             let closest = closest.map(|(kind, want, have)| Short { kind, want, have });
             Some((Code::NoShape, closest))
         }
-        // What it owns is with a sibling, in a unit too large to go for it. A fair part may come
-        // from others, later.
+        // A sibling holds what it owns, in a victim too large to preempt. Its fair share may come
+        // from others later.
         NoPlan::Later if is_owned => Some((Code::LumpBlocked, None)),
         NoPlan::Later => Some((Code::FairWait, None)),
         NoPlan::Invalid(_) | NoPlan::Limit(_) | NoPlan::NotEntitled(_) | NoPlan::Unmanaged(_) => {

@@ -1,8 +1,8 @@
-//! What a ticket means for limits and reserves while its victims still run.
+//! Accounts for open tickets against limits and reserves while their victims still run.
 //!
-//! Under a limit, a ticket that needs more than its victims hold counts on the rest: nobody else
-//! may take that. One that frees more than it needs does so only at its deadline: no other plan may
-//! count on that.
+//! Under a limit, a ticket that needs more than its victims hold counts on the remaining quota, so
+//! no other claim may use that. A ticket that frees more than it needs does so only at its
+//! deadline, so no other plan may count on the surplus.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
-//! Stops preemption that goes in circles.
+//! Detects preemption livelock and pauses the claims involved.
 //!
-//! With several resource kinds, a claim can win room, lose it to an owner of another kind, and win
-//! it again. A claim that keeps doing so is paused for a while, and then until the targets change.
+//! With several resource kinds, a claim can win resources, lose them to an owner of another kind,
+//! and win them again. A claim that keeps doing so is paused for ten minutes, and then until the
+//! targets change.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -81,7 +82,7 @@ impl History {
 pub(super) struct Cycles(BTreeMap<ClaimKey, History>);
 
 impl Cycles {
-    /// Learns from a ticket that is over.
+    /// Records a ticket that has ended.
     pub(super) fn add(&mut self, ticket: &Ticket, state: &State) {
         let at = ticket.ended.unwrap_or_default();
         for (_, victim) in ticket.victims().filter(|(_, it)| it.end.is_reclaimed()) {

@@ -1,5 +1,5 @@
-//! Tickets that became too large: their role was served elsewhere meanwhile, and would now get more
-//! by them than it or any of its ancestors owns.
+//! Shrinks guarantee tickets whose role has found resources elsewhere, and would otherwise end up
+//! with more than it or any of its ancestors owns.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -9,11 +9,11 @@ use mete_model::RolePath;
 use mete_model::quota::{Cause, Charge};
 use mete_state::{Command, Run, State, Ticket, TicketPhase};
 
-/// Why such a ticket becomes smaller.
+/// The reason recorded in the ticket.
 const SERVED: &str = "its role has found elsewhere what it owns";
 
-/// What makes those tickets smaller, the last first. Runs that are being ended already
-/// are not brought back by it, so tickets that have come that far stay as they are.
+/// The commands that shrink such tickets, newest first. Tickets whose victims are already stopping
+/// stay as they are.
 pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     let by_right = |ticket: &&Ticket| {
         let is_waiting = ticket.phase < TicketPhase::Releasing;
@@ -58,12 +58,11 @@ pub(super) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     commands
 }
 
-/// What roles, with those below them, hold in runs that are on their way out, once somebody had to
-/// know.
+/// The resources of stopping and preempted runs by role, descendants included. Computed lazily.
 type Leaving = OnceCell<BTreeMap<RolePath, Charge>>;
 
-/// What a role will have: what it uses and keeps, and what open tickets will bring it by right.
-/// What comes by band or fair share comes on top.
+/// What a role will hold: its remaining usage plus its open guarantee tickets. Band and fair-share
+/// tickets are not counted.
 fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &RolePath) -> Charge {
     let mut held = state.used_by_role(role);
     let own = state.open_tickets();
@@ -77,7 +76,7 @@ fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &Rol
     }
     let owned = targets.roles.get(role).map(|numbers| &numbers.owned);
     let is_more = |(kind, held)| owned.is_some_and(|owned| held > owned.get(kind));
-    // That is a look at all runs, and seldom matters.
+    // This scans all runs, and rarely matters.
     if held.iter().any(is_more)
         && let Some(less) = leaving.get_or_init(|| all_that_leaves(state)).get(role)
     {
@@ -86,7 +85,7 @@ fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &Rol
     held
 }
 
-/// Runs that are being ended, and those that are to make room for a ticket.
+/// Sums the runs that are being killed or are victims of an open ticket.
 fn all_that_leaves(state: &State) -> BTreeMap<RolePath, Charge> {
     let killed = state.all_runs().filter(|run| run.kill.is_some());
     let asked = state.open_tickets().flat_map(Ticket::live);
@@ -103,7 +102,7 @@ fn all_that_leaves(state: &State) -> BTreeMap<RolePath, Charge> {
     leaving
 }
 
-/// Says whether the role holds more than it owns, of every kind in a slot that is guaranteed.
+/// Whether the role holds more than it owns of every guaranteed kind in the slot.
 fn is_beyond(targets: &Targets, role: &RolePath, held: &Charge, slot: &Charge) -> bool {
     let Some(numbers) = targets.roles.get(role) else {
         return false;

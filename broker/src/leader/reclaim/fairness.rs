@@ -1,7 +1,8 @@
-//! Fairness is slow on purpose: nobody is owed a fair part at once, and much ends by itself.
+//! Rate limits for fair-share preemption and moves.
 //!
-//! A role must have lacked something for a few rounds before units of others are taken for it, and
-//! within a minute only a small part of the cluster is taken, or what one task or gang needs.
+//! Fair share is not a promise and many tasks end by themselves, so it is damped. A role must stay
+//! below its target for several rounds first, and any minute preempts at most 2% of the cluster, or
+//! what one task or gang needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +12,26 @@ use mete_model::quota::{Cause, Charge};
 use mete_model::{Code, RolePath, Span, Timestamp};
 use mete_state::{State, Ticket};
 
-/// Rounds for which a role must have lacked something.
+/// Rounds for which a role must have been below its target.
 const SETTLE: u64 = 3;
 
-/// A fair part is looked for in every fifth round only: that is a look at the whole cluster. What
-/// is owed is looked for in each round.
+/// Fair share is planned only every fifth round, because it examines the whole cluster. Guarantees
+/// are planned in every round.
 const EVERY: u64 = 5;
 
-/// For the same claim it is looked for again after so many rounds.
+/// Rounds between two fair-share plans for the same claim.
 const AGAIN: u64 = 30;
 
-/// What was taken counts for so long after its ticket was over: in no time of this length more is
-/// taken than the pace permits.
+/// The sliding window of the fair-share budget, counted from each ticket's end.
 const WINDOW: Span = Span::minutes(1);
 
-/// The same for what is moved to make room.
+/// The sliding window of the move budget.
 const BUDGET: Span = Span::minutes(60);
 
-/// A claim that needs others to move has waited for so long.
+/// How long a claim waits before other tasks are moved for it.
 pub(super) const PATIENCE: Span = Span::minutes(1);
 
-/// The part of the cluster that may be taken within [`WINDOW`], or moved within [`BUDGET`]: one
-/// fiftieth.
+/// Each budget is the cluster's capacity divided by this.
 const PART: u64 = 50;
 
 /// Roles that wait below their targets, and since which round.
@@ -43,8 +42,8 @@ pub(super) struct Lacking {
 }
 
 impl Lacking {
-    /// Notes which roles lack something in a round; each of them counts from the first of the
-    /// rounds that it has been so without a break.
+    /// Records the roles that are below their targets in this round. Each keeps the first round of
+    /// its unbroken streak.
     pub(super) fn note(&mut self, roles: BTreeSet<RolePath>, round: u64) {
         if self.is_left_out {
             return;
@@ -57,7 +56,7 @@ impl Lacking {
             .collect();
     }
 
-    /// From now on no role gets anything back for the sake of fairness alone.
+    /// Disables fair-share preemption.
     pub(super) fn leave_out(&mut self) {
         *self = Self {
             is_left_out: true,
@@ -65,37 +64,36 @@ impl Lacking {
         };
     }
 
-    /// Says whether it is no mere moment.
+    /// Whether the role has been below its target for long enough.
     pub(super) fn is_settled(&self, role: &RolePath, round: u64) -> bool {
         let since = self.since.get(role);
         since.is_some_and(|since| round.saturating_sub(*since) >= SETTLE)
     }
 }
 
-/// Says whether a fair part is looked for in this round, for a claim for which that was last done
-/// in another; 0 = never.
+/// Whether fair share is planned in this round for a claim last planned in `looked_at`; 0 = never.
 pub(super) fn is_due(looked_at: u64, round: u64) -> bool {
     let is_new = looked_at == 0 || round.saturating_sub(looked_at) >= AGAIN;
     is_new && round.is_multiple_of(EVERY)
 }
 
-/// Says whether so much could be taken now at all.
+/// Whether the budget allows preempting for one such task.
 pub(super) fn is_within(pace: &Pace, task: &Charge) -> bool {
     let fits = |(kind, amount): (&_, u64)| amount <= pace.left.get(kind);
     pace.is_rested || task.iter().all(fits)
 }
 
-/// What may be taken now for the sake of fairness alone, in a cluster of this capacity.
+/// The remaining fair-share budget.
 pub(super) fn pace(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
     left(state, capacity, (now, WINDOW), Cause::is_fair)
 }
 
-/// What may be moved now to make room.
+/// The remaining move budget.
 pub(super) fn moves(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
     left(state, capacity, (now, BUDGET), |cause| cause == Cause::Move)
 }
 
-/// What is left of [`PART`] within a time, after all that was taken for such causes.
+/// The budget less the open and recent tickets whose cause `counts`.
 fn left(
     state: &State,
     capacity: &Charge,
@@ -120,7 +118,7 @@ fn left(
     }
 }
 
-/// What a ticket has taken back, and what it still may.
+/// What a ticket has freed, plus what its remaining victims hold.
 fn taken_by(ticket: &Ticket, state: &State) -> Charge {
     let mut taken = Charge::default();
     for place in &ticket.places {
@@ -132,9 +130,8 @@ fn taken_by(ticket: &Ticket, state: &State) -> Charge {
     taken
 }
 
-/// Why a claim waits that is within its role's target while there is too little for it: not for
-/// want of capacity, but because others have more than their part. The allocator says so itself
-/// where somebody has a guarantee or a limit.
+/// The bound to report for a claim that is within its role's target and waits only because other
+/// roles exceed their share. The allocator reports this itself for kinds with a guarantee or limit.
 pub(super) fn fair_wait(
     waiting: &Waiting,
     state: &State,

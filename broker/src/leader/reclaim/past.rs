@@ -1,8 +1,7 @@
-//! What was taken back within the last hour: whom it hit again and again, and who takes from whom
-//! in turns.
+//! The last hour's preemptions, used to detect tasks that are preempted repeatedly and roles that
+//! preempt each other in turn.
 //!
-//! Read from the tickets that are over, each once. They are replicated, so that a new leader knows
-//! as much as the one before.
+//! The history is built from closed tickets. Those are replicated, so it survives a failover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,22 +13,21 @@ use super::cycles::Cycles;
 use super::sets::are_one;
 use super::trust::is_lapse;
 
-/// How long something is remembered.
 const MEMORY: Span = Span::minutes(60);
 
-/// A task that was taken so often within [`MEMORY`] is left alone by fairness.
+/// A task preempted this often within [`MEMORY`] is exempt from fair share.
 const HITS: usize = 3;
 
-/// Within this time nobody takes the same thing twice, nor back what was taken from him.
+/// The window in which repeated or mutual preemption counts as thrashing.
 const TURNS: Span = Span::minutes(10);
 
-/// Entries at the most; the oldest go first.
+/// The oldest entries are dropped first.
 const MOST: usize = 100_000;
 
 /// A task, whatever its attempt.
 type Task = (FrameworkId, TaskId);
 
-/// One task that was taken.
+/// One preempted task.
 #[derive(Clone, Debug)]
 struct Taken {
     at: Timestamp,
@@ -39,20 +37,20 @@ struct Taken {
     is_fair: bool,
 }
 
-/// Everything of the last hour, oldest first.
+/// The preemptions of the last hour, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Past {
     taken: VecDeque<Taken>,
     /// The last ticket that was read.
     last: Option<TicketId>,
-    /// Pairs that are known to take turns, so that each is said once.
+    /// Thrashing pairs that were already logged.
     said: BTreeSet<(RolePath, RolePath)>,
     pub(super) cycles: Cycles,
 }
 
 impl Past {
-    /// Reads what has come since the last time, and forgets what is too old. Gives the framework of
-    /// each ticket whose capacity was not taken lately.
+    /// Reads newly closed tickets and drops old entries. Returns the framework of each recent
+    /// ticket whose earmark went unused.
     pub(super) fn read(&mut self, state: &State, now: Timestamp) -> Vec<FrameworkId> {
         let newest = state.closed_tickets().next_back().map(|ticket| ticket.id);
         let tickets = state.closed_tickets().rev();
@@ -107,7 +105,7 @@ impl Past {
         }
     }
 
-    /// Tasks that were taken so often that fairness leaves them alone.
+    /// Tasks that are exempt from fair share because they were preempted too often.
     pub(super) fn spared(&self) -> BTreeSet<&Task> {
         let mut hits: BTreeMap<&Task, usize> = BTreeMap::new();
         for taken in &self.taken {
@@ -118,8 +116,8 @@ impl Past {
         spared.map(|(task, _)| task).collect()
     }
 
-    /// Pairs of roles, who took first, that took the same task twice for the same claim, or from
-    /// each other by fairness.
+    /// Pairs of preempting and preempted role in which one claim preempted the same task twice, or
+    /// each role preempted the other by fair share.
     pub(super) fn turns(&self, now: Timestamp) -> BTreeSet<(&RolePath, &RolePath)> {
         let mut seen: BTreeSet<(&Task, &Claimant)> = BTreeSet::new();
         let mut fair: BTreeSet<(&RolePath, &RolePath)> = BTreeSet::new();
@@ -148,7 +146,7 @@ impl Past {
         let turns: BTreeSet<(RolePath, RolePath)> =
             turns.map(|(by, from)| (by.clone(), from.clone())).collect();
         for (by, from) in turns.difference(&self.said) {
-            tracing::warn!(%by, %from, "the same tasks are taken back again and again");
+            tracing::warn!(%by, %from, "preemption is thrashing between two roles; pausing fair share between them");
         }
         self.said = turns;
     }

@@ -1,5 +1,5 @@
-//! On which agents room may be made for a claim: those that its constraints admit, and, where its
-//! tasks have to be in one domain, domain by domain.
+//! Selects the agents on which the planner may free resources for a claim: those that its
+//! constraints admit, grouped by topology domain if its tasks must share one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,10 @@ use mete_allocator::reclaim::Spread;
 use mete_model::{AgentId, DeviceId};
 use mete_state::{ClaimRecord, State};
 
-/// Domains that are tried for one claim in one round. If there are more, they take turns.
+/// Domains tried for one claim in one round. Further domains take turns.
 const DOMAINS: usize = 16;
 
-/// Agents on which a claim's tasks may be at once, by their places in the survey.
+/// One candidate domain: agents, by their index in the planner's list.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) agents: Vec<usize>,

@@ -1,5 +1,5 @@
-//! The role tree as the planner sees it. Work that is charged to a role with children gets a leaf
-//! of its own, after all real roles.
+//! Converts the role tree to the planner's indexed list. A parent role's own work becomes an extra
+//! leaf, after all real roles.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use mete_model::quota::Charge;
 
 use super::survey::Sources;
 
-/// The places of roles in the planner's list.
+/// The indexes of roles in the planner's list.
 #[derive(Debug)]
 pub(super) struct Roles<'a> {
     paths: Vec<&'a RolePath>,
-    /// By the place of a role with children: the place of its own work.
+    /// Maps a parent role's index to the leaf for its own work.
     own_work: BTreeMap<usize, usize>,
 }
 
 impl<'a> Roles<'a> {
-    /// Lists the roles, and enters their numbers into a cluster.
+    /// Lists the roles and adds them to `cluster`.
     pub(super) fn of(sources: Sources<'a>, cluster: &mut Cluster<'a>) -> Self {
         let Sources { state, targets, .. } = sources;
         let mut roles = Self {
@@ -65,25 +65,25 @@ impl<'a> Roles<'a> {
         &self.paths
     }
 
-    /// The place of a role with all below it.
+    /// The index of a role, descendants included.
     pub(super) fn place(&self, path: &str) -> Option<usize> {
         self.paths
             .binary_search_by(|role| role.as_str().cmp(path))
             .ok()
     }
 
-    /// The place that the work of the role at a place is charged to.
+    /// The index that this role's own work is charged to.
     pub(super) fn leaf_of(&self, place: usize) -> usize {
         self.own_work.get(&place).copied().unwrap_or(place)
     }
 
-    /// The same by path.
+    /// Like [`Self::leaf_of`], by path.
     pub(super) fn leaf(&self, path: &RolePath) -> Option<usize> {
         Some(self.leaf_of(self.place(path.as_str())?))
     }
 
-    /// What is on its way to roles, and so to all above them: to be freed for them by tickets, or
-    /// out on offer. What a ticket has set aside and offers counts once.
+    /// Adds outstanding offers and open tickets to each role and its ancestors. An offered earmark
+    /// counts once.
     fn add_promised(&self, sources: Sources<'_>, cluster: &mut Cluster<'_>) {
         let mut on_path = |path: &RolePath, change: &dyn Fn(&mut Role)| {
             let mut next = self.leaf(path);

@@ -1,5 +1,5 @@
-//! Room for a super-gang: a ticket for each set that it needs, also for one whose room is idle, and
-//! one bundle when all are ready.
+//! Preemption for super-gangs, which is all or nothing: every set that is needed gets a ticket,
+//! even if its resources are idle, and they are offered as one bundle when all are ready.
 
 use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Sets};
@@ -10,7 +10,8 @@ use super::Wish;
 use crate::leader::LeaderTerm;
 use crate::leader::offer_book::Wanted;
 
-/// Tasks for which a claim takes something back. A set leaves the rest to the others, at first.
+/// The number of tasks to preempt for. A set of a super-gang that has not started asks only for its
+/// minimum.
 pub(super) fn wanted(record: &ClaimRecord, state: &State) -> u32 {
     if state.missing_sets(record) > 1 {
         record.remaining().min(record.claim.terms.min)
@@ -23,8 +24,8 @@ fn victims(ticket: &OpenTicket) -> usize {
     ticket.places.iter().map(|place| place.victims.len()).sum()
 }
 
-/// Those of the planned tickets that are opened: nobody leaves for a super-gang that would not
-/// start all the same, or that starts in what is idle.
+/// The planned tickets to open. A super-gang's are dropped if they cover too few sets, or if none
+/// needs a victim.
 pub(super) fn enough_or_none(
     planned: Vec<(&ClaimRecord, OpenTicket)>,
     state: &State,
@@ -54,14 +55,14 @@ pub(super) fn enough_or_none(
     others.into_iter().chain(sets).map(|(_, ticket)| ticket)
 }
 
-/// Sets of a claim's super-gang for which room is being made.
+/// The number of the super-gang's sets that have a ticket.
 fn with_tickets(record: &ClaimRecord, state: &State) -> usize {
     let sets = state.waiting_sets(record);
     sets.filter_map(|it| state.tickets_of_claim(it.framework, &it.claim.id).next())
         .count()
 }
 
-/// Ends tickets that are of no use any more without those of the other sets.
+/// Cancels a super-gang's tickets once too few of its sets have one.
 pub(super) fn left_alone(state: &State) -> impl Iterator<Item = Command> {
     let alone = state.open_tickets().filter(|ticket| {
         record_of(ticket, state).is_some_and(|it| with_tickets(it, state) < state.missing_sets(it))
@@ -79,7 +80,7 @@ fn record_of<'a>(ticket: &Ticket, state: &'a State) -> Option<&'a ClaimRecord> {
     state.claim(claimant.framework, &claimant.claim)
 }
 
-/// Says whether two tickets were opened together for one super-gang: they lapse as one.
+/// Whether two tickets were opened together for one super-gang, and so count as one lapse.
 pub(super) fn are_one(tickets: [&Ticket; 2], state: &State) -> bool {
     let [one, other] =
         tickets.map(|ticket| Some((gang_of(record_of(ticket, state)?)?, ticket.deadline)));
@@ -94,8 +95,8 @@ fn gang_of(record: &ClaimRecord) -> Option<(FrameworkId, &RolePath, &Sets)> {
     ))
 }
 
-/// The first `most` wishes, and behind them the sets of the first super-gang: what is booked for
-/// these may come to nothing, and would be missed by whoever is planned for later.
+/// The first `most` candidates, then the sets of the first super-gang. The sets go last because
+/// their bookings may be dropped, and later claims could not use what they booked.
 pub(super) fn one_at_the_end<'a>(
     wishes: Vec<Wish<'a>>,
     most: usize,
@@ -111,7 +112,7 @@ pub(super) fn one_at_the_end<'a>(
 }
 
 impl LeaderTerm {
-    /// What the tickets of a claim's super-gang have ready, once that is enough to start.
+    /// The ready earmarks of a super-gang's sets, once enough sets are ready to start.
     pub(super) fn earmarks_of_sets(
         &self,
         record: &ClaimRecord,

@@ -1,5 +1,6 @@
-//! The cluster as the reclaim planner sees it: worked out once for all claims of a round, and kept
-//! up to date with the tickets that the round itself opens.
+//! One round of preemption planning: builds the planner's snapshot of the cluster, plans each claim
+//! on it, and converts the plans to tickets. Each ticket is booked in the snapshot, so that later
+//! claims of the round do not count on the same victims.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,48 +25,48 @@ use super::{Reclaim, Wish, knows_quota_tickets};
 use crate::leader::declines::Declines;
 use crate::leader::offer_book::OfferBook;
 
-/// What a survey is made from.
+/// The inputs of a planning round.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sources<'a> {
     pub(super) state: &'a State,
     pub(super) view: &'a View,
     pub(super) targets: &'a Targets,
-    /// Of the targets.
+    /// The revision of the targets.
     pub(super) revision: u64,
     pub(super) book: &'a OfferBook,
     pub(super) declines: &'a Declines,
     pub(super) reclaim: &'a Reclaim,
     pub(super) now: Timestamp,
-    /// Runs that certainly end within this time are waited for, not taken.
+    /// Runs that are certain to end within this time are awaited instead of preempted.
     pub(super) soon: Span,
 }
 
-/// What was found for a claim.
+/// The result of planning for a claim.
 #[derive(Debug)]
 pub(super) enum Found {
-    /// Units have to leave.
+    /// A ticket is needed.
     Ticket(Box<OpenTicket>),
-    /// There is room: the next offers bring it.
+    /// Enough is idle, so ordinary offers will serve the claim.
     Room,
     /// Runs that end by themselves will make room in time.
     Ending,
     Nothing(NoPlan),
 }
 
-/// A claim as it was planned for, and what was found.
+/// The request given to the planner, and its result.
 type Planned = (reclaim::Claimant, Result<Plan, NoPlan>);
 
 #[derive(Debug)]
 pub(super) struct Survey<'a> {
     sources: Sources<'a>,
     planner: Planner<'a>,
-    /// Names of what the planner knows by place.
+    /// These three map the planner's indexes to roles, agents and runs.
     roles: Roles<'a>,
     agents: Vec<AgentId>,
     units: Vec<(FrameworkId, &'a RunId)>,
-    /// What may still be moved to make room.
+    /// The remaining move budget.
     moves: Pace,
-    /// Runs that stop anyway, and make room for a claim of this round.
+    /// Runs that are stopping anyway and are already assigned to a claim of this round.
     given: BTreeSet<(FrameworkId, &'a RunId)>,
 }
 
@@ -93,7 +94,9 @@ impl<'a> Survey<'a> {
         survey.moves = moves(sources.state, &capacity, sources.now);
         match Planner::new(cluster) {
             Ok(planner) => survey.planner = planner,
-            Err(why) => tracing::error!(?why, "the reclaim planner refuses the cluster"),
+            Err(why) => {
+                tracing::error!(?why, "the preemption planner rejected the cluster snapshot")
+            }
         }
         for ticket in sources.state.open_tickets() {
             survey.defer_surplus(&Balance::of(ticket, sources.state));
@@ -108,7 +111,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Says between which roles fairness rests.
+    /// Pauses fair share between roles that are thrashing.
     fn set_apart(&self, cluster: &mut Cluster<'a>) {
         for (by, from) in self.sources.reclaim.past.turns(self.sources.now) {
             if let Some((by, from)) = self.roles.leaf(by).zip(self.roles.leaf(from)) {
@@ -129,7 +132,7 @@ impl<'a> Survey<'a> {
             };
             let place = self.agents.len();
             let mut ending = Vec::new();
-            // The planner cannot choose what it is not told of.
+            // Overhead runs are left out, so they are never victims.
             for run in state.runs_on(agent.id).filter(|run| !run.is_overhead()) {
                 let Some(role) = self.roles.place(run.role.as_str()) else {
                     continue;
@@ -192,8 +195,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// What a run would want on another agent, if it may be moved and no place is better than
-    /// another.
+    /// The run's shape, if it is movable and has no placement constraints.
     fn elsewhere(&self, run: &Run, quota: Option<&RoleQuota>) -> Option<&'a Shape> {
         let is_free = quota?.movable && run.terms.constraints.is_empty();
         let claim = run.claim.as_ref().filter(|_| is_free)?;
@@ -209,13 +211,13 @@ impl<'a> Survey<'a> {
         let limit = run.started.zip(run.spec.time_limit);
         let limit = limit.map(|(started, limit)| started.after(limit).after(run.kill_grace()));
         let end = killed.into_iter().chain(limit).min()?;
-        // Late, but not over: there is no room yet.
+        // An overdue run has not freed its resources yet.
         let within = end.since(now).max(Span(1));
-        // What is being killed leaves, however long that takes.
+        // A run that is being killed always counts, however long it takes.
         (run.kill.is_some() || within <= soon).then_some(within)
     }
 
-    /// Looks for room for a claim, and books what its ticket takes.
+    /// Plans for a claim and books its ticket.
     pub(super) fn plan(&mut self, wish: &Wish<'a>) -> Found {
         let claim = &wish.record.claim;
         let Some(role) = self.roles.leaf(&claim.role) else {
@@ -253,11 +255,11 @@ impl<'a> Survey<'a> {
                 if matches!(cause, Cause::R1 | Cause::R1L) {
                     self.name_stopping(&mut places, wish.grace);
                 }
-                // The planner says so also of a victim that only ranks among the owned tasks.
+                // The planner also reports `R1L` for a victim that merely ranks as owned.
                 let is_plain = cause == Cause::R1L && !plan.takes_guarantee;
                 (if is_plain { Cause::R1 } else { cause }, places)
             }
-            // The other sets must not count on the same room. The cause is theirs in the end.
+            // Book the idle resources against the other sets. The cause is replaced later.
             None if plan.ready == 0 && is_set => {
                 (Cause::R1, self.places(&plan, &claim.shape, true))
             }
@@ -314,8 +316,8 @@ impl<'a> Survey<'a> {
             && agents.any(has_own)
     }
 
-    /// Plans in each place where the tasks of a claim may be together; the plan with the fewest
-    /// victims counts. `None`: there is no such place.
+    /// Plans in each candidate domain and keeps the plan with the fewest victims; `None` if there
+    /// is no domain.
     fn search(&self, wish: &Wish<'_>, role: usize) -> Option<Planned> {
         let mut best: Option<Planned> = None;
         for group in self.groups_for(wish) {
@@ -332,7 +334,7 @@ impl<'a> Survey<'a> {
             let mut plan = self.planner.plan(&claimant, wish.rules);
             let all = self.owned_tasks(wish).min(claimant.count);
             if plan.is_err() && claimant.min <= 1 && all > 1 {
-                // One task gains too little for a large unit that has to go; all of them may not.
+                // A victim too large to preempt for one task may be justified for all of them.
                 let least = std::mem::replace(&mut claimant.min, all);
                 match self.planner.plan(&claimant, wish.rules) {
                     Ok(found) => plan = Ok(found),
@@ -355,8 +357,8 @@ impl<'a> Survey<'a> {
         best
     }
 
-    /// Tasks for which a role has room within a bound, beside what it holds and what is on its way to
-    /// it. It may own something of one kind and nothing of another.
+    /// How many more tasks fit the role's guarantee plus `more`, after its usage, offers and
+    /// tickets. The kind that allows the most counts.
     fn tasks_within(&self, role: &Role, shape: &Shape, more: &Charge) -> u32 {
         let task = Charge::of_shape(shape);
         let guaranteed = &self.sources.targets.guaranteed;
@@ -395,7 +397,7 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Room for one task of a claim that has waited, by moving others within the budget.
+    /// Plans moves that make room for one task of a long-waiting claim, within the budget.
     fn move_for(&mut self, wish: &Wish<'a>, claimant: &reclaim::Claimant) -> Option<Plan> {
         let Sources { now, .. } = self.sources;
         if wish.record.submitted.after(PATIENCE) > now {
@@ -417,8 +419,8 @@ impl<'a> Survey<'a> {
         Some(plan)
     }
 
-    /// Agents that may serve a claim. Where its framework declined something for the role, nothing
-    /// is taken from others for it.
+    /// The candidate domains for a claim, without agents on which its framework has a decline for
+    /// the role.
     fn groups_for(&self, wish: &Wish<'_>) -> Vec<Group> {
         let (framework, role) = (wish.record.framework, &wish.record.claim.role);
         let declined = self.sources.declines.of_framework(framework);
@@ -429,8 +431,8 @@ impl<'a> Survey<'a> {
         groups((state, view), wish.record, (&self.agents, &declined), round)
     }
 
-    /// A plan by names: what each task takes on each agent, and who makes room there. Where tasks
-    /// start alone, places that need nobody to leave are left to the usual offers.
+    /// Converts a plan to each agent's task resources and victims. Unless the tasks start together,
+    /// agents that need no victim are left to ordinary offers.
     fn places(&self, plan: &Plan, shape: &Shape, together: bool) -> Vec<PlacePlan> {
         let mut places: BTreeMap<AgentId, PlacePlan> = BTreeMap::new();
         let empty = |agent| PlacePlan {
@@ -447,7 +449,7 @@ impl<'a> Survey<'a> {
                 place.victims.push((*framework, (*run).clone()));
             }
         }
-        // Who holds a licence makes room for tasks on whatever agent.
+        // Preempting a licence holder serves tasks on any agent.
         let from_anywhere = !shape.counted.is_empty();
         for place in &plan.places {
             let Some(agent) = self.agents.get(place.agent) else {
@@ -464,9 +466,8 @@ impl<'a> Survey<'a> {
         places.into_values().collect()
     }
 
-    /// What is stopping already and makes room for an owner, by name. It is his like what he takes
-    /// back: two claims that wait for the same end would both be late. Tasks that start only
-    /// together, at `least` so many, need what is idle elsewhere too.
+    /// Assigns runs that are already stopping to an owner's ticket, so that two claims do not wait
+    /// for the same run. If `least` tasks must start together, idle agents are included too.
     fn stopping(
         &mut self,
         plan: &Plan,
@@ -508,8 +509,8 @@ impl<'a> Survey<'a> {
         places
     }
 
-    /// Names what is stopping already among those who make room, where an owner's ticket counts on
-    /// it: his next one shall not count on it once more.
+    /// Adds the stopping runs that an owner's ticket counts on to its victims, so that the next
+    /// ticket does not count on them too.
     fn name_stopping(&mut self, places: &mut [PlacePlan], grace: Span) {
         let Sources { state, view, .. } = self.sources;
         for place in places {
@@ -529,8 +530,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Runs that stop anyway within the grace and are nobody's yet, the soonest first, until there
-    /// is the room that is needed.
+    /// Picks unassigned runs that stop within the grace, soonest first, until `room` covers `need`.
     fn stopping_until(
         &self,
         agent: AgentId,
@@ -555,8 +555,8 @@ impl<'a> Survey<'a> {
         named
     }
 
-    /// Books a ticket, so that the next claim of the round does not count on the same. Places that
-    /// are left to the usual offers are not kept.
+    /// Books a ticket, so that later claims of the round do not count on the same resources. Agents
+    /// left to ordinary offers are not booked.
     fn book(&mut self, plan: &Plan, (path, role): (&'a RolePath, usize), places: &[PlacePlan]) {
         let is_kept = |agent: usize| {
             let agent = self.agents.get(agent);
@@ -604,12 +604,11 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// How the parts of an agent lie to each other.
 fn topology(state: &State, agent: AgentId) -> Option<&Topology> {
     state.agent(agent)?.inventory.topology.as_deref()
 }
 
-/// What each of so many tasks takes of the resources for all of them.
+/// Splits a placement's resources into those of each task.
 fn split(
     shape: &Shape,
     (resources, topology): (&Resources, Option<&Topology>),

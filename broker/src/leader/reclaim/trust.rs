@@ -1,6 +1,7 @@
-//! Who is believed when he asks for what others have: a claim that let its earmark lapse waits
-//! before the next ticket, a framework that does so again and again gets none until it accepts
-//! something.
+//! Backoff for claims and frameworks that preempt and then leave their earmarks unused.
+//!
+//! After one such lapse, a claim waits one grace for its next ticket. After three in ten minutes,
+//! its framework gets no tickets until it launches something.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,22 @@ use mete_state::{ClaimRecord, Command, State, Ticket, TicketPhase};
 
 use super::sets::are_one;
 
-/// Why a ticket is cancelled whose claim gave back what was set aside for it.
+/// The reason of a ticket whose earmark was declined. It is stored and compared, so it must not
+/// change.
 const DECLINED: &str = "the claim declined what was set aside for it";
 
 const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
-/// Nobody is believed less than a thousandth part.
+/// The weight never falls below 1/1024.
 const MOST_DOUBTS: u32 = 10;
 
-/// Frameworks that asked for what they did not take: each time halves what their waiting claims
-/// count when the cluster is divided, each time they take something doubles it.
+/// Penalties for unused earmarks. Each lapse halves the weight of a framework's waiting demand in
+/// the targets, and each accept doubles it again.
 #[derive(Debug, Default)]
 pub(super) struct Doubts(BTreeMap<FrameworkId, u32>);
 
 impl Doubts {
-    /// How often it is halved.
+    /// How many times the weight is halved.
     pub(super) fn of(&self, framework: FrameworkId) -> u32 {
         self.0.get(&framework).copied().unwrap_or(0)
     }
@@ -52,16 +54,16 @@ impl Doubts {
 /// How long a lapse is remembered.
 const MEMORY: Span = Span::minutes(10);
 
-/// So many lapses within that time, and nothing accepted since, are too many.
+/// This many recent lapses without a launch since block a framework's tickets.
 const LAPSES: usize = 3;
 
-/// Whose word counts in one round: what lapsed lately, by framework, newest first.
+/// The recent lapses of each framework, newest first.
 #[derive(Debug)]
 pub(super) struct Trust<'a> {
     state: &'a State,
     now: Timestamp,
     lapses: BTreeMap<FrameworkId, Vec<&'a Ticket>>,
-    /// Frameworks with too many lapses: they have accepted something since, or not.
+    /// For frameworks with too many lapses, whether they have launched something since.
     redeemed: BTreeMap<FrameworkId, bool>,
 }
 
@@ -84,7 +86,7 @@ impl<'a> Trust<'a> {
         }
     }
 
-    /// Says whether units may be taken from others for a claim.
+    /// Whether the claim may get a ticket.
     pub(super) fn in_claim(&mut self, record: &ClaimRecord, grace: Span) -> bool {
         let Some(lapses) = self.lapses.get(&record.framework) else {
             return true;
@@ -135,7 +137,8 @@ pub(super) fn cancel_too_small(state: &State) -> impl Iterator<Item = Command> {
     })
 }
 
-/// Why a ticket ends whose offer was declined. A gang that cannot use it is not to blame.
+/// The reason for cancelling a ticket whose offer was declined. A gang that cannot use the offer is
+/// not penalised.
 pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
     match state.ticket(ticket) {
         Some(ticket) if is_too_small(ticket, state) => TOO_SMALL,
@@ -143,7 +146,7 @@ pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
     }
 }
 
-/// Says whether what a ticket had set aside was not taken.
+/// Whether a ticket's earmark went unused.
 pub(super) fn is_lapse(ticket: &Ticket) -> bool {
     let is_declined = ticket.phase == TicketPhase::Cancelled && ticket.reason == DECLINED;
     ticket.phase == TicketPhase::Expired || is_declined
