@@ -31,25 +31,25 @@ use crate::store::{Fault, LogStore};
 use crate::weight::{Budget, Room};
 pub use flushes::FlushTimes;
 use health::Health;
-use peers::{Patience, Peers, Stopping};
+use peers::{PeerTimeouts, Peers, Stopping};
 
 /// Limit for commands that trigger further commands within one iteration.
-const MOST_PASSES: usize = 16;
+const MAX_PASSES: usize = 16;
 
 /// The maximum number of calls and subscriptions queued during an election.
-const MOST_HELD: usize = 16_384;
+const MAX_HELD: usize = 16_384;
 
 /// Their maximum total size.
-const MOST_HELD_BYTES: usize = 256 << 20;
+const MAX_HELD_BYTES: usize = 256 << 20;
 
-const DISK_FULL_AGAIN: Span = Span::seconds(5);
+const DISK_FULL_RETRY: Span = Span::seconds(5);
 
 /// After a forward jump of the wall clock, timestamps catch up at most this many times faster than
 /// real time, so that no deadline passes unnoticed.
-const CATCH_UP: u64 = 60;
+const MAX_CATCH_UP_RATE: u64 = 60;
 
 /// Receives every applied command in log order, on the loop's thread.
-pub trait Follower: Send {
+pub trait ApplyObserver: Send {
     /// `done` has applied; `state` is the state after the whole batch it belongs to.
     fn applied(&mut self, state: &mete_state::State, done: &Done);
 
@@ -94,7 +94,7 @@ pub struct Master {
     held_bytes: Budget,
     clock: Clock,
     outputs: Vec<Output>,
-    followers: Vec<Box<dyn Follower>>,
+    observers: Vec<Box<dyn ApplyObserver>>,
     counters: Counters,
     stopping: Stopping,
 }
@@ -123,7 +123,7 @@ impl Clock {
                 let passed = monotonic.since(when);
                 let plain = last.0.saturating_add(passed);
                 let ahead = wall.0.saturating_sub(plain);
-                let catch_up = ahead.min(passed.saturating_mul(CATCH_UP));
+                let catch_up = ahead.min(passed.saturating_mul(MAX_CATCH_UP_RATE));
                 Timestamp(plain.saturating_add(catch_up)).max(least)
             }
         };
@@ -158,38 +158,38 @@ impl Master {
             timing: config.timing,
             mint,
             advertised,
-            peers: Peers::new(Box::new(Nobody), Patience::of(config)),
+            peers: Peers::new(Box::new(Nobody), PeerTimeouts::of(config)),
             health: Health::new(checks, config.peer_heartbeat()),
             level: config.level,
             leader: None,
             held: VecDeque::new(),
-            held_bytes: Budget::new(MOST_HELD_BYTES),
+            held_bytes: Budget::new(MAX_HELD_BYTES),
             clock: Clock::default(),
             outputs: Vec::new(),
-            followers: Vec::new(),
+            observers: Vec::new(),
             counters: Counters::default(),
             stopping: Stopping::No,
         })
     }
 
     /// Adds an observer of applied commands, starting from the current state.
-    pub fn follow(&mut self, mut follower: Box<dyn Follower>) {
-        self.read_state(|state| follower.restored(state, self.replica.applied_index()));
-        self.followers.push(follower);
+    pub fn follow(&mut self, mut observer: Box<dyn ApplyObserver>) {
+        self.read_state(|state| observer.restored(state, self.replica.applied_index()));
+        self.observers.push(observer);
     }
 
     /// Like [`Self::follow`], but first replays the commands that were in the log at startup. Only
     /// the first caller gets them.
-    pub fn follow_with_log(&mut self, mut follower: Box<dyn Follower>) {
+    pub fn follow_with_log(&mut self, mut observer: Box<dyn ApplyObserver>) {
         let replayed = self.replica.take_replayed();
         self.read_state(|state| {
-            follower.restored(state, replayed.after);
+            observer.restored(state, replayed.after);
             for (_, done) in &replayed.outcomes {
-                follower.applied(state, done);
+                observer.applied(state, done);
             }
-            follower.complete(state, self.replica.applied_index());
+            observer.complete(state, self.replica.applied_index());
         });
-        self.followers.push(follower);
+        self.observers.push(observer);
     }
 
     /// Runs one iteration and collects its outputs.
@@ -217,22 +217,22 @@ impl Master {
         self.count_turn(events.len());
         let least = self.read_state(mete_state::State::clock);
         let now = self.clock.now(wall, monotonic, least);
-        self.look_at_standing(self.replica.standing(), now);
+        self.update_leadership(self.replica.standing(), now);
         self.take_events(events, now);
         self.on_time(now);
-        self.tend_masters(now);
+        self.maintain_membership(now);
         if self.leader.is_some() && self.peers.has_messages() {
             // Apply what a majority has acknowledged before flushing new commands.
             self.replicate(Work::default(), std::mem::take(&mut tick), now)?;
         }
-        for _ in 0..MOST_PASSES {
+        for _ in 0..MAX_PASSES {
             let work = self
                 .leader
                 .as_mut()
                 .map(LeaderTerm::take_work)
                 .unwrap_or_default();
             if !work.commands.is_empty() {
-                self.give_out(out);
+                self.emit_outputs(out);
             }
             let more = self.replicate(work, std::mem::take(&mut tick), now)?;
             let offers_more = self.round(now);
@@ -241,15 +241,15 @@ impl Master {
                 break;
             }
         }
-        self.send_on(now);
+        self.redirect_held(now);
         if self.may_stop(now) {
             self.outputs.push(Output::Stopped);
         }
-        self.give_out(out);
+        self.emit_outputs(out);
         Ok(())
     }
 
-    fn give_out(&mut self, out: &mut dyn FnMut(Output)) {
+    fn emit_outputs(&mut self, out: &mut dyn FnMut(Output)) {
         if let Some(leader) = &mut self.leader {
             self.outputs.append(&mut leader.take_outputs());
         }
@@ -293,7 +293,7 @@ impl Master {
                 Event::Stop => self.begin_to_stop(now),
                 Event::Peer(peer) => self.take_peer(peer, now),
                 Event::Call { .. } if self.leader.is_some() => {
-                    rest.extend(self.judge_seats(event));
+                    rest.extend(self.intercept_membership_call(event));
                 }
                 Event::Call { .. }
                 | Event::AgentHello { .. }
@@ -373,7 +373,7 @@ impl Master {
     }
 
     /// Redirects the queued calls once another master leads.
-    fn send_on(&mut self, now: Now) {
+    fn redirect_held(&mut self, now: Now) {
         if self.held.is_empty() || self.leader.is_some() {
             return;
         }
@@ -390,7 +390,7 @@ impl Master {
             self.outputs.extend(leader::refuse_event(event, &refusal));
         } else if leader::may_be_held(&event) {
             let room = self.held_bytes.take(event.bytes());
-            match room.filter(|_| self.held.len() < MOST_HELD) {
+            match room.filter(|_| self.held.len() < MAX_HELD) {
                 Some(room) => {
                     let until = now.monotonic.after(self.timing.hold.0);
                     self.held.push_back((until, event, room));
@@ -448,26 +448,26 @@ impl Master {
         if let Some(took) = self.replica.take_flush_time() {
             self.health.flushed(took, now);
         }
-        self.digest(progress, now);
+        self.handle_progress(progress, now);
         Ok(more)
     }
 
-    fn digest(&mut self, progress: Progress<Box<Done>>, now: Now) {
+    fn handle_progress(&mut self, progress: Progress<Box<Done>>, now: Now) {
         for refused in &progress.frames_refused {
             tracing::debug!(%refused, "refused a frame from a peer");
         }
         if let Some(revision) = progress.restored {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            for follower in &mut self.followers {
-                follower.restored(&state, revision);
+            for observer in &mut self.observers {
+                observer.restored(&state, revision);
             }
         }
         // Begin or end the term before answering anything.
         if let Some(standing) = progress.standing {
-            self.look_at_standing(standing, now);
+            self.update_leadership(standing, now);
         }
         if progress.members.is_some() {
-            self.look_at_own_seat();
+            self.check_own_membership();
         }
         let mut done: Vec<(Option<Token>, Box<Done>)> = Vec::with_capacity(progress.applied.len());
         let term = self.leader.as_ref().map(LeaderTerm::term);
@@ -481,7 +481,7 @@ impl Master {
                 done.push((token, outcome));
             }
         }
-        self.tell_followers(&done);
+        self.notify_observers(&done);
         let refusals: Vec<(Token, Refusal)> = progress
             .refused
             .iter()
@@ -513,16 +513,16 @@ impl Master {
         }
     }
 
-    fn tell_followers(&mut self, done: &[(Option<Token>, Box<Done>)]) {
+    fn notify_observers(&mut self, done: &[(Option<Token>, Box<Done>)]) {
         let Some((_, last)) = done.last() else {
             return;
         };
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        for follower in &mut self.followers {
+        for observer in &mut self.observers {
             for (_, done) in done {
-                follower.applied(&state, done);
+                observer.applied(&state, done);
             }
-            follower.complete(&state, last.revision);
+            observer.complete(&state, last.revision);
         }
     }
 
@@ -536,7 +536,7 @@ impl Master {
             replica::NotLogged::SpaceLow => {
                 let detail = "DISK_FULL: the disk of this master's state directory is nearly \
                      full, so the master refuses changes; free space there";
-                Refusal::busy(detail, DISK_FULL_AGAIN)
+                Refusal::busy(detail, DISK_FULL_RETRY)
             }
             replica::NotLogged::TooLarge { bytes, limit } => {
                 let fault =
@@ -551,7 +551,7 @@ impl Master {
 
     /// Begins a term once this master leads and has applied all earlier entries, and ends it on
     /// step-down.
-    fn look_at_standing(&mut self, standing: Standing, now: Now) {
+    fn update_leadership(&mut self, standing: Standing, now: Now) {
         let leads = standing.ready;
         let is_same = self
             .leader
@@ -577,7 +577,7 @@ impl Master {
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());
             LeaderTerm::begin(standing.term, self.timing, mint, advertised, &state, now)
         };
-        leader.know_masters(self.peers.addresses());
+        leader.set_masters(self.peers.addresses());
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
         // Handle the queued events. Skip calls whose caller has gone, because it may have been told

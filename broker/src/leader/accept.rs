@@ -9,38 +9,38 @@ use mete_model::{AgentId, Code, FrameworkId, Offer, OfferId, Resources, RolePath
 use mete_state::command::{Launch, LaunchTask, LaunchTogether};
 use mete_state::{Caller, Command, LaunchVerdict};
 
-use super::offer_book::{How, OfferBook, Why};
+use super::offer_book::{OfferBook, OfferOutcome, RescindReason};
 use crate::request::{Accept, AcceptLaunch};
 
 /// The maximum number of offers in one accept.
-pub const OFFERS_OF_AN_ACCEPT: usize = 1_000;
+pub const MAX_OFFERS_PER_ACCEPT: usize = 1_000;
 
 /// The result of validating an accept or a direct grant.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Judged {
+pub enum Validated {
     /// The whole call is refused, with one verdict per launch. The offers stay outstanding.
     Refused(Vec<LaunchVerdict>),
     /// The call may be proposed.
-    Passed(Passed),
+    Passed(ValidLaunches),
 }
 
 /// The launches of a valid accept or direct grant.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Passed {
+pub struct ValidLaunches {
     /// The role that is charged.
     pub role: RolePath,
     /// The launches in request order. Consecutive launches on one agent form one part.
-    pub parts: Vec<Part>,
+    pub parts: Vec<AgentLaunches>,
     /// One entry per requested launch: its refusal, or `None` if it is in `parts`.
     pub refused: Vec<Option<LaunchVerdict>>,
     /// The offered resources by agent. For a direct grant, the resources that it takes.
     pub offered: BTreeMap<AgentId, Resources>,
 }
 
-impl Passed {
+impl ValidLaunches {
     /// Each task's agent and resources.
     pub fn asked(&self) -> Vec<(AgentId, Resources)> {
-        let tasks = |part: &Part| {
+        let tasks = |part: &AgentLaunches| {
             let agent = part.agent;
             let tasks = part.tasks.iter();
             let asked = tasks.map(move |task| (agent, task.resources.clone()));
@@ -72,7 +72,7 @@ impl Passed {
 
 /// Tasks that go to one agent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Part {
+pub struct AgentLaunches {
     /// The agent.
     pub agent: AgentId,
     /// The lowest topology epoch among the agent's offers.
@@ -88,14 +88,14 @@ pub fn judge(
     framework: FrameworkId,
     accept: &Accept,
     agent_is_here: &dyn Fn(AgentId) -> bool,
-) -> Judged {
+) -> Validated {
     match judge_offers(book, framework, &accept.offers, agent_is_here) {
         Err((code, detail)) => {
             let refused = accept
                 .launches
                 .iter()
                 .map(|_| refusal(code, detail.clone()));
-            Judged::Refused(refused.collect())
+            Validated::Refused(refused.collect())
         }
         Ok(offers) => judge_launches(accept, offers),
     }
@@ -121,14 +121,14 @@ impl Offers {
     }
 }
 
-type No = (Code, String);
+type Denial = (Code, String);
 
 fn judge_offers(
     book: &OfferBook,
     framework: FrameworkId,
     ids: &[OfferId],
     agent_is_here: &dyn Fn(AgentId) -> bool,
-) -> Result<Offers, No> {
+) -> Result<Offers, Denial> {
     let mut seen = BTreeSet::new();
     let mut offers: Option<Offers> = None;
     for id in ids {
@@ -193,7 +193,7 @@ pub fn why_gone(
     id: OfferId,
     framework: FrameworkId,
     agent_is_here: &dyn Fn(AgentId) -> bool,
-) -> No {
+) -> Denial {
     if id.term != book.term() {
         let detail = format!(
             "offer {id} is from term {}, but the current term is {}; offers do not survive a \
@@ -221,32 +221,32 @@ pub fn why_gone(
     }
     let agent = ended.offer.agent;
     match &ended.how {
-        How::Expired => {
+        OfferOutcome::Expired => {
             let detail = format!("offer {id} expired at {} ms", ended.at.0);
             (Code::OfferExpired, detail)
         }
-        How::Rescinded(Why::Agent) if !agent_is_here(agent) => {
+        OfferOutcome::Rescinded(RescindReason::Agent) if !agent_is_here(agent) => {
             let detail = format!("agent {agent} of offer {id} is not connected");
             (Code::AgentUnavailable, detail)
         }
-        How::Rescinded(why) => {
+        OfferOutcome::Rescinded(why) => {
             let detail = format!("offer {id} was rescinded: {}", why.as_str());
             (Code::OfferRescinded, detail)
         }
-        How::Accepted => (
+        OfferOutcome::Accepted => (
             Code::OfferRescinded,
             format!("offer {id} was used by another accept"),
         ),
-        How::Declined(_) => (Code::OfferRescinded, format!("offer {id} was declined")),
+        OfferOutcome::Declined(_) => (Code::OfferRescinded, format!("offer {id} was declined")),
     }
 }
 
-fn judge_launches(accept: &Accept, offers: Offers) -> Judged {
+fn judge_launches(accept: &Accept, offers: Offers) -> Validated {
     if offers.bundle.is_some() && accept.each_alone {
         let detail = "a bundle must be accepted as a whole; omit the accept's mode";
         let refused = accept.launches.iter();
         let refused = refused.map(|_| refusal(Code::BundleSplit, detail.to_owned()));
-        return Judged::Refused(refused.collect());
+        return Validated::Refused(refused.collect());
     }
     let mut left = offers.together.clone();
     let refused = accept.launches.iter().map(|launch| {
@@ -255,12 +255,12 @@ fn judge_launches(accept: &Accept, offers: Offers) -> Judged {
     });
     let refused: Vec<Option<LaunchVerdict>> = refused.collect();
     if let Some(verdicts) = none_if_one_is_refused(&accept.launches, &refused, accept.each_alone) {
-        return Judged::Refused(verdicts);
+        return Validated::Refused(verdicts);
     }
     let passed = accept.launches.iter().zip(&refused);
     let passed = passed.filter(|(_, no)| no.is_none());
     let passed = passed.filter_map(|(launch, _)| Some((agent_of(launch, &offers)?, launch)));
-    Judged::Passed(Passed {
+    Validated::Passed(ValidLaunches {
         role: offers.role.clone(),
         parts: parts(passed, &offers.epochs),
         refused,
@@ -291,13 +291,13 @@ pub(super) fn none_if_one_is_refused(
 pub(super) fn parts<'a>(
     passed: impl Iterator<Item = (AgentId, &'a AcceptLaunch)>,
     epochs: &BTreeMap<AgentId, u64>,
-) -> Vec<Part> {
-    let mut parts: Vec<Part> = Vec::new();
+) -> Vec<AgentLaunches> {
+    let mut parts: Vec<AgentLaunches> = Vec::new();
     for (agent, launch) in passed {
         let task = task_of(launch);
         match parts.last_mut() {
             Some(part) if part.agent == agent => part.tasks.push(task),
-            _ => parts.push(Part {
+            _ => parts.push(AgentLaunches {
                 agent,
                 topology_epoch: epochs.get(&agent).copied().unwrap_or_default(),
                 tasks: vec![task],

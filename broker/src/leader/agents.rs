@@ -12,10 +12,10 @@ use mete_state::command::AdmitAgent;
 use mete_state::{AgentCondition, Command, Effect, Preview, State};
 
 use super::applied::Waiting;
-use super::assurance::{Assurance, Poll};
+use super::assurance::{LeaseConfirmation, LeaseRound};
 use super::dispatch::{Dispatched, discards};
 use super::fencing::Rivals;
-use super::offer_book::Why;
+use super::offer_book::RescindReason;
 use super::{LeaderTerm, Now, preflight};
 use crate::event::LinkId;
 use crate::request::Refusal;
@@ -23,12 +23,12 @@ use crate::session::agent::AgentOutbox;
 
 /// The highest status sequence number accepted from an agent. The master needs higher numbers for
 /// the terminal statuses that it generates itself.
-const HIGHEST_SEQUENCE: u64 = u64::MAX / 2;
+const MAX_SEQUENCE: u64 = u64::MAX / 2;
 
-const STATUSES_OF_A_COMMAND: usize = 2_000;
+const MAX_STATUSES_PER_COMMAND: usize = 2_000;
 
 /// Further runs to discard follow the welcome in separate messages.
-const DISCARDS_OF_A_WELCOME: usize = 500;
+const MAX_DISCARDS_PER_WELCOME: usize = 500;
 
 /// One open stream of an agent.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ pub(super) struct Link {
     /// The agent's registration, with its latest inventory.
     pub(super) hello: AdmitAgent,
     /// The first confirmation round that covers the registration.
-    pub(super) came: Poll,
+    pub(super) came: LeaseRound,
     /// Set once the agent is admitted.
     agent: Option<AgentId>,
     /// The agent's latest heartbeat number, and the round that covers it.
-    progress: (u64, Poll),
+    progress: (u64, LeaseRound),
     /// The latest heartbeat that the round in flight covers, if `progress` is newer.
-    polled: (u64, Poll),
+    polled: (u64, LeaseRound),
     /// The latest heartbeat that the leader may acknowledge.
     assured: u64,
     /// Statuses received but not proposed yet.
@@ -59,7 +59,7 @@ impl Link {
     }
 
     /// Advances the acknowledged heartbeat as far as confirmed rounds allow.
-    fn settle(&mut self, assurance: &Assurance) {
+    fn settle(&mut self, assurance: &LeaseConfirmation) {
         for (progress, poll) in [self.polled, self.progress] {
             if assurance.covers(poll) {
                 self.assured = progress;
@@ -67,7 +67,7 @@ impl Link {
         }
     }
 
-    fn progressed(&mut self, progress: u64, assurance: &Assurance) {
+    fn progressed(&mut self, progress: u64, assurance: &LeaseConfirmation) {
         self.settle(assurance);
         if self.progress.1 != assurance.next() {
             self.polled = self.progress;
@@ -127,8 +127,8 @@ impl LeaderTerm {
             hello: hello.clone(),
             came,
             agent: None,
-            progress: (0, Poll::default()),
-            polled: (0, Poll::default()),
+            progress: (0, LeaseRound::default()),
+            polled: (0, LeaseRound::default()),
             assured: 0,
             statuses: Vec::new(),
             rivals: Rivals::default(),
@@ -136,7 +136,7 @@ impl LeaderTerm {
         self.links.insert(link, entry);
         if known.is_some() {
             // A returning agent usually changes nothing, so check it once, after confirmation.
-            self.welcome_when_assured(link);
+            self.welcome_when_confirmed(link);
         } else {
             self.admit(link, hello, state, now);
         }
@@ -153,9 +153,9 @@ impl LeaderTerm {
         let command = Command::AdmitAgent(hello);
         let (command, checked) = self.check(state, command, now);
         match checked {
-            Err(refusal) => self.turn_away(link, &refusal),
+            Err(refusal) => self.reject_link(link, &refusal),
             Ok(Preview::NoChange(_) | Preview::Repeat { .. }) if !is_assured => {
-                self.welcome_when_assured(link);
+                self.welcome_when_confirmed(link);
             }
             Ok(Preview::NoChange(mete_state::Verdict::Admitted { agent, discard })) => {
                 self.welcome(link, agent, &discard, state, now);
@@ -169,7 +169,7 @@ impl LeaderTerm {
         }
     }
 
-    fn turn_away(&mut self, link: LinkId, refusal: &Refusal) {
+    fn reject_link(&mut self, link: LinkId, refusal: &Refusal) {
         if let Some(link) = self.links.remove(&link) {
             tracing::warn!(node = %link.hello.node_name, %refusal, "refused to register an agent");
             link.end(refusal);
@@ -178,7 +178,7 @@ impl LeaderTerm {
 
     /// The admission was rejected when it applied.
     pub(super) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
-        self.turn_away(link, refusal);
+        self.reject_link(link, refusal);
     }
 
     /// Welcomes an admitted agent and sends it everything that it is owed.
@@ -200,7 +200,7 @@ impl LeaderTerm {
                 .iter()
                 .map(|(framework, run)| write_run_ref(*framework, run))
                 .collect();
-            let rest = discard.split_off(discard.len().min(DISCARDS_OF_A_WELCOME));
+            let rest = discard.split_off(discard.len().min(MAX_DISCARDS_PER_WELCOME));
             let welcome = Welcome {
                 agent_id: agent.to_string(),
                 term: self.term,
@@ -312,7 +312,7 @@ impl LeaderTerm {
         now: Now,
     ) {
         let received = statuses.len();
-        statuses.retain(|(_, status)| status.sequence <= HIGHEST_SEQUENCE);
+        statuses.retain(|(_, status)| status.sequence <= MAX_SEQUENCE);
         if statuses.len() < received {
             tracing::warn!(
                 ?link,
@@ -345,7 +345,7 @@ impl LeaderTerm {
             };
             let mut statuses = std::mem::take(&mut entry.statuses);
             while !statuses.is_empty() {
-                let rest = statuses.split_off(statuses.len().min(STATUSES_OF_A_COMMAND));
+                let rest = statuses.split_off(statuses.len().min(MAX_STATUSES_PER_COMMAND));
                 let count = u64::try_from(statuses.len()).unwrap_or(u64::MAX);
                 let command = Command::RecordStatuses { agent, statuses };
                 self.log(command, now, Waiting::Statuses { link, count });
@@ -412,14 +412,14 @@ impl LeaderTerm {
     /// Rescinds the open offers of a disconnected agent.
     fn agent_is_away(&mut self, agent: AgentId, now: Now) {
         let open = self.book.open_of_agent(agent);
-        self.rescind(&open, Why::Agent, now);
+        self.rescind(&open, RescindReason::Agent, now);
         self.stale.agent(agent);
     }
 
     /// Marks agents unreachable whose heartbeats have timed out.
     pub(super) fn declare_unreachable(&mut self, state: &State, now: Now) {
         for agent in self.presence.overdue(now.monotonic) {
-            if self.losses.is_agent_on_the_way(agent) {
+            if self.losses.is_agent_in_flight(agent) {
                 continue;
             }
             if let Some(link) = self.presence.silent(agent)

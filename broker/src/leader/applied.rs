@@ -11,12 +11,12 @@ use mete_proto::convert::write_offer_id;
 use mete_proto::framework::v1::Rescinded;
 use mete_state::{AgentCondition, Caller, Change, Command, Rejection, State, Verdict};
 
-use super::assurance::Poll;
-use super::declines::Place;
+use super::assurance::LeaseRound;
+use super::declines::CallPosition;
 use super::dispatch::Dispatched;
-use super::launches::AcceptOnTheWay;
-use super::offer_book::Why;
-use super::streams::Opening;
+use super::launches::PendingLaunch;
+use super::offer_book::RescindReason;
+use super::streams::PendingSubscription;
 use super::{LeaderTerm, Now, Token, view};
 use crate::event::{LinkId, Monotonic, ReplyTo};
 use crate::machine::Done;
@@ -35,15 +35,15 @@ pub(super) enum Waiting {
         reply: ReplyTo,
     },
     /// An answer that needed no command. It is sent once a quorum confirms this leader.
-    Answer(Box<Unlogged>),
+    Answer(Box<UnloggedAnswer>),
     /// A refused subscription, held in the same way.
-    NoStream(Box<(Opening, Refusal)>),
+    NoStream(Box<(PendingSubscription, Refusal)>),
     /// An agent's registration.
     Admit { link: LinkId },
     /// A lease confirmation round.
-    Assurance(Poll),
+    Lease(LeaseRound),
     /// A framework that subscribes.
-    Subscribe(Opening),
+    Subscribe(PendingSubscription),
     /// An agent's statuses.
     Statuses { link: LinkId, count: u64 },
     /// A time-driven command.
@@ -51,7 +51,7 @@ pub(super) enum Waiting {
     /// A command on the master's own initiative.
     Own,
     /// A command that opens or cancels a ticket.
-    Reclaim,
+    Preemption,
     /// The command that marks an agent unreachable.
     Lost(AgentId),
     /// The command that marks a framework disconnected, or connected again.
@@ -60,7 +60,7 @@ pub(super) enum Waiting {
 
 /// An answer computed from the state without logging a command.
 #[derive(Debug)]
-pub(super) struct Unlogged {
+pub(super) struct UnloggedAnswer {
     /// Set if the caller is a framework.
     pub(super) caller: Option<Caller>,
     pub(super) replies: Vec<ReplyTo>,
@@ -72,13 +72,13 @@ pub(super) struct Unlogged {
 pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) replies: Vec<ReplyTo>,
-    pub(super) kind: Kind,
+    pub(super) kind: CallKind,
 }
 
 /// What a call requires besides its answer once it has applied.
 #[derive(Debug)]
-pub(super) enum Kind {
-    Accept(Box<AcceptOnTheWay>),
+pub(super) enum CallKind {
+    Accept(Box<PendingLaunch>),
     /// A resize that grows a run. These book entries hold the additional resources.
     Growth(Vec<mete_model::OfferId>),
     /// Claims were declared or withdrawn.
@@ -93,7 +93,7 @@ pub(super) enum Kind {
     Other,
 }
 
-impl Kind {
+impl CallKind {
     pub(super) fn of(action: &FrameworkAction) -> Self {
         match action {
             FrameworkAction::UpdateDemand { .. } => Self::Demand,
@@ -126,7 +126,7 @@ impl LeaderTerm {
     /// Handles applied commands, in log order.
     pub fn applied(&mut self, done: Vec<(Option<Token>, Box<Done>)>, state: &State, now: Now) {
         let mut dispatched = Dispatched::default();
-        let mut openings: Vec<(Opening, Verdict)> = Vec::new();
+        let mut openings: Vec<(PendingSubscription, Verdict)> = Vec::new();
         let mut claims: BTreeSet<(FrameworkId, ClaimId)> = BTreeSet::new();
         let mut left: BTreeSet<FrameworkId> = BTreeSet::new();
         let mut tickets: BTreeSet<TicketId> = BTreeSet::new();
@@ -175,7 +175,7 @@ impl LeaderTerm {
             self.open_stream(opening, &verdict, state, now);
         }
         for framework in left {
-            self.connect_again(framework, state, now);
+            self.log_reconnect(framework, state, now);
         }
         for framework in self.orders.holding() {
             self.advance(framework, state, now);
@@ -189,16 +189,16 @@ impl LeaderTerm {
         };
         match waiting {
             Waiting::Call(call) => {
-                if let Kind::Growth(held) = &call.kind {
+                if let CallKind::Growth(held) = &call.kind {
                     held.iter().for_each(|offer| self.book.reopen(*offer));
-                } else if let Kind::Accept(accept) = &call.kind {
+                } else if let CallKind::Accept(accept) = &call.kind {
                     for offer in &accept.offers {
                         self.book.reopen(*offer);
                     }
                 }
                 let again = self.orders.done(call.caller);
                 if refusal.code().is_retryable() {
-                    self.orders.comes_again(call.caller);
+                    self.orders.await_retry(call.caller);
                 }
                 self.refuse_all(call.replies.into_iter().chain(again).collect(), refusal);
                 self.advance(call.caller.framework, state, now);
@@ -218,10 +218,10 @@ impl LeaderTerm {
             }
             // The agent keeps them, and sends them again on a new stream.
             Waiting::Statuses { link, .. } => self.admission_refused(link, refusal),
-            Waiting::Due => self.due_on_the_way = self.due_on_the_way.saturating_sub(1),
-            Waiting::Own => self.own_on_the_way = self.own_on_the_way.saturating_sub(1),
-            Waiting::Reclaim => self.reclaim.arrived(),
-            Waiting::Assurance(_) => self.not_assured(now),
+            Waiting::Due => self.due_in_flight = self.due_in_flight.saturating_sub(1),
+            Waiting::Own => self.own_in_flight = self.own_in_flight.saturating_sub(1),
+            Waiting::Preemption => self.reclaim.arrived(),
+            Waiting::Lease(_) => self.lease_round_failed(now),
             // The next scan finds these losses again.
             Waiting::Lost(agent) => self.losses.refused_agent(agent, now),
             Waiting::Left(framework) => self.losses.refused_framework(framework, now),
@@ -234,7 +234,7 @@ impl LeaderTerm {
             Some(Waiting::Read { reply, .. }) => self.read_of(reply, revision),
             Some(Waiting::Answer(unlogged)) => self.answer_all(unlogged.replies, &unlogged.answer),
             Some(Waiting::NoStream(refused)) => self.refuse_stream(refused.0, refused.1),
-            Some(Waiting::Assurance(poll)) => self.assured(poll, state, now),
+            Some(Waiting::Lease(poll)) => self.assured(poll, state, now),
             Some(other) => drop(self.waiting.insert(token, other)),
             None => {}
         }
@@ -260,8 +260,8 @@ impl LeaderTerm {
             | Waiting::Statuses { .. }
             | Waiting::Due
             | Waiting::Own
-            | Waiting::Reclaim
-            | Waiting::Assurance(_)
+            | Waiting::Preemption
+            | Waiting::Lease(_)
             | Waiting::Lost(_)
             | Waiting::Left(_) => {}
         }
@@ -271,7 +271,7 @@ impl LeaderTerm {
         &mut self,
         waiting: Waiting,
         done: Done,
-        openings: &mut Vec<(Opening, Verdict)>,
+        openings: &mut Vec<(PendingSubscription, Verdict)>,
         state: &State,
         now: Now,
     ) {
@@ -282,7 +282,7 @@ impl LeaderTerm {
             ..
         } = done;
         if let Ok(outcome) = &mut result {
-            self.tell_awaited(&command, &mut outcome.verdict, state);
+            self.annotate_kills(&command, &mut outcome.verdict, state);
         }
         match waiting {
             Waiting::Call(call) => self.answer_call(*call, result, state, now),
@@ -320,10 +320,10 @@ impl LeaderTerm {
             Waiting::Read { reply, .. } => self.read_of(reply, revision),
             Waiting::Answer(unlogged) => self.answer_all(unlogged.replies, &unlogged.answer),
             Waiting::NoStream(refused) => self.refuse_stream(refused.0, refused.1),
-            Waiting::Due => self.due_on_the_way = self.due_on_the_way.saturating_sub(1),
-            Waiting::Own => self.own_on_the_way = self.own_on_the_way.saturating_sub(1),
-            Waiting::Reclaim => self.reclaim.arrived(),
-            Waiting::Assurance(poll) => self.assured(poll, state, now),
+            Waiting::Due => self.due_in_flight = self.due_in_flight.saturating_sub(1),
+            Waiting::Own => self.own_in_flight = self.own_in_flight.saturating_sub(1),
+            Waiting::Preemption => self.reclaim.arrived(),
+            Waiting::Lease(poll) => self.assured(poll, state, now),
             Waiting::Lost(agent) => self.losses.settled_agent(agent),
             Waiting::Left(framework) => self.losses.settled_framework(framework),
         }
@@ -345,16 +345,16 @@ impl LeaderTerm {
             replies,
             kind,
         } = call;
-        if let Kind::Growth(held) = &kind {
+        if let CallKind::Growth(held) = &kind {
             // The resources are granted or free by now.
             held.iter().for_each(|offer| self.book.reopen(*offer));
-            self.grants.look_again();
+            self.grants.invalidate_quota();
         }
         let again = self.orders.done(caller);
         let replies: Vec<ReplyTo> = replies.into_iter().chain(again).collect();
         let answer = match result {
             Ok(outcome) => {
-                if matches!(kind, Kind::Demand) {
+                if matches!(kind, CallKind::Demand) {
                     self.demand_changed(caller, &outcome.changes, state);
                 }
                 let verdict = self.follow_call((caller, kind), outcome.verdict, state, now);
@@ -364,7 +364,7 @@ impl LeaderTerm {
                 })
             }
             Err(rejection) => {
-                if let Kind::Accept(accept) = kind {
+                if let CallKind::Accept(accept) = kind {
                     // The command was rejected, so all the offered resources are free again.
                     self.settle(caller, *accept, Vec::new(), state, now);
                 }
@@ -378,24 +378,27 @@ impl LeaderTerm {
     /// Updates offers and declines after a call has applied, and returns the caller's verdict.
     fn follow_call(
         &mut self,
-        (caller, kind): (Caller, Kind),
+        (caller, kind): (Caller, CallKind),
         verdict: Verdict,
         state: &State,
         now: Now,
     ) -> Verdict {
         match (kind, verdict) {
-            (Kind::Accept(accept), Verdict::Launched(verdicts)) => {
+            (CallKind::Accept(accept), Verdict::Launched(verdicts)) => {
                 Verdict::Launched(self.settle(caller, *accept, verdicts, state, now))
             }
-            (Kind::Revive { roles }, verdict) => {
+            (CallKind::Revive { roles }, verdict) => {
                 self.revived(caller, &roles);
                 verdict
             }
-            (Kind::Acknowledge { items }, verdict) => {
+            (CallKind::Acknowledge { items }, verdict) => {
                 self.counters.acknowledged = self.counters.acknowledged.saturating_add(items);
                 verdict
             }
-            (Kind::Other | Kind::Demand | Kind::Accept(_) | Kind::Growth(_), verdict) => verdict,
+            (
+                CallKind::Other | CallKind::Demand | CallKind::Accept(_) | CallKind::Growth(_),
+                verdict,
+            ) => verdict,
         }
     }
 
@@ -411,14 +414,14 @@ impl LeaderTerm {
             }
         }
         for (role, shapes) in by_role {
-            let by = Place::of(caller);
+            let by = CallPosition::of(caller);
             self.declines
                 .demand_changed(caller.framework, role, &shapes, by);
         }
     }
 
     pub(super) fn revived(&mut self, caller: Caller, roles: &[RolePath]) {
-        let by = Place::of(caller);
+        let by = CallPosition::of(caller);
         if roles.is_empty() {
             self.declines.revived_all(caller.framework, by);
         }
@@ -475,7 +478,8 @@ impl LeaderTerm {
             } => {
                 self.settings_changed(*framework, state, now);
                 for role in revive {
-                    self.declines.revived(*framework, role, Place::default());
+                    self.declines
+                        .revived(*framework, role, CallPosition::default());
                 }
             }
             Command::Teardown { caller } => self.framework_removed(caller.framework, now),
@@ -538,7 +542,7 @@ impl LeaderTerm {
             .into_iter()
             .filter(outdated)
             .collect();
-        self.rescind(&outdated, Why::Agent, now);
+        self.rescind(&outdated, RescindReason::Agent, now);
     }
 
     /// Rescinds offers for roles that the framework has left or suppressed.
@@ -551,21 +555,21 @@ impl LeaderTerm {
         let left = self
             .book
             .open_of_framework(framework, |offer| !settings.roles.contains(&offer.role));
-        self.rescind(&left, Why::RoleLeft, now);
+        self.rescind(&left, RescindReason::RoleLeft, now);
         let suppressed = self
             .book
             .open_of_framework(framework, |offer| settings.suppressed.contains(&offer.role));
-        self.rescind(&suppressed, Why::Suppressed, now);
+        self.rescind(&suppressed, RescindReason::Suppressed, now);
         let plain = settings.plain_offers;
         let unwanted = self
             .book
             .open_of_framework(framework, |offer| offer.claim.is_none() && !plain);
-        self.rescind(&unwanted, Why::ClaimWithdrawn, now);
+        self.rescind(&unwanted, RescindReason::ClaimWithdrawn, now);
     }
 
     fn framework_removed(&mut self, framework: FrameworkId, now: Now) {
         let open = self.book.open_of_framework(framework, |_| true);
-        self.rescind(&open, Why::FrameworkAway, now);
+        self.rescind(&open, RescindReason::FrameworkAway, now);
         self.book.forget_framework(framework);
         self.grants.forget(framework);
         self.declines.forget_framework(framework);
@@ -622,11 +626,11 @@ impl LeaderTerm {
                 taken.push(id);
             }
         }
-        self.rescind(&taken, Why::ClaimWithdrawn, now);
+        self.rescind(&taken, RescindReason::ClaimWithdrawn, now);
     }
 
     /// Rescinds open offers and notifies their frameworks.
-    pub(super) fn rescind(&mut self, ids: &[OfferId], why: Why, now: Now) {
+    pub(super) fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         let taken = self.book.rescind(ids, why, now.at);
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in taken {
@@ -641,7 +645,7 @@ impl LeaderTerm {
     }
 
     /// Rescinds open offers without notice: the framework never saw them or has no stream.
-    pub(super) fn rescind_quietly(&mut self, ids: &[OfferId], why: Why, now: Now) {
+    pub(super) fn rescind_quietly(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         self.book.rescind(ids, why, now.at);
     }
 
@@ -664,9 +668,9 @@ impl LeaderTerm {
             let reason = "an offer expired without an answer";
             let made = now.monotonic.0.saturating_sub(self.timing.offer_lifetime.0);
             let made = (Monotonic(made), None);
-            let given_back = self.given_back(state, offer.agent, hidden, made);
+            let declined_resources = self.declined_resources(state, offer.agent, hidden, made);
             self.declines
-                .note(key, given_back, refuse, reason, now.monotonic);
+                .note(key, declined_resources, refuse, reason, now.monotonic);
             by_framework
                 .entry(offer.framework)
                 .or_default()

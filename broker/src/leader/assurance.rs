@@ -13,66 +13,66 @@ use super::{LeaderTerm, Now, Token};
 use crate::event::{LinkId, Monotonic};
 
 /// Milliseconds between two rounds, which is how much an acknowledgement may lag.
-const BETWEEN: u64 = 500;
+const ROUND_INTERVAL: u64 = 500;
 
 /// The number of a confirmation round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Poll(u64);
+pub(super) struct LeaseRound(u64);
 
 /// The state of the confirmation rounds. At most one is in flight.
 #[derive(Debug, Default)]
-pub(super) struct Assurance {
-    asked: Poll,
-    confirmed: Poll,
-    on_its_way: bool,
+pub(super) struct LeaseConfirmation {
+    asked: LeaseRound,
+    confirmed: LeaseRound,
+    in_flight: bool,
     again: Monotonic,
     /// Links whose registration logs nothing, and which wait for a round to be welcomed.
     unwelcomed: Vec<LinkId>,
 }
 
-impl Assurance {
+impl LeaseConfirmation {
     /// The first round that covers a message received now.
-    pub(super) fn next(&self) -> Poll {
-        Poll(self.asked.0.saturating_add(1))
+    pub(super) fn next(&self) -> LeaseRound {
+        LeaseRound(self.asked.0.saturating_add(1))
     }
 
     /// Whether this round or a later one has succeeded.
-    pub(super) fn covers(&self, heard: Poll) -> bool {
+    pub(super) fn covers(&self, heard: LeaseRound) -> bool {
         heard <= self.confirmed
     }
 }
 
 impl LeaderTerm {
     /// Welcomes the stream once a majority has confirmed this leader.
-    pub(super) fn welcome_when_assured(&mut self, link: LinkId) {
+    pub(super) fn welcome_when_confirmed(&mut self, link: LinkId) {
         self.assurance.unwelcomed.push(link);
-        self.seek_assurance();
+        self.start_lease_round();
     }
 
     /// Starts a round periodically while agents are connected.
-    pub(super) fn keep_assured(&mut self, now: Now) {
+    pub(super) fn renew_lease(&mut self, now: Now) {
         if now.monotonic >= self.assurance.again && !self.links.is_empty() {
-            self.assurance.again = now.monotonic.after(BETWEEN);
-            self.seek_assurance();
+            self.assurance.again = now.monotonic.after(ROUND_INTERVAL);
+            self.start_lease_round();
         }
     }
 
-    fn seek_assurance(&mut self) {
-        if self.assurance.on_its_way {
+    fn start_lease_round(&mut self) {
+        if self.assurance.in_flight {
             return;
         }
         let poll = self.assurance.next();
         self.assurance.asked = poll;
-        self.assurance.on_its_way = true;
+        self.assurance.in_flight = true;
         let token: Token = self.next_token();
-        self.waiting.insert(token, Waiting::Assurance(poll));
+        self.waiting.insert(token, Waiting::Lease(poll));
         self.work.reads.push(token);
     }
 
     /// A quorum has confirmed the round.
-    pub(super) fn assured(&mut self, poll: Poll, state: &State, now: Now) {
+    pub(super) fn assured(&mut self, poll: LeaseRound, state: &State, now: Now) {
         self.assurance.confirmed = poll;
-        self.assurance.on_its_way = false;
+        self.assurance.in_flight = false;
         for link in std::mem::take(&mut self.assurance.unwelcomed) {
             let Some(entry) = self.links.get(&link) else {
                 continue;
@@ -82,14 +82,14 @@ impl LeaderTerm {
                 self.admit(link, hello, state, now);
             } else {
                 // It registered while this round was in flight.
-                self.welcome_when_assured(link);
+                self.welcome_when_confirmed(link);
             }
         }
     }
 
     /// The round failed or timed out.
-    pub(super) fn not_assured(&mut self, now: Now) {
-        self.assurance.on_its_way = false;
-        self.assurance.again = now.monotonic.after(BETWEEN);
+    pub(super) fn lease_round_failed(&mut self, now: Now) {
+        self.assurance.in_flight = false;
+        self.assurance.again = now.monotonic.after(ROUND_INTERVAL);
     }
 }

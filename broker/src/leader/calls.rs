@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources};
 use mete_state::{Caller, Command, ItemVerdict, Preview, State, Verdict};
 
-use super::accept::{self, Judged, OFFERS_OF_AN_ACCEPT};
-use super::applied::{Call, Kind, Unlogged, Waiting};
-use super::declines::{GivenBack, Place};
-use super::grants::Basis;
-use super::launches::AcceptOnTheWay;
-use super::offer_book::Why;
+use super::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
+use super::applied::{Call, CallKind, UnloggedAnswer, Waiting};
+use super::declines::{CallPosition, DeclinedResources};
+use super::grants::LaunchCall;
+use super::launches::PendingLaunch;
+use super::offer_book::RescindReason;
 use super::order::{Arrived, WINDOW};
 use super::preflight::{framework_command, operator_command};
 use super::{LeaderTerm, Now};
@@ -24,7 +24,7 @@ use crate::request::{
 };
 
 /// Whether a call could be evaluated.
-pub(super) enum Done {
+pub(super) enum Handled {
     /// It was answered or proposed.
     Yes,
     /// It must wait until the calls before it have applied.
@@ -60,7 +60,8 @@ impl LeaderTerm {
             .map(|record| record.incarnation);
         if caller.call == 0 || present != Some(caller.incarnation) {
             // The call is unnumbered, or its incarnation is stale and it will be refused.
-            if let Done::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now) {
+            if let Handled::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now)
+            {
                 self.refuse_all(replies, &Refusal::unknown());
             }
             return;
@@ -84,7 +85,7 @@ impl LeaderTerm {
                 );
                 self.refuse_all(vec![reply], &Refusal::new(Code::Busy, detail));
             }
-            Arrived::TooMuch(reply) => {
+            Arrived::BufferFull(reply) => {
                 let detail = format!(
                     "call {} arrived out of order and the reorder buffer is full; send the \
                      missing calls first",
@@ -127,7 +128,8 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> bool {
-        let Done::NotYet(action, replies) = self.judge(caller, action, replies, state, now) else {
+        let Handled::NotYet(action, replies) = self.judge(caller, action, replies, state, now)
+        else {
             return true;
         };
         let order = self.orders.of(caller);
@@ -144,7 +146,7 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         match action {
             FrameworkAction::Accept(accept) => self.accept(caller, accept, replies, state, now),
             FrameworkAction::Grant(grant) => self.grant(caller, grant, replies, state, now),
@@ -162,7 +164,7 @@ impl LeaderTerm {
                     Ok(_) => self.answer_all(replies, &answer),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
-                Done::Yes
+                Handled::Yes
             }
             FrameworkAction::Read => {
                 match fence_of(state, caller) {
@@ -173,7 +175,7 @@ impl LeaderTerm {
                     }
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
-                Done::Yes
+                Handled::Yes
             }
             FrameworkAction::UpdateDemand { .. }
             | FrameworkAction::Suppress { .. }
@@ -196,12 +198,12 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
-        let kind = Kind::of(&action);
-        let is_busy = caller.call != 0 && self.orders.is_busy(caller);
+    ) -> Handled {
+        let kind = CallKind::of(&action);
+        let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
         let kept = is_busy.then(|| action.clone());
         let Some(command) = framework_command(caller, action) else {
-            return Done::Yes;
+            return Handled::Yes;
         };
         let (command, mut checked) = self.check(state, command, now);
         if is_remembered(&command) && matches!(checked, Ok(Preview::Change | Preview::NoChange(_)))
@@ -211,7 +213,7 @@ impl LeaderTerm {
         match checked {
             // An earlier call that has not applied yet may supply what this one lacks.
             Err(refusal) => match kept {
-                Some(action) => return Done::NotYet(action, replies),
+                Some(action) => return Handled::NotYet(action, replies),
                 None => self.refuse_confirmed(Some(caller), replies, refusal),
             },
             Ok(Preview::Repeat { revision, verdict }) => {
@@ -238,19 +240,19 @@ impl LeaderTerm {
                         caller,
                         command,
                         replies,
-                        held.map_or(kind, Kind::Growth),
+                        held.map_or(kind, CallKind::Growth),
                         now,
                     ),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
             }
         }
-        Done::Yes
+        Handled::Yes
     }
 
     /// A revive that finds nothing suppressed still lifts declines.
-    fn nothing_changed(&mut self, caller: Caller, kind: &Kind) {
-        if let Kind::Revive { roles } = kind {
+    fn nothing_changed(&mut self, caller: Caller, kind: &CallKind) {
+        if let CallKind::Revive { roles } = kind {
             self.revived(caller, roles);
         }
     }
@@ -260,7 +262,7 @@ impl LeaderTerm {
         caller: Caller,
         command: Command,
         replies: Vec<ReplyTo>,
-        kind: Kind,
+        kind: CallKind,
         now: Now,
     ) {
         if caller.call != 0 {
@@ -281,29 +283,35 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
-        let Some(replies) = self.if_new(caller, &accept.launches, replies, state) else {
-            return Done::Yes;
+    ) -> Handled {
+        let Some(replies) = self.filter_repeat(caller, &accept.launches, replies, state) else {
+            return Handled::Yes;
         };
-        if accept.offers.is_empty() || accept.offers.len() > OFFERS_OF_AN_ACCEPT {
+        if accept.offers.is_empty() || accept.offers.len() > MAX_OFFERS_PER_ACCEPT {
             let fault = format!(
-                "an accept must name 1 to {OFFERS_OF_AN_ACCEPT} offers, not {}",
+                "an accept must name 1 to {MAX_OFFERS_PER_ACCEPT} offers, not {}",
                 accept.offers.len()
             );
             self.refuse_all(replies, &Refusal::field("offers", fault));
-            return Done::Yes;
+            return Handled::Yes;
         }
         // Naming one offer of a bundle accepts the whole bundle.
         accept.offers = self.book.with_bundles(&accept.offers);
         let presence = &self.presence;
-        let is_here = |agent| presence.link(agent).is_some();
-        let judged = accept::judge(&self.book, caller.framework, &accept, &is_here);
-        self.launch_judged(caller, (Basis::Offers(accept), judged), replies, state, now)
+        let is_connected = |agent| presence.link(agent).is_some();
+        let judged = accept::judge(&self.book, caller.framework, &accept, &is_connected);
+        self.launch_judged(
+            caller,
+            (LaunchCall::Offers(accept), judged),
+            replies,
+            state,
+            now,
+        )
     }
 
     /// Answers a repeated launch call, or one from a stale incarnation. Returns the replies if the
     /// call is new.
-    pub(super) fn if_new(
+    pub(super) fn filter_repeat(
         &mut self,
         caller: Caller,
         launches: &[AcceptLaunch],
@@ -336,36 +344,36 @@ impl LeaderTerm {
     pub(super) fn launch_judged(
         &mut self,
         caller: Caller,
-        (basis, judged): (Basis, Judged),
+        (basis, judged): (LaunchCall, Validated),
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         match judged {
-            Judged::Refused(verdicts) => {
+            Validated::Refused(verdicts) => {
                 self.count_launches(caller.framework, basis.is_direct(), &verdicts, state);
                 let reply = Reply::Applied {
                     revision: state.revision(),
                     verdict: Verdict::Launched(verdicts),
                 };
                 self.answer_confirmed(Some(caller), replies, Ok(reply));
-                Done::Yes
+                Handled::Yes
             }
-            Judged::Passed(passed) => self.launch(caller, (basis, passed), replies, state, now),
+            Validated::Passed(passed) => self.launch(caller, (basis, passed), replies, state, now),
         }
     }
 
     fn launch(
         &mut self,
         caller: Caller,
-        (basis, mut passed): (Basis, accept::Passed),
+        (basis, mut passed): (LaunchCall, accept::ValidLaunches),
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         let asked = passed.asked();
         let command = passed.command(caller, basis.each_alone());
-        let mut on_the_way = AcceptOnTheWay::new(&basis, passed, asked);
+        let mut on_the_way = PendingLaunch::new(&basis, passed, asked);
         let Some(command) = command else {
             // Nothing to launch: the offers are declined.
             let verdicts = self.settle(caller, on_the_way, Vec::new(), state, now);
@@ -374,15 +382,15 @@ impl LeaderTerm {
                 verdict: Verdict::Launched(verdicts),
             };
             self.answer_confirmed(Some(caller), replies, Ok(reply));
-            return Done::Yes;
+            return Handled::Yes;
         };
-        let is_busy = caller.call != 0 && self.orders.is_busy(caller);
+        let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
         let (command, mut checked) = self.check(state, command, now);
         if is_busy || matches!(checked, Ok(Preview::Change)) {
             checked = self.orders.check_not_overtaken(caller, state).and(checked);
         }
         match checked {
-            Err(_) if is_busy => return Done::NotYet(basis.into_action(), replies),
+            Err(_) if is_busy => return Handled::NotYet(basis.into_action(), replies),
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
                 // The state refuses every launch: log nothing and release the offers.
@@ -395,21 +403,21 @@ impl LeaderTerm {
             }
             Ok(Preview::NoChange(_) | Preview::Change | Preview::Repeat { .. }) => {
                 match &basis {
-                    Basis::Offers(accept) => {
+                    LaunchCall::Offers(accept) => {
                         for offer in &accept.offers {
                             self.book.accept(*offer);
                         }
                     }
-                    Basis::Grant(grant) => {
+                    LaunchCall::Grant(grant) => {
                         let refused = &on_the_way.refused;
                         on_the_way.offers = self.hold(caller, grant, refused, state, now);
                     }
                 }
-                let kind = Kind::Accept(Box::new(on_the_way));
+                let kind = CallKind::Accept(Box::new(on_the_way));
                 self.send_call(caller, command, replies, kind, now);
             }
         }
-        Done::Yes
+        Handled::Yes
     }
 
     /// Declines offers and records the decline.
@@ -421,8 +429,8 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> Vec<ItemVerdict> {
-        let mut given_back: BTreeMap<super::declines::Key, Resources> = BTreeMap::new();
-        let made = (self.book.last_made(offers), Some(Place::of(caller)));
+        let mut declined_resources: BTreeMap<super::declines::Key, Resources> = BTreeMap::new();
+        let made = (self.book.last_made(offers), Some(CallPosition::of(caller)));
         let mut verdicts = Vec::with_capacity(offers.len());
         // Declining one offer of a bundle declines the whole bundle.
         let bundled = self.book.with_bundles(offers);
@@ -441,7 +449,10 @@ impl LeaderTerm {
             let (code, detail) = match declined {
                 Some(offer) => {
                     let key = (offer.framework, offer.role, offer.agent);
-                    given_back.entry(key).or_default().add(&offer.resources);
+                    declined_resources
+                        .entry(key)
+                        .or_default()
+                        .add(&offer.resources);
                     (Code::Ok, String::new())
                 }
                 None => self.why_not_declined(caller, *id),
@@ -449,27 +460,27 @@ impl LeaderTerm {
             verdicts.push(ItemVerdict { code, detail });
         }
         verdicts.truncate(offers.len());
-        for (key, resources) in given_back {
-            let given_back = self.given_back(state, key.2, resources, made);
+        for (key, resources) in declined_resources {
+            let declined_resources = self.declined_resources(state, key.2, resources, made);
             self.declines
-                .note(key, given_back, refuse, reason, now.monotonic);
+                .note(key, declined_resources, refuse, reason, now.monotonic);
         }
         verdicts
     }
 
     /// Describes declined resources, together with everything now free on their agent.
-    pub(super) fn given_back(
+    pub(super) fn declined_resources(
         &self,
         state: &State,
         agent: AgentId,
         resources: Resources,
-        (made, place): (Monotonic, Option<Place>),
-    ) -> GivenBack {
+        (made, place): (Monotonic, Option<CallPosition>),
+    ) -> DeclinedResources {
         let mut free = state.free(agent).cloned().unwrap_or_default();
         if let Some(offered) = self.book.offered_of_agent(agent) {
             free.saturating_subtract(offered);
         }
-        GivenBack {
+        DeclinedResources {
             resources,
             free,
             made,
@@ -478,10 +489,11 @@ impl LeaderTerm {
     }
 
     fn why_not_declined(&self, caller: Caller, id: OfferId) -> (Code, String) {
-        use super::offer_book::How;
+        use super::offer_book::OfferOutcome;
         let ended = self.book.ended(id);
         let declined_before = ended.is_some_and(|ended| {
-            ended.offer.framework == caller.framework && matches!(ended.how, How::Declined(_))
+            ended.offer.framework == caller.framework
+                && matches!(ended.how, OfferOutcome::Declined(_))
         });
         if declined_before {
             return (Code::Ok, String::new());
@@ -564,7 +576,7 @@ impl LeaderTerm {
             })
             .collect();
         if !dry_run {
-            self.rescind(offers, Why::Operator, now);
+            self.rescind(offers, RescindReason::Operator, now);
         }
         verdicts
     }
@@ -629,7 +641,7 @@ impl LeaderTerm {
             return self.answer_all(replies, &answer);
         }
         let token = self.next_token();
-        let unlogged = Box::new(Unlogged {
+        let unlogged = Box::new(UnloggedAnswer {
             caller,
             replies,
             answer,
@@ -664,7 +676,7 @@ impl LeaderTerm {
     /// Keeps the call's place in its framework's order until it is retried.
     fn keep_place(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
-            self.orders.comes_again(caller);
+            self.orders.await_retry(caller);
         }
     }
 

@@ -15,10 +15,10 @@ use crate::event::Monotonic;
 use crate::request::Refuse;
 
 /// Declines per key. Beyond this, the one that would end first is dropped.
-const MOST: usize = 8;
+const MAX_PER_KEY: usize = 8;
 
 /// Exempt shapes per decline. Beyond this, the decline is lifted.
-const MOST_EXCEPT: usize = 16;
+const MAX_EXEMPT_SHAPES: usize = 16;
 
 /// The declining framework, the role and the agent.
 pub type Key = (FrameworkId, RolePath, AgentId);
@@ -27,12 +27,12 @@ pub type Key = (FrameworkId, RolePath, AgentId);
 /// log, so only a later call may lift a decline. An unnumbered call lifts every decline, and a
 /// decline without a call is lifted by any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct CallPosition {
     incarnation: u64,
     call: u64,
 }
 
-impl Place {
+impl CallPosition {
     /// The position of this call.
     #[must_use]
     pub fn of(caller: Caller) -> Self {
@@ -49,7 +49,7 @@ impl Place {
 
 /// Declined resources and the circumstances of the decline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GivenBack {
+pub struct DeclinedResources {
     /// The sum of the declined resources.
     pub resources: Resources,
     /// Everything free on the agent, these resources included. The decline stops applying once more
@@ -58,7 +58,7 @@ pub struct GivenBack {
     /// When the last of its offers was made.
     pub made: Monotonic,
     /// The declining call; `None` if the offers expired.
-    pub place: Option<Place>,
+    pub place: Option<CallPosition>,
 }
 
 /// One decline.
@@ -74,7 +74,7 @@ pub struct Decline {
     /// When it lapses; `None` = when demand changes.
     pub until: Option<Monotonic>,
     /// The declining call; `None` for an expiry, which new demand does not lift.
-    pub place: Option<Place>,
+    pub place: Option<CallPosition>,
     /// Shapes of claims declared or changed since. The decline does not apply to them.
     pub except: Vec<Shape>,
     /// The reason that the framework gave.
@@ -113,17 +113,17 @@ impl Declines {
     pub fn note(
         &mut self,
         key: Key,
-        given_back: GivenBack,
+        declined_resources: DeclinedResources,
         refuse: Refuse,
         reason: &str,
         now: Monotonic,
     ) {
-        let GivenBack {
+        let DeclinedResources {
             resources,
             free,
             made,
             place,
-        } = given_back;
+        } = declined_resources;
         let standing = self.by_key.entry(key.clone()).or_default();
         let old = ends(standing);
         for older in standing.iter_mut().filter(|older| made <= older.at) {
@@ -145,7 +145,7 @@ impl Declines {
         };
         standing.retain(|older| !new.covers(older));
         standing.push(new);
-        if standing.len() > MOST
+        if standing.len() > MAX_PER_KEY
             && let Some((first, _)) = standing
                 .iter()
                 .enumerate()
@@ -165,7 +165,7 @@ impl Declines {
         framework: FrameworkId,
         role: &RolePath,
         shapes: &BTreeSet<Shape>,
-        by: Place,
+        by: CallPosition,
     ) {
         for key in self.keys(framework, role) {
             self.keep(&key, |decline| {
@@ -177,20 +177,20 @@ impl Declines {
                         decline.except.push(shape.clone());
                     }
                 }
-                decline.until.is_some() && decline.except.len() <= MOST_EXCEPT
+                decline.until.is_some() && decline.except.len() <= MAX_EXEMPT_SHAPES
             });
         }
     }
 
     /// The framework revived a role: every decline of that role is lifted, no other.
-    pub fn revived(&mut self, framework: FrameworkId, role: &RolePath, by: Place) {
+    pub fn revived(&mut self, framework: FrameworkId, role: &RolePath, by: CallPosition) {
         for key in self.keys(framework, role) {
             self.keep(&key, |decline| !by.lifts(decline));
         }
     }
 
     /// The framework revived all its roles.
-    pub fn revived_all(&mut self, framework: FrameworkId, by: Place) {
+    pub fn revived_all(&mut self, framework: FrameworkId, by: CallPosition) {
         let keys = self.of_framework(framework).map(|(key, _)| key.clone());
         let keys: BTreeSet<Key> = keys.collect();
         for key in keys {
@@ -200,7 +200,7 @@ impl Declines {
 
     /// Drops the declines of a removed framework.
     pub fn forget_framework(&mut self, framework: FrameworkId) {
-        self.revived_all(framework, Place::default());
+        self.revived_all(framework, CallPosition::default());
     }
 
     /// Drops the declines on a removed agent.

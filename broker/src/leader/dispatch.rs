@@ -17,10 +17,10 @@ use mete_proto::types::v1::RunRef;
 use mete_state::{AgentCondition, Effect, Run, State};
 
 /// Keeps messages far below gRPC's size limit.
-const TASKS_OF_A_MESSAGE: usize = 500;
+const MAX_TASKS_PER_MESSAGE: usize = 500;
 
 /// Approximate limit for the specs and tasks in one message.
-const BYTES_OF_A_MESSAGE: usize = 2 << 20;
+const MAX_BYTES_PER_MESSAGE: usize = 2 << 20;
 
 /// The messages for one agent.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl ToAgent {
         // The state interns specs, so the address identifies one.
         let address = Arc::as_ptr(&run.spec).addr();
         let is_full = self.starts.last().is_none_or(|message| {
-            message.tasks.len() >= TASKS_OF_A_MESSAGE || self.bytes >= BYTES_OF_A_MESSAGE
+            message.tasks.len() >= MAX_TASKS_PER_MESSAGE || self.bytes >= MAX_BYTES_PER_MESSAGE
         });
         if is_full {
             self.starts.push(agent_wire::StartTasks::default());
@@ -95,7 +95,7 @@ pub fn discards(runs: Vec<RunRef>) -> impl Iterator<Item = Message> {
 fn in_parts<T>(items: Vec<T>) -> impl Iterator<Item = Vec<T>> {
     let mut items = items.into_iter();
     std::iter::from_fn(move || {
-        let part: Vec<T> = items.by_ref().take(TASKS_OF_A_MESSAGE).collect();
+        let part: Vec<T> = items.by_ref().take(MAX_TASKS_PER_MESSAGE).collect();
         (!part.is_empty()).then_some(part)
     })
 }
@@ -359,7 +359,7 @@ fn joins(
     match &mut event.event {
         Some(framework_wire::event::Event::RunsReplaceable(told))
             if (&told.agent_id, told.since_ms) == (&news.agent_id, news.since_ms)
-                && told.runs.len() < TASKS_OF_A_MESSAGE =>
+                && told.runs.len() < MAX_TASKS_PER_MESSAGE =>
         {
             told.runs.append(&mut news.runs);
             true

@@ -86,7 +86,7 @@ impl LeaderTerm {
         let (name, id) = (&holder.node_name, holder.id);
         let max_wait = self.timing.beacon.0.saturating_mul(MAX_MISSED_HEARTBEATS);
         let excess = self.timing.silence.0.saturating_sub(max_wait);
-        let left = self.presence.awaited_for(id, now.monotonic)?;
+        let left = self.presence.time_left(id, now.monotonic)?;
         let left = left.checked_sub(excess)?;
         let link = self.presence.link(id);
         let Some(link) = link.and_then(|link| self.links.get_mut(&link)) else {
@@ -122,7 +122,7 @@ impl LeaderTerm {
             );
             return Some(Refusal::new(Code::InUse, detail));
         }
-        if let Some(left) = self.presence.awaited_for(id, now.monotonic) {
+        if let Some(left) = self.presence.time_left(id, now.monotonic) {
             return Some(may_return(holder, left));
         }
         let address = routable_address(&holder.inventory);

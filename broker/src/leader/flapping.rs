@@ -11,13 +11,13 @@ use mete_model::{AgentId, Span};
 use mete_state::deactivation::FLAPPING;
 use mete_state::{Command, State};
 
-use super::replacements::is_held;
+use super::replacements::is_mass_outage;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
 /// When an agent counts as flapping, and how long it is deactivated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flaps {
+pub struct FlapPolicy {
     /// The number of losses that deactivates it; 0 = never.
     pub losses: u64,
     /// The window in which losses are counted.
@@ -26,9 +26,9 @@ pub struct Flaps {
     pub pause: Span,
 }
 
-const LONGEST_PAUSE: Span = Span::minutes(60);
+const MAX_PAUSE: Span = Span::minutes(60);
 
-impl Default for Flaps {
+impl Default for FlapPolicy {
     fn default() -> Self {
         Self {
             losses: 3,
@@ -38,10 +38,10 @@ impl Default for Flaps {
     }
 }
 
-impl Flaps {
+impl FlapPolicy {
     /// The pause for an agent that was already deactivated `times` times in a row.
     fn pause_after(&self, times: u32) -> Span {
-        let longest = LONGEST_PAUSE.0.max(self.pause.0);
+        let longest = MAX_PAUSE.0.max(self.pause.0);
         let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
         Span(self.pause.0.saturating_mul(factor).min(longest))
     }
@@ -50,7 +50,7 @@ impl Flaps {
 /// Recent losses of agents.
 #[derive(Debug)]
 pub(super) struct Flapping {
-    flaps: Flaps,
+    flaps: FlapPolicy,
     /// Each agent's latest losses, at most `flaps.losses` of them.
     losses: BTreeMap<AgentId, VecDeque<Monotonic>>,
     /// Agents that have reached the threshold and are not deactivated yet.
@@ -59,7 +59,7 @@ pub(super) struct Flapping {
 }
 
 impl Flapping {
-    pub(super) fn begin(flaps: Flaps, now: Now) -> Self {
+    pub(super) fn begin(flaps: FlapPolicy, now: Now) -> Self {
         Self {
             flaps,
             losses: BTreeMap::new(),
@@ -113,14 +113,14 @@ impl Flapping {
     }
 }
 
-fn count(losses: &VecDeque<Monotonic>, flaps: &Flaps, now: Now) -> usize {
+fn count(losses: &VecDeque<Monotonic>, flaps: &FlapPolicy, now: Now) -> usize {
     let counts = |at: &&Monotonic| now.monotonic.since(**at) < flaps.within.0;
     losses.iter().filter(counts).count()
 }
 
 impl LeaderTerm {
     /// Deactivates one flapping agent. A refused command is retried on the next call.
-    pub(super) fn deactivate_unsteady(&mut self, state: &State, now: Now) {
+    pub(super) fn deactivate_flapping(&mut self, state: &State, now: Now) {
         self.flapping.age(now);
         let Some(agent) = self.flapping.unsteady.first().copied() else {
             return;
@@ -131,7 +131,7 @@ impl LeaderTerm {
             return;
         };
         let (shaky, (_, agents)) = (self.flapping.shaky(now), state.unreachable_agents());
-        if is_held(shaky, agents) {
+        if is_mass_outage(shaky, agents) {
             tracing::warn!(
                 shaky,
                 agents,
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn each_pause_is_twice_the_one_before_up_to_an_hour() {
-        let flaps = Flaps::default();
+        let flaps = FlapPolicy::default();
         let pauses = [0, 1, 2, 5, 6, 64, u32::MAX].map(|times| flaps.pause_after(times));
         let minutes = pauses.map(|pause| pause.0 / 60_000);
         assert_eq!(minutes, [1, 2, 4, 32, 60, 60, 60]);

@@ -14,11 +14,11 @@ use super::LeaderTerm;
 use crate::request::Refusal;
 
 /// How many removed agents are remembered for change listings.
-const GONE: usize = 10_000;
+const MAX_REMOVED: usize = 10_000;
 
 /// A version of the listing, from which changes can be requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Basis {
+pub struct ViewVersion {
     /// The leader's term.
     pub term: u64,
     /// The change counter within that term.
@@ -27,7 +27,7 @@ pub struct Basis {
 
 /// The last change of each agent within one term.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct AgentChanges {
     count: u64,
     last: BTreeMap<AgentId, u64>,
     /// Removed agents, oldest first.
@@ -36,7 +36,7 @@ pub(super) struct Changes {
     forgotten: u64,
 }
 
-impl Changes {
+impl AgentChanges {
     /// Records one change of these agents, and which of them were removed.
     pub(super) fn note(&mut self, agents: &BTreeSet<AgentId>, is_gone: impl Fn(AgentId) -> bool) {
         if agents.is_empty() {
@@ -49,7 +49,7 @@ impl Changes {
                 self.gone.push_back((self.count, *agent));
             }
         }
-        while self.gone.len() > GONE
+        while self.gone.len() > MAX_REMOVED
             && let Some((change, agent)) = self.gone.pop_front()
         {
             if self.last.get(&agent) == Some(&change) {
@@ -69,19 +69,19 @@ impl Changes {
 
 /// A request for one page.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
+pub struct PageRequest {
     /// List only agents that have changed since this version.
-    pub since: Option<Basis>,
+    pub since: Option<ViewVersion>,
     /// The cursor from the previous page.
-    pub next: Option<Next>,
+    pub next: Option<PageCursor>,
     /// The maximum number of agents.
     pub size: usize,
 }
 
 /// The cursor for the next page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Next {
-    basis: Basis,
+pub struct PageCursor {
+    basis: ViewVersion,
     /// For a change listing, the change that it starts after.
     since: Option<u64>,
     after: AgentId,
@@ -93,13 +93,13 @@ pub struct Page {
     /// The state's revision.
     pub revision: u64,
     /// The version to pass as `since` in the next listing.
-    pub basis: Basis,
+    pub basis: ViewVersion,
     /// The listing covers all agents, not only the changed ones.
     pub whole: bool,
     /// Free resources by agent; `None` if the agent cannot start tasks.
     pub agents: Vec<(AgentId, Option<Resources>)>,
     /// The cursor for the next page, if there is one.
-    pub next: Option<Next>,
+    pub next: Option<PageCursor>,
 }
 
 impl LeaderTerm {
@@ -108,9 +108,9 @@ impl LeaderTerm {
     ///
     /// # Errors
     /// `COMPACTED` if the earlier pages came from another leader.
-    pub fn free_page(&self, state: &State, asked: Asked) -> Result<Page, Refusal> {
+    pub fn free_page(&self, state: &State, asked: PageRequest) -> Result<Page, Refusal> {
         let changes = self.kept.changes();
-        let now = Basis {
+        let now = ViewVersion {
             term: self.term,
             change: changes.count,
         };
@@ -149,7 +149,7 @@ impl LeaderTerm {
         let is_last = agents.len() <= asked.size;
         agents.truncate(asked.size);
         let next = agents.last().filter(|_| !is_last);
-        let next = next.map(|after| Next {
+        let next = next.map(|after| PageCursor {
             basis,
             since,
             after: *after,
@@ -186,7 +186,7 @@ impl LeaderTerm {
     }
 }
 
-impl fmt::Display for Basis {
+impl fmt::Display for ViewVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.term, self.change)
     }
@@ -194,21 +194,21 @@ impl fmt::Display for Basis {
 
 /// The text is not a version or cursor that a leader issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Foreign;
+pub struct InvalidToken;
 
-impl FromStr for Basis {
-    type Err = Foreign;
+impl FromStr for ViewVersion {
+    type Err = InvalidToken;
 
-    fn from_str(text: &str) -> Result<Self, Foreign> {
-        let (term, change) = text.split_once('-').ok_or(Foreign)?;
+    fn from_str(text: &str) -> Result<Self, InvalidToken> {
+        let (term, change) = text.split_once('-').ok_or(InvalidToken)?;
         Ok(Self {
-            term: term.parse().map_err(|_| Foreign)?,
-            change: change.parse().map_err(|_| Foreign)?,
+            term: term.parse().map_err(|_| InvalidToken)?,
+            change: change.parse().map_err(|_| InvalidToken)?,
         })
     }
 }
 
-impl fmt::Display for Next {
+impl fmt::Display for PageCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let since = self
             .since
@@ -217,20 +217,20 @@ impl fmt::Display for Next {
     }
 }
 
-impl FromStr for Next {
-    type Err = Foreign;
+impl FromStr for PageCursor {
+    type Err = InvalidToken;
 
-    fn from_str(text: &str) -> Result<Self, Foreign> {
+    fn from_str(text: &str) -> Result<Self, InvalidToken> {
         let mut parts = text.splitn(3, '/');
-        let mut part = || parts.next().ok_or(Foreign);
+        let mut part = || parts.next().ok_or(InvalidToken);
         let (basis, since, after) = (part()?, part()?, part()?);
         Ok(Self {
             basis: basis.parse()?,
             since: match since {
                 "" => None,
-                since => Some(since.parse().map_err(|_| Foreign)?),
+                since => Some(since.parse().map_err(|_| InvalidToken)?),
             },
-            after: after.parse().map_err(|_| Foreign)?,
+            after: after.parse().map_err(|_| InvalidToken)?,
         })
     }
 }
@@ -245,11 +245,11 @@ mod tests {
 
     #[test]
     fn places_in_a_view_survive_as_text_and_odd_ones_are_refused() {
-        let basis = Basis { term: 3, change: 7 };
+        let basis = ViewVersion { term: 3, change: 7 };
         assert_eq!(basis.to_string().parse(), Ok(basis));
         for since in [None, Some(5)] {
             let after = agent(9);
-            let next = Next {
+            let next = PageCursor {
                 basis,
                 since,
                 after,
@@ -257,18 +257,21 @@ mod tests {
             assert_eq!(next.to_string().parse(), Ok(next));
         }
         for odd in ["", "3", "3-", "-7", "3-7/x", "3-7//x", "3-7/5"] {
-            assert_eq!(odd.parse::<Next>(), Err(Foreign), "{odd}");
+            assert_eq!(odd.parse::<PageCursor>(), Err(InvalidToken), "{odd}");
         }
     }
 
     #[test]
     fn agents_that_are_no_more_are_forgotten_after_a_while_and_nobody_misses_one_unseen() {
-        let mut changes = Changes::default();
+        let mut changes = AgentChanges::default();
         changes.note(&BTreeSet::from([agent(0)]), |_| false);
         for number in 1..=10_001 {
             changes.note(&BTreeSet::from([agent(number)]), |_| true);
         }
-        assert_eq!((changes.last.len(), changes.gone.len()), (10_001, GONE));
+        assert_eq!(
+            (changes.last.len(), changes.gone.len()),
+            (10_001, MAX_REMOVED)
+        );
         assert_eq!(changes.forgotten, 2);
         assert_eq!(changes.since(10_000, Bound::Unbounded).count(), 2);
     }

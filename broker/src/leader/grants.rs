@@ -13,20 +13,20 @@ use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
 
-use super::accept::{self, Judged, Passed, refusal};
-use super::calls::Done;
-use super::offer_book::{Wanted, Why};
+use super::accept::{self, ValidLaunches, Validated, refusal};
+use super::calls::Handled;
+use super::offer_book::{OfferSpec, RescindReason};
 use super::{LeaderTerm, Now, view};
 use crate::event::ReplyTo;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Grant, Refusal};
 
 /// The call that a launch comes from.
-pub(super) enum Basis {
+pub(super) enum LaunchCall {
     Offers(Accept),
     Grant(Grant),
 }
 
-impl Basis {
+impl LaunchCall {
     pub(super) fn is_direct(&self) -> bool {
         matches!(self, Self::Grant(_))
     }
@@ -76,7 +76,7 @@ pub(super) struct Grants {
 
 impl Grants {
     /// Drops the cached quota.
-    pub(super) fn look_again(&mut self) {
+    pub(super) fn invalidate_quota(&mut self) {
         self.dues = None;
     }
 
@@ -90,7 +90,7 @@ impl Grants {
     }
 }
 
-fn in_doubt() -> Refusal {
+fn offers_stopped_refusal() -> Refusal {
     let detail = "the leader grants no resources while the replicated state may be corrupt; \
          see `mete status`";
     Refusal::new(Code::Busy, detail)
@@ -105,7 +105,7 @@ fn is_conflict(code: Code) -> bool {
 }
 
 /// Replaces the advice in the verdicts of a direct grant, whose framework expects no offer.
-pub(super) fn said(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
+pub(super) fn with_direct_advice(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     for verdict in &mut verdicts {
         if let Some(facts) = verdict.detail.strip_suffix("wait for the next offer") {
             verdict.detail = format!("{facts}read the view again");
@@ -120,7 +120,7 @@ fn agent_of(launch: &AcceptLaunch) -> AgentId {
 }
 
 /// An agent's resources after the earlier launches of the same call.
-struct Here {
+struct AgentCapacity {
     /// Free, or offered to the calling framework.
     left: Resources,
     /// Offered to other frameworks.
@@ -135,16 +135,22 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
-        let Some(replies) = self.if_new(caller, &grant.launches, replies, state) else {
-            return Done::Yes;
+    ) -> Handled {
+        let Some(replies) = self.filter_repeat(caller, &grant.launches, replies, state) else {
+            return Handled::Yes;
         };
         if self.are_offers_stopped() {
-            self.refuse_all(replies, &in_doubt());
-            return Done::Yes;
+            self.refuse_all(replies, &offers_stopped_refusal());
+            return Handled::Yes;
         }
         let judged = self.judge_grant(caller, &grant, state, now);
-        self.launch_judged(caller, (Basis::Grant(grant), judged), replies, state, now)
+        self.launch_judged(
+            caller,
+            (LaunchCall::Grant(grant), judged),
+            replies,
+            state,
+            now,
+        )
     }
 
     /// Validates and books the growth of a resized run like a direct grant without a claim. Returns
@@ -164,7 +170,7 @@ impl LeaderTerm {
             return Ok(None);
         };
         if self.are_offers_stopped() {
-            return Err(in_doubt());
+            return Err(offers_stopped_refusal());
         }
         let launch = AcceptLaunch {
             run: run.id.clone(),
@@ -182,7 +188,7 @@ impl LeaderTerm {
             each_alone: false,
             topology_epochs: BTreeMap::new(),
         };
-        if let Judged::Refused(verdicts) = self.judge_grant(*caller, &grant, state, now)
+        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &grant, state, now)
             && let Some(no) = verdicts.into_iter().next()
         {
             return Err(Refusal::new(
@@ -193,8 +199,8 @@ impl LeaderTerm {
         Ok(Some(self.hold(*caller, &grant, &[None], state, now)))
     }
 
-    fn judge_grant(&mut self, caller: Caller, grant: &Grant, state: &State, now: Now) -> Judged {
-        let mut here: BTreeMap<AgentId, Here> = BTreeMap::new();
+    fn judge_grant(&mut self, caller: Caller, grant: &Grant, state: &State, now: Now) -> Validated {
+        let mut here: BTreeMap<AgentId, AgentCapacity> = BTreeMap::new();
         let placed = grant.launches.iter().map(|launch| {
             let agent = agent_of(launch);
             let found = here.entry(agent);
@@ -204,17 +210,17 @@ impl LeaderTerm {
         let mut refused: Vec<Option<LaunchVerdict>> = placed.collect();
         let launches = &grant.launches;
         if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
-            return Judged::Refused(no);
+            return Validated::Refused(no);
         }
         let left = here.into_iter().map(|(agent, here)| (agent, here.left));
-        self.hold_against_dues(
+        self.check_quota(
             (caller.framework, grant),
             left.collect(),
             &mut refused,
             state,
         );
         if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
-            return Judged::Refused(no);
+            return Validated::Refused(no);
         }
         let passed = launches.iter().zip(&refused);
         let passed = passed.filter(|(_, no)| no.is_none());
@@ -225,7 +231,7 @@ impl LeaderTerm {
         for (agent, launch) in &passed {
             offered.entry(*agent).or_default().add(&launch.resources);
         }
-        Judged::Passed(Passed {
+        Validated::Passed(ValidLaunches {
             role: grant.role.clone(),
             parts: accept::parts(passed.into_iter(), &grant.topology_epochs),
             refused,
@@ -233,7 +239,7 @@ impl LeaderTerm {
         })
     }
 
-    fn free_for(&self, framework: FrameworkId, agent: AgentId, state: &State) -> Here {
+    fn free_for(&self, framework: FrameworkId, agent: AgentId, state: &State) -> AgentCapacity {
         let mut others = self.book.offered_of_agent(agent).cloned();
         let mut left = self.free_on(agent, state);
         for id in self.own_offers(framework, agent) {
@@ -244,7 +250,7 @@ impl LeaderTerm {
                 }
             }
         }
-        Here {
+        AgentCapacity {
             left,
             others: others.unwrap_or_default(),
         }
@@ -276,7 +282,7 @@ impl LeaderTerm {
         &self,
         launch: &AcceptLaunch,
         agent: AgentId,
-        here: &mut Here,
+        here: &mut AgentCapacity,
         now: Now,
     ) -> Result<(), LaunchVerdict> {
         if self.presence.link(agent).is_none() {
@@ -306,7 +312,7 @@ impl LeaderTerm {
     /// Refuses launches that exceed the role's quota or need a backfill reservation. Tasks that a
     /// claim already has offers for passed both checks, on whichever agent they launch. `left` is
     /// what stays free on each agent after all launches.
-    fn hold_against_dues(
+    fn check_quota(
         &mut self,
         (framework, grant): (FrameworkId, &Grant),
         mut left: BTreeMap<AgentId, Resources>,
@@ -356,7 +362,7 @@ impl LeaderTerm {
                 left,
             };
             if let Err(withheld) = dues.take(self.kept.view(), taking) {
-                *no = Some(held_back(&grant.role, withheld));
+                *no = Some(quota_refusal(&grant.role, withheld));
                 left.add(&launch.resources);
             }
         }
@@ -389,13 +395,13 @@ impl LeaderTerm {
             here.for_each(|(_, (resources, _))| all.add(resources));
             if !self.free_on(agent, state).contains(&all) {
                 let own = self.own_offers(caller.framework, agent);
-                self.rescind(&own, Why::Granted, now);
+                self.rescind(&own, RescindReason::Granted, now);
             }
         }
         let held = wanted
             .into_iter()
             .map(|((agent, claim), (resources, slots))| {
-                let wanted = Wanted {
+                let wanted = OfferSpec {
                     framework: caller.framework,
                     role: grant.role.clone(),
                     claim: claim.cloned(),
@@ -432,7 +438,7 @@ impl LeaderTerm {
             all.direct_grants = all.direct_grants.saturating_add(granted);
             if refused > 0 {
                 // The cached quota was charged for launches that were then refused.
-                self.grants.look_again();
+                self.grants.invalidate_quota();
             }
         }
         if state.framework(framework).is_none() {
@@ -459,7 +465,7 @@ impl LeaderTerm {
     }
 }
 
-fn held_back(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
+fn quota_refusal(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
     let (code, detail) = match withheld {
         Withheld::Limit(Bound {
             role,

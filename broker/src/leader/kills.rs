@@ -8,7 +8,7 @@ use super::LeaderTerm;
 
 impl LeaderTerm {
     /// Adds a note to each run whose kill has to wait for a recovering agent.
-    pub(super) fn tell_awaited(&self, command: &Command, verdict: &mut Verdict, state: &State) {
+    pub(super) fn annotate_kills(&self, command: &Command, verdict: &mut Verdict, state: &State) {
         let Verdict::Killed(items) = verdict else {
             return;
         };

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use mete_model::{AgentId, Code, OfferId, Resources, RolePath};
 use mete_state::{Caller, LaunchVerdict, State};
 
-use super::accept::{self, Passed};
-use super::declines::Place;
-use super::grants::{self, Basis};
+use super::accept::{self, ValidLaunches};
+use super::declines::CallPosition;
+use super::grants::{self, LaunchCall};
 use super::{LeaderTerm, Now};
 use crate::request::Refuse;
 
 /// What the leader needs to finish a launch call once it has applied.
 #[derive(Debug)]
-pub(super) struct AcceptOnTheWay {
+pub(super) struct PendingLaunch {
     /// A direct grant: `offers` are placeholders in the book.
     pub(super) direct: bool,
     pub(super) offers: Vec<OfferId>,
@@ -27,15 +27,19 @@ pub(super) struct AcceptOnTheWay {
     pub(super) unused_refuse: Option<Refuse>,
 }
 
-impl AcceptOnTheWay {
-    pub(super) fn new(basis: &Basis, passed: Passed, asked: Vec<(AgentId, Resources)>) -> Self {
+impl PendingLaunch {
+    pub(super) fn new(
+        basis: &LaunchCall,
+        passed: ValidLaunches,
+        asked: Vec<(AgentId, Resources)>,
+    ) -> Self {
         let (offers, unused_reason, unused_refuse) = match basis {
-            Basis::Offers(accept) => (
+            LaunchCall::Offers(accept) => (
                 accept.offers.clone(),
                 accept.unused_reason.clone(),
                 accept.unused_refuse,
             ),
-            Basis::Grant(_) => (Vec::new(), String::new(), None),
+            LaunchCall::Grant(_) => (Vec::new(), String::new(), None),
         };
         Self {
             direct: basis.is_direct(),
@@ -56,7 +60,7 @@ impl LeaderTerm {
     pub(super) fn settle(
         &mut self,
         caller: Caller,
-        accept: AcceptOnTheWay,
+        accept: PendingLaunch,
         verdicts: Vec<LaunchVerdict>,
         state: &State,
         now: Now,
@@ -89,16 +93,16 @@ impl LeaderTerm {
             for (agent, unused) in unused {
                 let key = (caller.framework, accept.role.clone(), agent);
                 let reason = &accept.unused_reason;
-                let made = (made, Some(Place::of(caller)));
-                let given_back = self.given_back(state, agent, unused, made);
+                let made = (made, Some(CallPosition::of(caller)));
+                let declined_resources = self.declined_resources(state, agent, unused, made);
                 self.declines
-                    .note(key, given_back, refuse, reason, now.monotonic);
+                    .note(key, declined_resources, refuse, reason, now.monotonic);
             }
         }
         let all = accept::merge(accept.refused, verdicts);
         self.count_launches(caller.framework, accept.direct, &all, state);
         if accept.direct {
-            grants::said(all)
+            grants::with_direct_advice(all)
         } else {
             all
         }

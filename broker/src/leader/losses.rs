@@ -13,7 +13,7 @@ use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
 /// Milliseconds between two scans, and the backoff after a refusal.
-const TURN: u64 = 1000;
+const SCAN_INTERVAL: u64 = 1000;
 
 /// Losses whose commands are in flight.
 #[derive(Debug)]
@@ -31,12 +31,12 @@ impl Losses {
         Self {
             agents: BTreeSet::new(),
             frameworks: BTreeSet::new(),
-            again: now.monotonic.after(TURN),
+            again: now.monotonic.after(SCAN_INTERVAL),
             refused_until: now.monotonic,
         }
     }
 
-    pub(super) fn is_agent_on_the_way(&self, agent: AgentId) -> bool {
+    pub(super) fn is_agent_in_flight(&self, agent: AgentId) -> bool {
         self.agents.contains(&agent)
     }
 
@@ -60,12 +60,12 @@ impl Losses {
 
     pub(super) fn refused_agent(&mut self, agent: AgentId, now: Now) {
         self.settled_agent(agent);
-        self.refused_until = now.monotonic.after(TURN);
+        self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
 
     pub(super) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
         self.settled_framework(framework);
-        self.refused_until = now.monotonic.after(TURN);
+        self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
 }
 
@@ -73,7 +73,7 @@ impl LeaderTerm {
     /// Proposes the losses that the state does not record yet.
     pub(super) fn find_losses(&mut self, state: &State, now: Now) {
         if now.monotonic >= self.losses.again {
-            self.losses.again = now.monotonic.after(TURN);
+            self.losses.again = now.monotonic.after(SCAN_INTERVAL);
             let ready = state
                 .agents()
                 .filter(|agent| agent.condition == AgentCondition::Ready);
@@ -83,7 +83,7 @@ impl LeaderTerm {
                 self.disconnect_missing(state, now);
                 let away = state.frameworks().filter(|record| record.away.is_some());
                 for framework in away.map(|record| record.id).collect::<Vec<_>>() {
-                    self.connect_again(framework, state, now);
+                    self.log_reconnect(framework, state, now);
                 }
             }
         }

@@ -56,22 +56,22 @@ use crate::request::{Leader, Refusal, Request};
 
 use agents::Link;
 use applied::Waiting;
-use assurance::Assurance;
+use assurance::LeaseConfirmation;
 use declines::Declines;
 use flapping::Flapping;
 use grants::Grants;
 use losses::Losses;
 use offer_book::OfferBook;
-use orders::Orders;
+use orders::CallOrders;
 use presence::Presence;
 use reasons::Reasons;
-use reclaim::Reclaim;
+use reclaim::Preemption;
 use replacements::Replacements;
-use returning::Returning;
+use returning::RecoveringAgents;
 use round::Rounds;
-use streams::Streams;
-use targets::Published;
-use view::{Facts, Kept, Stale};
+use streams::Frameworks;
+use targets::PublishedTargets;
+use view::{Stale, ViewCache, ViewSources};
 
 /// Identifies a proposed command or a read until its result arrives.
 pub type Token = u64;
@@ -137,7 +137,7 @@ pub struct LeaderTerm {
     losses: Losses,
     declines: Declines,
     reasons: Reasons,
-    kept: Kept,
+    kept: ViewCache,
     stale: Stale,
     rounds: Rounds,
     /// The replicated state may be corrupt, so no new offers are made.
@@ -146,29 +146,29 @@ pub struct LeaderTerm {
     /// When each admitted link is due its next heartbeat. All links share one interval, so the
     /// queue is sorted and only its front is examined.
     beacons: VecDeque<(Monotonic, LinkId)>,
-    assurance: Assurance,
+    assurance: LeaseConfirmation,
     /// Links with buffered statuses, in order of arrival.
     status_links: Vec<(LinkId, Now)>,
     /// This master's address for clients.
     advertised: String,
     /// The addresses of all masters, this one included.
     masters: Vec<String>,
-    streams: Streams,
-    returning: Returning,
-    orders: Orders,
+    streams: Frameworks,
+    returning: RecoveringAgents,
+    orders: CallOrders,
     waiting: BTreeMap<Token, Waiting>,
     last_token: Token,
     work: Work,
     outputs: Vec<Output>,
     /// Time-driven commands in flight. No more are proposed until they have applied.
-    due_on_the_way: usize,
+    due_in_flight: usize,
     /// Commands of [`Self::log_own`] in flight.
-    own_on_the_way: usize,
+    own_in_flight: usize,
     due_again: Monotonic,
     replacements: Replacements,
     flapping: Flapping,
-    reclaim: Reclaim,
-    published: Published,
+    reclaim: Preemption,
+    published: PublishedTargets,
     grants: Grants,
     slow_again: Monotonic,
     counters: Counters,
@@ -191,15 +191,15 @@ impl LeaderTerm {
             .agents()
             .filter(|agent| agent.condition == mete_state::AgentCondition::Ready);
         let known = ready.map(|agent| agent.id).collect::<Vec<AgentId>>();
-        let returning = Returning::begin(known.iter().copied());
+        let returning = RecoveringAgents::begin(known.iter().copied());
         let presence = Presence::new(timing.presence(), now.monotonic, known.into_iter());
-        let kept = Kept::build(Facts {
+        let kept = ViewCache::build(ViewSources {
             state,
             book: &book,
             declines: &declines,
             agent_is_here: &|_| false,
             framework_is_here: &|_| false,
-            doubts_of: &|_| 0,
+            penalty_of: &|_| 0,
             offered_of_ticket: &|_, _| None,
         });
         Self {
@@ -218,25 +218,25 @@ impl LeaderTerm {
             offers_stopped: false,
             links: BTreeMap::new(),
             beacons: VecDeque::new(),
-            assurance: Assurance::default(),
+            assurance: LeaseConfirmation::default(),
             status_links: Vec::new(),
             advertised,
             masters: Vec::new(),
-            streams: Streams::begin(timing, now),
+            streams: Frameworks::begin(timing, now),
             returning,
-            orders: Orders::default(),
+            orders: CallOrders::default(),
             waiting: BTreeMap::new(),
             // Results of an earlier term may still arrive, so tokens must not repeat.
             last_token: term << 32,
             work: Work::default(),
             outputs: Vec::new(),
-            due_on_the_way: 0,
-            own_on_the_way: 0,
+            due_in_flight: 0,
+            own_in_flight: 0,
             due_again: now.monotonic,
             replacements: Replacements::begin(now, timing.silence.0),
             flapping: Flapping::begin(timing.flaps, now),
-            reclaim: Reclaim::default(),
-            published: Published::begin(),
+            reclaim: Preemption::default(),
+            published: PublishedTargets::begin(),
             grants: Grants::default(),
             slow_again: now.monotonic,
             counters: Counters::default(),
@@ -244,7 +244,7 @@ impl LeaderTerm {
     }
 
     /// Sets the master addresses that agents and frameworks receive when they connect.
-    pub(crate) fn know_masters(&mut self, addresses: Vec<String>) {
+    pub(crate) fn set_masters(&mut self, addresses: Vec<String>) {
         self.masters = addresses;
     }
 
@@ -280,12 +280,12 @@ impl LeaderTerm {
     /// Proposes a command on the master's own initiative, unless it changes nothing or another such
     /// command is in flight.
     pub fn log_own(&mut self, command: Command, state: &State, now: Now) {
-        if self.own_on_the_way > 0 {
+        if self.own_in_flight > 0 {
             return;
         }
         match self.check(state, command, now) {
             (command, Ok(mete_state::Preview::Change)) => {
-                self.own_on_the_way = self.own_on_the_way.saturating_add(1);
+                self.own_in_flight = self.own_in_flight.saturating_add(1);
                 self.log(command, now, Waiting::Own);
             }
             (_, Ok(_)) => {}
@@ -300,15 +300,15 @@ impl LeaderTerm {
         self.expire_offers(state, now);
         self.declines.lapse(now.monotonic);
         self.refuse_gaps(state, now);
-        self.keep_assured(now);
+        self.renew_lease(now);
         self.send_heartbeats(state, now);
         if now.monotonic >= self.slow_again {
             self.slow_again = now.monotonic.after(self.timing.slow_turn.0);
             self.find_losses(state, now);
-            self.deactivate_unsteady(state, now);
+            self.deactivate_flapping(state, now);
         }
         self.log_what_is_due(state, now);
-        self.permit_replacements(state, now);
+        self.mark_replaceable(state, now);
     }
 
     /// Takes the commands to propose and the reads to confirm.
@@ -369,7 +369,7 @@ impl LeaderTerm {
     }
 
     fn log_what_is_due(&mut self, state: &State, now: Now) {
-        if self.due_on_the_way > 0 || now.monotonic < self.due_again {
+        if self.due_in_flight > 0 || now.monotonic < self.due_again {
             return;
         }
         self.due_again = now.monotonic.after(self.timing.due_turn.0);
@@ -378,7 +378,7 @@ impl LeaderTerm {
             .iter()
             .any(|it| matches!(it, Command::EvictTicket { .. }))
         {
-            self.take_back_less(state, now);
+            self.shrink_tickets(state, now);
         }
         for command in due {
             if let Command::ExpireFramework { framework, .. } = &command
@@ -386,7 +386,7 @@ impl LeaderTerm {
             {
                 continue;
             }
-            self.due_on_the_way = self.due_on_the_way.saturating_add(1);
+            self.due_in_flight = self.due_in_flight.saturating_add(1);
             self.log(command, now, Waiting::Due);
         }
     }
@@ -468,7 +468,7 @@ impl LeaderTerm {
     /// Whether the framework is connected.
     #[must_use]
     pub fn framework_is_here(&self, framework: FrameworkId) -> bool {
-        self.streams.is_here(framework)
+        self.streams.is_connected(framework)
     }
 }
 

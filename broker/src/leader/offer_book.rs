@@ -16,16 +16,16 @@ use crate::event::Monotonic;
 
 mod bundles;
 
-const HISTORY: usize = 10_000;
+const MAX_HISTORY: usize = 10_000;
 
 /// A framework's offer cap halves after this many consecutive expiries.
 const EXPIRIES_TO_HALVE: u32 = 3;
 
-const MOST_HALVINGS: u32 = 10;
+const MAX_HALVINGS: u32 = 10;
 
 /// Why an offer was rescinded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum RescindReason {
     /// Its agent is lost or has changed.
     Agent,
     /// The framework left the role.
@@ -42,7 +42,7 @@ pub enum Why {
     Granted,
 }
 
-impl Why {
+impl RescindReason {
     /// The reason code on the wire.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -60,13 +60,13 @@ impl Why {
 
 /// How an offer ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum OfferOutcome {
     /// An accept used it.
     Accepted,
     /// The framework declined it, with this reason.
     Declined(String),
     /// The leader rescinded it.
-    Rescinded(Why),
+    Rescinded(RescindReason),
     /// It expired.
     Expired,
 }
@@ -77,14 +77,14 @@ pub struct Ended {
     /// The offer.
     pub offer: Offer,
     /// How it ended.
-    pub how: How,
+    pub how: OfferOutcome,
     /// When it ended.
     pub at: Timestamp,
 }
 
 /// An outstanding offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Booked {
+pub struct OutstandingOffer {
     /// The offer.
     pub offer: Offer,
     /// When it expires.
@@ -97,7 +97,7 @@ pub struct Booked {
 
 /// The contents of an offer to be made.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct OfferSpec {
     /// The recipient.
     pub framework: FrameworkId,
     /// The role that is charged.
@@ -145,12 +145,12 @@ pub struct Counts {
 }
 
 impl Counts {
-    fn ended(&mut self, how: &How, held: Span) {
+    fn ended(&mut self, how: &OfferOutcome, held: Span) {
         let count = match how {
-            How::Accepted => &mut self.accepted,
-            How::Declined(_) => &mut self.declined,
-            How::Rescinded(_) => &mut self.rescinded,
-            How::Expired => &mut self.expired,
+            OfferOutcome::Accepted => &mut self.accepted,
+            OfferOutcome::Declined(_) => &mut self.declined,
+            OfferOutcome::Rescinded(_) => &mut self.rescinded,
+            OfferOutcome::Expired => &mut self.expired,
         };
         *count = count.saturating_add(1);
         self.held = self.held.saturating_add(held.0);
@@ -183,7 +183,7 @@ pub struct OfferBook {
     term: u64,
     last_number: u64,
     lifetime: Span,
-    booked: BTreeMap<u64, Booked>,
+    booked: BTreeMap<u64, OutstandingOffer>,
     by_expiry: BTreeSet<(Monotonic, u64)>,
     by_agent: BTreeMap<AgentId, (BTreeSet<u64>, Resources)>,
     by_framework: BTreeMap<FrameworkId, ByFramework>,
@@ -221,13 +221,13 @@ impl OfferBook {
     }
 
     /// Books an offer and gives its id.
-    pub fn make(&mut self, wanted: Wanted, now: Timestamp, monotonic: Monotonic) -> OfferId {
+    pub fn make(&mut self, wanted: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
         self.make_part(wanted, None, now, monotonic)
     }
 
     /// Books a placeholder for a direct grant until [`Self::settle`] releases it. A placeholder
     /// appears in neither the counters nor the history.
-    pub fn hold(&mut self, wanted: Wanted, now: Timestamp, monotonic: Monotonic) -> OfferId {
+    pub fn hold(&mut self, wanted: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
         let mut booked = self.booked_of(wanted, None, now, monotonic);
         let id = booked.offer.id;
         booked.direct = true;
@@ -238,7 +238,7 @@ impl OfferBook {
 
     fn make_part(
         &mut self,
-        wanted: Wanted,
+        wanted: OfferSpec,
         bundle: Option<OfferId>,
         now: Timestamp,
         monotonic: Monotonic,
@@ -256,17 +256,17 @@ impl OfferBook {
 
     fn booked_of(
         &mut self,
-        wanted: Wanted,
+        wanted: OfferSpec,
         bundle: Option<OfferId>,
         now: Timestamp,
         monotonic: Monotonic,
-    ) -> Booked {
+    ) -> OutstandingOffer {
         self.last_number = self.last_number.saturating_add(1);
         let id = OfferId {
             term: self.term,
             number: self.last_number,
         };
-        Booked {
+        OutstandingOffer {
             expires: monotonic.after(self.lifetime.0),
             accepted: false,
             direct: false,
@@ -288,7 +288,7 @@ impl OfferBook {
 
     /// The offer, if it is outstanding.
     #[must_use]
-    pub fn get(&self, id: OfferId) -> Option<&Booked> {
+    pub fn get(&self, id: OfferId) -> Option<&OutstandingOffer> {
         (id.term == self.term)
             .then(|| self.booked.get(&id.number))
             .flatten()
@@ -339,7 +339,7 @@ impl OfferBook {
             by.halvings = by.halvings.saturating_sub(1);
             self.touched.frameworks.insert(booked.offer.framework);
         }
-        self.end(booked.offer, How::Accepted, now);
+        self.end(booked.offer, OfferOutcome::Accepted, now);
     }
 
     /// Reopens an offer whose accept was not logged. It keeps its expiry time.
@@ -371,19 +371,23 @@ impl OfferBook {
         if let Some(by) = self.by_framework.get_mut(&booked.offer.framework) {
             by.expiries_in_a_row = 0;
         }
-        self.end(booked.offer.clone(), How::Declined(reason.to_owned()), now);
+        self.end(
+            booked.offer.clone(),
+            OfferOutcome::Declined(reason.to_owned()),
+            now,
+        );
         Some(booked.offer)
     }
 
     /// Rescinds open offers and the rest of their bundles, and returns them.
-    pub fn rescind(&mut self, ids: &[OfferId], why: Why, now: Timestamp) -> Vec<Offer> {
+    pub fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Timestamp) -> Vec<Offer> {
         let mut taken = Vec::new();
         for id in &self.with_bundles(ids) {
             if self.open_mut(*id).is_none() {
                 continue;
             }
             if let Some(booked) = self.unbook(*id) {
-                self.end(booked.offer.clone(), How::Rescinded(why), now);
+                self.end(booked.offer.clone(), OfferOutcome::Rescinded(why), now);
                 taken.push(booked.offer);
             }
         }
@@ -441,7 +445,7 @@ impl OfferBook {
                 self.by_expiry.remove(&(expires, number));
                 continue;
             };
-            self.end(booked.offer.clone(), How::Expired, now);
+            self.end(booked.offer.clone(), OfferOutcome::Expired, now);
             lapsed.push(booked.offer);
         }
         // Offers that expire together were made together, so they count as one expiry.
@@ -452,7 +456,7 @@ impl OfferBook {
             };
             by.expiries_in_a_row = by.expiries_in_a_row.saturating_add(1);
             if by.expiries_in_a_row.is_multiple_of(EXPIRIES_TO_HALVE) {
-                by.halvings = by.halvings.saturating_add(1).min(MOST_HALVINGS);
+                by.halvings = by.halvings.saturating_add(1).min(MAX_HALVINGS);
             }
         }
         lapsed
@@ -510,12 +514,12 @@ impl OfferBook {
     }
 
     /// The outstanding offers, by number.
-    pub fn iter(&self) -> impl Iterator<Item = &Booked> {
+    pub fn iter(&self) -> impl Iterator<Item = &OutstandingOffer> {
         self.booked.values().filter(|booked| !booked.direct)
     }
 
     /// The outstanding offers with a higher number than this.
-    pub fn iter_after(&self, number: u64) -> impl Iterator<Item = &Booked> {
+    pub fn iter_after(&self, number: u64) -> impl Iterator<Item = &OutstandingOffer> {
         let after = (Bound::Excluded(number), Bound::Unbounded);
         let booked = self.booked.range(after).map(|(_, booked)| booked);
         booked.filter(|booked| !booked.direct)
@@ -574,7 +578,7 @@ impl OfferBook {
         ]
     }
 
-    fn open_mut(&mut self, id: OfferId) -> Option<&mut Booked> {
+    fn open_mut(&mut self, id: OfferId) -> Option<&mut OutstandingOffer> {
         if id.term != self.term {
             return None;
         }
@@ -595,7 +599,7 @@ impl OfferBook {
         open.collect()
     }
 
-    fn book(&mut self, booked: Booked) {
+    fn book(&mut self, booked: OutstandingOffer) {
         let offer = &booked.offer;
         let number = offer.id.number;
         self.by_expiry.insert((booked.expires, number));
@@ -620,7 +624,7 @@ impl OfferBook {
         self.booked.insert(number, booked);
     }
 
-    fn unbook(&mut self, id: OfferId) -> Option<Booked> {
+    fn unbook(&mut self, id: OfferId) -> Option<OutstandingOffer> {
         if id.term != self.term {
             return None;
         }
@@ -661,7 +665,7 @@ impl OfferBook {
         Some(booked)
     }
 
-    fn touch(&mut self, booked: &Booked) {
+    fn touch(&mut self, booked: &OutstandingOffer) {
         let offer = &booked.offer;
         self.touched.agents.insert(offer.agent);
         self.touched.frameworks.insert(offer.framework);
@@ -670,7 +674,7 @@ impl OfferBook {
         }
     }
 
-    fn end(&mut self, offer: Offer, how: How, at: Timestamp) {
+    fn end(&mut self, offer: Offer, how: OfferOutcome, at: Timestamp) {
         let held = at.since(offer.made);
         self.counts.ended(&how, held);
         if let Some(by) = self.by_framework.get_mut(&offer.framework) {
@@ -680,7 +684,7 @@ impl OfferBook {
         let place = self.dropped_from_history.saturating_add(held);
         self.ended.insert(offer.id.number, place);
         self.history.push_back(Ended { offer, how, at });
-        if self.history.len() > HISTORY
+        if self.history.len() > MAX_HISTORY
             && let Some(oldest) = self.history.pop_front()
         {
             self.ended.remove(&oldest.offer.id.number);

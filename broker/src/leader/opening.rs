@@ -16,7 +16,7 @@ use mete_state::{AgentCondition, ClaimRecord, Run, State};
 use prost::Message as _;
 
 use super::dispatch::write_condition;
-use super::returning::Returning;
+use super::returning::RecoveringAgents;
 use crate::preemption_text;
 use crate::session::framework::{Source, Step};
 
@@ -24,18 +24,18 @@ use crate::session::framework::{Source, Step};
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Runs or claims examined in one step.
-pub(crate) const LOOKED_AT: usize = 256;
+pub(crate) const ITEMS_PER_STEP: usize = 256;
 
 /// The message size limit announced to frameworks.
 pub const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// The opening events of a stream, complete at the revision of the copied state.
 #[derive(Debug)]
-pub struct Snapshotting {
+pub struct SnapshotSource {
     /// The framework's part of the state.
     part: State,
     framework: FrameworkId,
-    returning: Returning,
+    returning: RecoveringAgents,
     /// Runs unchanged since this revision are omitted; `None` sends all.
     since: Option<u64>,
     next: Next,
@@ -53,14 +53,14 @@ enum Next {
     Nothing,
 }
 
-impl Snapshotting {
+impl SnapshotSource {
     /// `part` is `State::part_of` the framework.
     #[must_use]
     pub fn new(
         part: State,
         subscribed: Subscribed,
         framework: FrameworkId,
-        returning: Returning,
+        returning: RecoveringAgents,
         since: Option<u64>,
     ) -> Self {
         Self {
@@ -103,7 +103,10 @@ impl Snapshotting {
     fn runs(&mut self, from: Bound<RunId>) -> Step {
         let mut last = None;
         let is_recovering = |agent| self.returning.is_awaited(agent);
-        let runs = self.part.runs_from(self.framework, from).take(LOOKED_AT);
+        let runs = self
+            .part
+            .runs_from(self.framework, from)
+            .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(&run.id);
             if !is_news(&self.part, run, self.since, &self.returning) {
@@ -126,7 +129,10 @@ impl Snapshotting {
     /// Claims are always sent in full, because there are few.
     fn claims(&mut self, from: Bound<ClaimId>) -> Step {
         let mut last = None;
-        let claims = self.part.claims_from(self.framework, from).take(LOOKED_AT);
+        let claims = self
+            .part
+            .claims_from(self.framework, from)
+            .take(ITEMS_PER_STEP);
         for record in claims {
             last = Some(&record.claim.id);
             let shown = write_claim_status(record);
@@ -149,7 +155,7 @@ impl Snapshotting {
     }
 }
 
-impl Source for Snapshotting {
+impl Source for SnapshotSource {
     fn step(&mut self) -> Step {
         match std::mem::replace(&mut self.next, Next::Nothing) {
             Next::Subscribed(subscribed) => {
@@ -169,7 +175,7 @@ impl Source for Snapshotting {
 
 /// Whether the framework may not know the run's current state. It may have received only some
 /// events of the revision `since` itself.
-fn is_news(state: &State, run: &Run, since: Option<u64>, returning: &Returning) -> bool {
+fn is_news(state: &State, run: &Run, since: Option<u64>, returning: &RecoveringAgents) -> bool {
     let Some(since) = since else {
         return true;
     };

@@ -14,17 +14,17 @@ use crate::weight::{Budget, Room};
 pub const WINDOW: u64 = 1024;
 
 /// Bytes of buffered calls per framework.
-pub const HELD_BYTES: usize = 32 << 20;
+pub const MAX_BUFFERED_BYTES: usize = 32 << 20;
 
 /// Bytes of buffered calls for all frameworks together.
-pub const HELD_BYTES_IN_ALL: usize = 256 << 20;
+pub const MAX_TOTAL_BUFFERED_BYTES: usize = 256 << 20;
 
 /// How long a gap is waited for, in milliseconds.
-pub const GAP: u64 = 2000;
+pub const GAP_TIMEOUT: u64 = 2000;
 
 /// A call that waits for its predecessors.
 #[derive(Debug)]
-pub struct Held {
+pub struct BufferedCall {
     /// The request.
     pub action: FrameworkAction,
     /// Its header's `answered`.
@@ -47,33 +47,33 @@ pub enum Arrived {
     /// More calls are unanswered than the window holds.
     WindowFull(ReplyTo),
     /// The buffer's byte budget is exhausted.
-    TooMuch(ReplyTo),
+    BufferFull(ReplyTo),
 }
 
 /// The calls of one incarnation.
 #[derive(Debug)]
-pub struct Order {
+pub struct CallOrder {
     /// The framework's budget and the global one.
     budgets: [Budget; 2],
     /// The number of the next call in order.
     next: u64,
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, BufferedCall>,
     /// Calls that got a retryable refusal. Later calls wait for their retries.
     again: BTreeSet<u64>,
     /// Calls in flight, each with the reply channels of its duplicates.
-    on_the_way: BTreeMap<u64, Vec<ReplyTo>>,
+    in_flight: BTreeMap<u64, Vec<ReplyTo>>,
 }
 
-impl Order {
+impl CallOrder {
     /// An order whose first call is number 1.
     #[must_use]
     pub fn new(all: &Budget) -> Self {
         Self {
-            budgets: [Budget::new(HELD_BYTES), all.clone()],
+            budgets: [Budget::new(MAX_BUFFERED_BYTES), all.clone()],
             next: 1,
             held: BTreeMap::new(),
             again: BTreeSet::new(),
-            on_the_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         }
     }
 
@@ -88,20 +88,20 @@ impl Order {
     ) -> Arrived {
         self.next = self.next.max(answered.saturating_add(1));
         self.again = self.again.split_off(&answered.saturating_add(1));
-        if let Some(others) = self.on_the_way.get_mut(&call) {
+        if let Some(others) = self.in_flight.get_mut(&call) {
             others.push(reply);
             return Arrived::Waits;
         }
         let in_turn = call < self.next || (call == self.next && self.held.is_empty());
-        if in_turn && !self.is_before(call) {
-            self.goes_on(call);
+        if in_turn && !self.is_blocked(call) {
+            self.release(call);
             return Arrived::Now(action, reply);
         }
         if call.saturating_sub(answered) > WINDOW {
             return Arrived::WindowFull(reply);
         }
         // The call that the others wait for is always admitted, because it drains the buffer.
-        let is_missing = call <= self.next && !self.is_before(call);
+        let is_missing = call <= self.next && !self.is_blocked(call);
         match self.held.entry(call) {
             Entry::Occupied(mut held) => held.get_mut().replies.push(reply),
             Entry::Vacant(place) => {
@@ -111,14 +111,14 @@ impl Order {
                     room.or_else(|| is_missing.then(|| budget.take_anyway(bytes)))
                 });
                 let [Some(own), Some(all)] = taken else {
-                    return Arrived::TooMuch(reply);
+                    return Arrived::BufferFull(reply);
                 };
-                place.insert(Held {
+                place.insert(BufferedCall {
                     rooms: [own, all],
                     action,
                     answered,
                     replies: vec![reply],
-                    until: now.after(GAP),
+                    until: now.after(GAP_TIMEOUT),
                 });
             }
         }
@@ -135,7 +135,7 @@ impl Order {
     ) {
         self.next = self.next.min(call);
         let bytes = action.bytes();
-        let held = Held {
+        let held = BufferedCall {
             rooms: self
                 .budgets
                 .each_ref()
@@ -143,50 +143,50 @@ impl Order {
             action,
             answered,
             replies,
-            until: now.after(GAP),
+            until: now.after(GAP_TIMEOUT),
         };
         self.held.insert(call, held);
     }
 
     /// Takes the next call in order, if it has arrived.
-    pub fn take_next(&mut self) -> Option<(u64, Held)> {
+    pub fn take_next(&mut self) -> Option<(u64, BufferedCall)> {
         // Skip numbers that the client has since declared answered.
         let first = *self.held.first_key_value()?.0;
-        if first > self.next || self.is_before(first) {
+        if first > self.next || self.is_blocked(first) {
             return None;
         }
         let (call, held) = self.held.pop_first()?;
-        self.goes_on(call);
+        self.release(call);
         Some((call, held))
     }
 
     /// Advances past a call. This must not happen on arrival: a buffered call may time out, and
     /// later calls must then still wait for it.
-    fn goes_on(&mut self, call: u64) {
+    fn release(&mut self, call: u64) {
         self.again.remove(&call);
         self.next = self.next.max(call.saturating_add(1));
     }
 
     /// Marks the call as in flight.
     pub fn sent(&mut self, call: u64) {
-        self.on_the_way.insert(call, Vec::new());
+        self.in_flight.insert(call, Vec::new());
     }
 
     /// The call has applied or was refused. Returns the reply channels of its duplicates.
     pub fn done(&mut self, call: u64) -> Vec<ReplyTo> {
-        self.on_the_way.remove(&call).unwrap_or_default()
+        self.in_flight.remove(&call).unwrap_or_default()
     }
 
     /// Makes later calls wait for the retry of this one, except those already released. Ignores
     /// unnumbered calls.
-    pub fn comes_again(&mut self, call: u64) {
+    pub fn await_retry(&mut self, call: u64) {
         if call != 0 && call < self.next {
             self.again.insert(call);
         }
     }
 
     /// Whether an earlier call must be retried first.
-    fn is_before(&self, call: u64) -> bool {
+    fn is_blocked(&self, call: u64) -> bool {
         self.again.first().is_some_and(|first| *first < call)
     }
 
@@ -198,19 +198,19 @@ impl Order {
 
     /// Whether any call is in flight.
     #[must_use]
-    pub fn is_busy(&self) -> bool {
-        !self.on_the_way.is_empty()
+    pub fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
     /// The highest call number that is proposed but not applied yet.
     #[must_use]
     pub fn last_proposed(&self) -> Option<u64> {
-        self.on_the_way.keys().next_back().copied()
+        self.in_flight.keys().next_back().copied()
     }
 
     /// Takes the buffered calls that have timed out, to be refused with `CALL_GAP`.
-    pub fn take_overdue(&mut self, now: Monotonic) -> Vec<(u64, Held)> {
-        if self.held.values().all(|held| held.until > now) || self.is_busy() {
+    pub fn take_overdue(&mut self, now: Monotonic) -> Vec<(u64, BufferedCall)> {
+        if self.held.values().all(|held| held.until > now) || self.has_in_flight() {
             return Vec::new();
         }
         let overdue: Vec<u64> = self
@@ -236,7 +236,7 @@ impl Order {
     /// The reply channels of buffered calls and of duplicates, when the incarnation or term ends.
     pub fn into_replies(self) -> impl Iterator<Item = ReplyTo> {
         let held = self.held.into_values().flat_map(|held| held.replies);
-        held.chain(self.on_the_way.into_values().flatten())
+        held.chain(self.in_flight.into_values().flatten())
     }
 }
 
@@ -245,8 +245,8 @@ mod tests {
     use super::*;
     use tokio::sync::oneshot;
 
-    fn order() -> Order {
-        Order::new(&Budget::new(HELD_BYTES_IN_ALL))
+    fn order() -> CallOrder {
+        CallOrder::new(&Budget::new(MAX_TOTAL_BUFFERED_BYTES))
     }
 
     fn large() -> FrameworkAction {
@@ -262,14 +262,14 @@ mod tests {
 
     #[test]
     fn large_calls_behind_one_that_is_missing_are_held_within_bytes() {
-        let all = Budget::new(HELD_BYTES + HELD_BYTES / 2);
-        let (mut one, mut other) = (Order::new(&all), Order::new(&all));
-        let held = |order: &mut Order| {
+        let all = Budget::new(MAX_BUFFERED_BYTES + MAX_BUFFERED_BYTES / 2);
+        let (mut one, mut other) = (CallOrder::new(&all), CallOrder::new(&all));
+        let held = |order: &mut CallOrder| {
             let calls = 2..=WINDOW;
             let arrived = calls.map(|call| order.arrive(call, 0, large(), reply(), Monotonic(0)));
             let (held, refused): (Vec<Arrived>, Vec<Arrived>) =
                 arrived.partition(|arrived| matches!(arrived, Arrived::Waits));
-            assert!(matches!(refused[..], [Arrived::TooMuch(_), ..]));
+            assert!(matches!(refused[..], [Arrived::BufferFull(_), ..]));
             held.len()
         };
         assert_eq!(held(&mut one), 7, "as many as are below the bytes of one");
@@ -298,7 +298,7 @@ mod tests {
         assert!(matches!(arrive(&mut order, 1, 0, 0), Arrived::Now(..)));
         order.sent(1);
         order.done(1);
-        order.comes_again(1);
+        order.await_retry(1);
 
         assert!(matches!(arrive(&mut order, 2, 0, 1), Arrived::Waits));
         assert!(order.take_next().is_none(), "call 2 waits for call 1");
@@ -314,11 +314,11 @@ mod tests {
         for call in [1, 2] {
             assert!(matches!(arrive(&mut order, call, 0, 0), Arrived::Now(..)));
         }
-        order.comes_again(1);
-        order.comes_again(2);
+        order.await_retry(1);
+        order.await_retry(2);
         // The second is back, waits for the first, and is refused since that does not come.
         assert!(matches!(arrive(&mut order, 2, 0, 10), Arrived::Waits));
-        assert_eq!(order.take_overdue(Monotonic(10 + GAP)).len(), 1);
+        assert_eq!(order.take_overdue(Monotonic(10 + GAP_TIMEOUT)).len(), 1);
 
         assert!(matches!(arrive(&mut order, 3, 0, 3_000), Arrived::Waits));
         assert!(matches!(arrive(&mut order, 1, 0, 3_001), Arrived::Now(..)));
@@ -333,8 +333,8 @@ mod tests {
         for call in 1..=5 {
             assert!(matches!(arrive(&mut order, call, 0, 0), Arrived::Now(..)));
         }
-        order.comes_again(4);
-        order.comes_again(2);
+        order.await_retry(4);
+        order.await_retry(2);
 
         assert!(matches!(arrive(&mut order, 6, 0, 1), Arrived::Waits));
         assert!(matches!(arrive(&mut order, 4, 0, 1), Arrived::Waits));
@@ -344,11 +344,11 @@ mod tests {
         assert!(matches!((fourth, sixth), (Some((4, _)), Some((6, _)))));
 
         // The client has its answer from elsewhere.
-        order.comes_again(3);
+        order.await_retry(3);
         assert!(matches!(arrive(&mut order, 7, 6, 3), Arrived::Now(..)));
     }
 
-    fn arrive(order: &mut Order, call: u64, answered: u64, now: u64) -> Arrived {
+    fn arrive(order: &mut CallOrder, call: u64, answered: u64, now: u64) -> Arrived {
         order.arrive(
             call,
             answered,
@@ -411,7 +411,7 @@ mod tests {
         order.sent(1);
         assert!(matches!(arrive(&mut order, 1, 0, 0), Arrived::Waits));
         assert_eq!(order.done(1).len(), 1);
-        assert!(!order.is_busy());
+        assert!(!order.has_in_flight());
     }
 
     #[test]

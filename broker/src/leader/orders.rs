@@ -5,53 +5,53 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::FrameworkId;
 use mete_state::{Caller, State};
 
-use super::order::{HELD_BYTES_IN_ALL, Held, Order};
+use super::order::{BufferedCall, CallOrder, MAX_TOTAL_BUFFERED_BYTES};
 use crate::event::ReplyTo;
 use crate::request::Refusal;
 use crate::weight::Budget;
 
 /// The call order of each framework's current incarnation.
 #[derive(Debug)]
-pub(super) struct Orders {
+pub(super) struct CallOrders {
     /// The shared budget for buffered calls.
     bytes: Budget,
-    pub(super) by_framework: BTreeMap<FrameworkId, (u64, Order)>,
+    pub(super) by_framework: BTreeMap<FrameworkId, (u64, CallOrder)>,
     /// Frameworks with buffered calls.
     pub(super) holding: BTreeSet<FrameworkId>,
 }
 
-impl Default for Orders {
+impl Default for CallOrders {
     fn default() -> Self {
         Self {
-            bytes: Budget::new(HELD_BYTES_IN_ALL),
+            bytes: Budget::new(MAX_TOTAL_BUFFERED_BYTES),
             by_framework: BTreeMap::new(),
             holding: BTreeSet::new(),
         }
     }
 }
 
-impl Orders {
+impl CallOrders {
     /// The caller's call order, created on first use.
-    pub(super) fn of(&mut self, caller: Caller) -> &mut Order {
+    pub(super) fn of(&mut self, caller: Caller) -> &mut CallOrder {
         let bytes = &self.bytes;
         let entry = self
             .by_framework
             .entry(caller.framework)
-            .or_insert_with(|| (caller.incarnation, Order::new(bytes)));
+            .or_insert_with(|| (caller.incarnation, CallOrder::new(bytes)));
         &mut entry.1
     }
 
     /// Takes the framework's next call in order, with its incarnation and number.
-    pub(super) fn take_next(&mut self, framework: FrameworkId) -> Option<(u64, u64, Held)> {
+    pub(super) fn take_next(&mut self, framework: FrameworkId) -> Option<(u64, u64, BufferedCall)> {
         let (incarnation, order) = self.by_framework.get_mut(&framework)?;
         let (call, held) = order.take_next()?;
         Some((*incarnation, call, held))
     }
 
-    pub(super) fn is_busy(&self, caller: Caller) -> bool {
+    pub(super) fn has_in_flight(&self, caller: Caller) -> bool {
         self.by_framework
             .get(&caller.framework)
-            .is_some_and(|(_, order)| order.is_busy())
+            .is_some_and(|(_, order)| order.has_in_flight())
     }
 
     /// Refuses a call that would be logged after one with a higher number.
@@ -74,11 +74,11 @@ impl Orders {
     }
 
     /// Makes later calls wait for the retry of this one.
-    pub(super) fn comes_again(&mut self, caller: Caller) {
+    pub(super) fn await_retry(&mut self, caller: Caller) {
         if let Some((incarnation, order)) = self.by_framework.get_mut(&caller.framework)
             && *incarnation == caller.incarnation
         {
-            order.comes_again(caller.call);
+            order.await_retry(caller.call);
         }
     }
 

@@ -26,7 +26,7 @@ impl LeaderTerm {
         };
         let mut checked = self.check_stamped(state, &stamped);
         if let Ok(Preview::NoChange(verdict) | Preview::Repeat { verdict, .. }) = &mut checked {
-            self.tell_awaited(&stamped.command, verdict, state);
+            self.annotate_kills(&stamped.command, verdict, state);
         }
         (stamped.command, checked)
     }

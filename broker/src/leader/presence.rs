@@ -12,10 +12,10 @@ use mete_model::AgentId;
 use crate::event::{LinkId, Monotonic};
 
 /// Upper bound of the reconnection window after a failover, in milliseconds.
-const LONGEST_WINDOW: u64 = 120_000;
+const MAX_RECONNECT_WINDOW: u64 = 120_000;
 
 /// Upper bound of the retry delay for a rate-limited agent, in milliseconds.
-const LONGEST_WAIT: u64 = 60_000;
+const MAX_RETRY_DELAY: u64 = 60_000;
 
 /// Settings of the failure detector.
 #[derive(Clone, Copy, Debug)]
@@ -28,17 +28,17 @@ pub struct Timing {
 
 /// The connection state of an agent that is not unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
+enum Connection {
     /// Ready in the state, but not yet connected to this leader.
     Awaited,
     /// Its stream is open.
-    Here {
+    Connected {
         link: LinkId,
         /// The last heartbeat that showed progress.
         heard: Monotonic,
     },
     /// Its stream has closed; it may come back.
-    Gone {
+    Disconnected {
         /// The last heartbeat that showed progress.
         heard: Monotonic,
     },
@@ -49,7 +49,7 @@ enum Seen {
 pub struct Presence {
     timing: Timing,
     began: Monotonic,
-    agents: BTreeMap<AgentId, Seen>,
+    agents: BTreeMap<AgentId, Connection>,
     by_link: BTreeMap<LinkId, AgentId>,
     /// The token bucket, in thousandths of a registration.
     tokens: u64,
@@ -66,9 +66,9 @@ impl Presence {
         Self {
             timing,
             began,
-            agents: known.map(|agent| (agent, Seen::Awaited)).collect(),
+            agents: known.map(|agent| (agent, Connection::Awaited)).collect(),
             by_link: BTreeMap::new(),
-            tokens: Self::most_tokens(timing),
+            tokens: Self::burst(timing),
             tokens_at: began,
             last_turned_away: None,
             places_until: 0,
@@ -86,7 +86,7 @@ impl Presence {
         self.tokens = self
             .tokens
             .saturating_add(earned)
-            .min(Self::most_tokens(self.timing));
+            .min(Self::burst(self.timing));
         self.tokens_at = now;
         if self.tokens >= 1000 {
             self.tokens = self.tokens.saturating_sub(1000);
@@ -97,10 +97,10 @@ impl Presence {
         let now = now.0.saturating_mul(1000);
         self.places_until = self.places_until.max(now).saturating_add(place);
         let wait = self.places_until.saturating_sub(now).div_ceil(1000);
-        Err(wait.min(LONGEST_WAIT))
+        Err(wait.min(MAX_RETRY_DELAY))
     }
 
-    fn most_tokens(timing: Timing) -> u64 {
+    fn burst(timing: Timing) -> u64 {
         // The burst is one second's worth: refusing an agent costs as much as admitting it.
         timing.admissions_per_second.max(1).saturating_mul(1000)
     }
@@ -111,7 +111,8 @@ impl Presence {
         if let Some(older) = older {
             self.by_link.remove(&older);
         }
-        self.agents.insert(agent, Seen::Here { link, heard: now });
+        self.agents
+            .insert(agent, Connection::Connected { link, heard: now });
         self.by_link.insert(link, agent);
         older
     }
@@ -119,15 +120,17 @@ impl Presence {
     /// Records a heartbeat.
     pub fn heard(&mut self, link: LinkId, now: Monotonic) {
         if let Some(agent) = self.by_link.get(&link) {
-            self.agents.insert(*agent, Seen::Here { link, heard: now });
+            self.agents
+                .insert(*agent, Connection::Connected { link, heard: now });
         }
     }
 
     /// Records a closed link. Returns its agent, unless a newer link has replaced it.
     pub fn closed(&mut self, link: LinkId) -> Option<AgentId> {
         let agent = self.by_link.remove(&link)?;
-        if let Some(Seen::Here { heard, .. }) = self.agents.get(&agent).copied() {
-            self.agents.insert(agent, Seen::Gone { heard });
+        if let Some(Connection::Connected { heard, .. }) = self.agents.get(&agent).copied() {
+            self.agents
+                .insert(agent, Connection::Disconnected { heard });
         }
         Some(agent)
     }
@@ -167,27 +170,27 @@ impl Presence {
     #[must_use]
     pub fn link(&self, agent: AgentId) -> Option<LinkId> {
         match self.agents.get(&agent) {
-            Some(Seen::Here { link, .. }) => Some(*link),
-            Some(Seen::Awaited | Seen::Gone { .. }) | None => None,
+            Some(Connection::Connected { link, .. }) => Some(*link),
+            Some(Connection::Awaited | Connection::Disconnected { .. }) | None => None,
         }
     }
 
     /// Agents whose stream is open.
-    pub fn here_now(&self) -> impl Iterator<Item = AgentId> {
+    pub fn connected_agents(&self) -> impl Iterator<Item = AgentId> {
         self.by_link.values().copied()
     }
 
     /// Whether the agent has yet to connect to this leader.
     #[must_use]
     pub fn is_awaited(&self, agent: AgentId) -> bool {
-        matches!(self.agents.get(&agent), Some(Seen::Awaited))
+        matches!(self.agents.get(&agent), Some(Connection::Awaited))
     }
 
     /// Agents that have yet to connect to this leader.
     pub fn awaited(&self) -> impl Iterator<Item = AgentId> {
-        let awaited = |(agent, seen): (&AgentId, &Seen)| match seen {
-            Seen::Awaited => Some(*agent),
-            Seen::Here { .. } | Seen::Gone { .. } => None,
+        let awaited = |(agent, seen): (&AgentId, &Connection)| match seen {
+            Connection::Awaited => Some(*agent),
+            Connection::Connected { .. } | Connection::Disconnected { .. } => None,
         };
         self.agents.iter().filter_map(awaited)
     }
@@ -203,17 +206,19 @@ impl Presence {
                 others.push(agent);
             }
         }
-        let gone = Seen::Gone { heard: now };
+        let gone = Connection::Disconnected { heard: now };
         self.agents
             .extend(others.into_iter().map(|agent| (agent, gone)));
     }
 
     /// Milliseconds until the agent times out: 0 if it is overdue, `None` if it is not tracked.
     #[must_use]
-    pub fn awaited_for(&self, agent: AgentId, now: Monotonic) -> Option<u64> {
+    pub fn time_left(&self, agent: AgentId, now: Monotonic) -> Option<u64> {
         let end = match self.agents.get(&agent)? {
-            Seen::Awaited => self.window_end(),
-            Seen::Here { heard, .. } | Seen::Gone { heard } => heard.after(self.timing.silence),
+            Connection::Awaited => self.window_end(),
+            Connection::Connected { heard, .. } | Connection::Disconnected { heard } => {
+                heard.after(self.timing.silence)
+            }
         };
         Some(end.since(now))
     }
@@ -225,7 +230,7 @@ impl Presence {
         match self.last_turned_away {
             Some(turned_away) => turned_away
                 .after(silence)
-                .min(self.began.after(LONGEST_WINDOW))
+                .min(self.began.after(MAX_RECONNECT_WINDOW))
                 .max(self.began.after(silence)),
             None => self.began.after(silence),
         }
@@ -237,8 +242,10 @@ impl Presence {
         let (silence, window_end) = (self.timing.silence, self.window_end());
         let overdue = self.agents.iter().filter_map(|(agent, seen)| {
             let late = match seen {
-                Seen::Awaited => now >= window_end,
-                Seen::Here { heard, .. } | Seen::Gone { heard } => now.since(*heard) >= silence,
+                Connection::Awaited => now >= window_end,
+                Connection::Connected { heard, .. } | Connection::Disconnected { heard } => {
+                    now.since(*heard) >= silence
+                }
             };
             late.then_some(*agent)
         });

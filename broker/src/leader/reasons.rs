@@ -10,7 +10,7 @@ use mete_allocator::{Bound, Short, Waiting};
 use mete_model::{ClaimId, Code, FrameworkId, Timestamp};
 
 /// Earlier decisions kept, over all claims.
-const RING: usize = 20_000;
+const MAX_HISTORY: usize = 20_000;
 
 /// Why a claim waits, as decided in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ impl Reasons {
     }
 
     fn remember(&mut self, record: Record) {
-        if self.ring.len() >= RING {
+        if self.ring.len() >= MAX_HISTORY {
             self.ring.pop_front();
         }
         self.ring.push_back(record);

@@ -27,27 +27,27 @@ use mete_state::{
 };
 
 use super::applied::Waiting;
-use super::offer_book::{How, OfferBook, Wanted};
+use super::offer_book::{OfferBook, OfferOutcome, OfferSpec};
 use super::{LeaderTerm, Now, round};
 pub(super) use balance::promised;
-use fairness::{Lacking, fair_wait, is_due, is_within};
-use past::Past;
+use fairness::{BelowTarget, fair_wait, is_due, is_within};
+use past::History;
 use places::Group;
-use survey::{Found, Sources, Survey};
-use trust::{Doubts, Trust};
+use survey::{Found, Planning, Sources};
+use trust::{Penalties, RecentLapses};
 
 /// Claims planned in one round, least recently examined first.
-const CLAIMS: usize = 128;
+const MAX_CLAIMS: usize = 128;
 
 /// Agents examined in one round, over all claims. This bounds the delay of heartbeats.
-const AGENTS: usize = 500_000;
+const MAX_AGENTS: usize = 500_000;
 
 /// The head start, in rounds, of a claim for resources that its role owns.
-const AHEAD: u64 = 16;
+const OWNER_HEAD_START: u64 = 16;
 
 /// The leader's in-memory preemption state.
 #[derive(Debug, Default)]
-pub(super) struct Reclaim {
+pub(super) struct Preemption {
     /// Outstanding offers of earmarks, by ticket and agent.
     offers: BTreeMap<(TicketId, AgentId), Earmarked>,
     /// Tickets that may have an earmark that is not offered yet.
@@ -61,11 +61,11 @@ pub(super) struct Reclaim {
     /// The number of planning rounds so far.
     rounds: u64,
     /// Roles that wait below their targets.
-    lacking: Lacking,
+    lacking: BelowTarget,
     /// Recent preemptions.
-    past: Past,
+    past: History,
     /// Frameworks that left earmarks unused.
-    doubts: Doubts,
+    penalties: Penalties,
 }
 
 type ClaimKey = (FrameworkId, mete_model::ClaimId);
@@ -86,7 +86,7 @@ struct Verdict {
     is_owned: bool,
 }
 
-impl Reclaim {
+impl Preemption {
     /// The part of a ticket's earmark on an agent that is currently offered to its claim.
     pub(super) fn offered(&self, ticket: TicketId, agent: AgentId) -> Option<&Resources> {
         let earmarked = self.offers.get(&(ticket, agent))?;
@@ -104,13 +104,13 @@ impl Reclaim {
     }
 
     /// How many times a framework's waiting demand is halved.
-    pub(super) fn doubts_of(&self, framework: FrameworkId) -> u32 {
-        self.doubts.of(framework)
+    pub(super) fn penalty_of(&self, framework: FrameworkId) -> u32 {
+        self.penalties.of(framework)
     }
 
     /// A framework has accepted an offer.
     pub(super) fn accepted(&mut self, framework: FrameworkId) {
-        self.doubts.accepted(framework);
+        self.penalties.accepted(framework);
     }
 
     /// A ticket command has applied or was refused.
@@ -133,7 +133,7 @@ impl Reclaim {
     }
 
     /// Limits preemption to guarantees, bands and limits.
-    pub(super) fn leave_out_fairness(&mut self) {
+    pub(super) fn disable_fair_share(&mut self) {
         self.lacking.leave_out();
     }
 
@@ -209,7 +209,7 @@ impl LeaderTerm {
             }
             awake.insert(*ticket);
             let ended = book.ended(earmarked.offer);
-            if ended.is_some_and(|ended| matches!(ended.how, How::Declined(_))) {
+            if ended.is_some_and(|ended| matches!(ended.how, OfferOutcome::Declined(_))) {
                 declined.push(*ticket);
             }
             false
@@ -221,7 +221,7 @@ impl LeaderTerm {
                 reason: trust::why_declined(ticket, state).to_owned(),
                 actor: String::new(),
             };
-            self.log_reclaim(cancel, state, now);
+            self.log_preemption(cancel, state, now);
         }
     }
 
@@ -243,7 +243,7 @@ impl LeaderTerm {
         ticket: &Ticket,
         record: &ClaimRecord,
         state: &State,
-    ) -> Vec<(TicketId, Wanted)> {
+    ) -> Vec<(TicketId, OfferSpec)> {
         let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
         // A gang is offered as a whole, so it waits while any of its agents is disconnected.
         let is_away = |(agent, _): &(AgentId, _)| self.presence.link(*agent).is_none();
@@ -289,7 +289,7 @@ impl LeaderTerm {
             return;
         };
         let role = &record.claim.role;
-        if !self.streams.is_here(framework) || settings.suppressed.contains(role) {
+        if !self.streams.is_connected(framework) || settings.suppressed.contains(role) {
             return;
         }
         let parts = if state.missing_sets(record) > 1 {
@@ -297,7 +297,7 @@ impl LeaderTerm {
         } else {
             self.earmarks_of(ticket, record, state)
         };
-        let (tickets, parts): (Vec<TicketId>, Vec<Wanted>) = parts.into_iter().unzip();
+        let (tickets, parts): (Vec<TicketId>, Vec<OfferSpec>) = parts.into_iter().unzip();
         let earmarked = parts.iter().zip(tickets).map(|(part, ticket)| {
             let key = (ticket, part.agent);
             (key, part.resources.clone(), part.slots)
@@ -324,7 +324,7 @@ impl LeaderTerm {
 
     /// Plans tickets for entitled claims, and for roles that have exceeded their limit for too
     /// long.
-    pub(super) fn take_back(&mut self, state: &State, now: Now) {
+    pub(super) fn plan_preemption(&mut self, state: &State, now: Now) {
         if self.reclaim.on_the_way > 0 {
             return;
         }
@@ -332,18 +332,18 @@ impl LeaderTerm {
         self.read_past(state, now);
         let open = state.open_tickets().filter(|it| it.claimant.is_some());
         self.reclaim.awake.extend(open.map(|ticket| ticket.id));
-        self.take_back_less(state, now);
-        for cancel in sets::left_alone(state).chain(trust::cancel_too_small(state)) {
-            self.log_reclaim(cancel, state, now);
+        self.shrink_tickets(state, now);
+        for cancel in sets::cancel_incomplete(state).chain(trust::cancel_too_small(state)) {
+            self.log_preemption(cancel, state, now);
         }
         let limits = self.limits_passed(state, now);
-        let wishes = self.wishes(state, now);
+        let candidates = self.candidates(state, now);
         self.forget_verdicts(state);
-        if limits.is_empty() && wishes.is_empty() {
+        if limits.is_empty() && candidates.is_empty() {
             return;
         }
-        let graces = wishes.iter().map(|wish| wish.grace);
-        let mut survey = Survey::of(Sources {
+        let graces = candidates.iter().map(|candidate| candidate.grace);
+        let mut planning = Planning::of(Sources {
             state,
             view: self.kept.view(),
             targets: &self.published.targets,
@@ -356,13 +356,18 @@ impl LeaderTerm {
         });
         let mut commands: Vec<Command> = Vec::new();
         for role in &limits {
-            commands.extend(survey.over_limit(role).into_iter().map(Command::OpenTicket));
+            commands.extend(
+                planning
+                    .over_limit(role)
+                    .into_iter()
+                    .map(Command::OpenTicket),
+            );
         }
-        let (verdicts, planned) = plan_all(&mut survey, wishes, (state, self.reclaim.rounds));
+        let (verdicts, planned) = plan_all(&mut planning, candidates, (state, self.reclaim.rounds));
         commands.extend(sets::enough_or_none(planned, state).map(Command::OpenTicket));
         self.reclaim.verdicts.extend(verdicts);
         for command in commands {
-            self.log_reclaim(command, state, now);
+            self.log_preemption(command, state, now);
         }
     }
 
@@ -377,28 +382,30 @@ impl LeaderTerm {
     }
 
     /// Shrinks tickets that would give their roles more than their guarantees.
-    pub(super) fn take_back_less(&mut self, state: &State, now: Now) {
+    pub(super) fn shrink_tickets(&mut self, state: &State, now: Now) {
         for smaller in excess::excess(state, &self.published.targets) {
-            self.log_reclaim(smaller, state, now);
+            self.log_preemption(smaller, state, now);
         }
     }
 
     /// Reads the tickets that have ended since the last round.
     fn read_past(&mut self, state: &State, now: Now) {
-        let Reclaim { past, doubts, .. } = &mut self.reclaim;
-        doubts.keep(|framework| state.framework(framework).is_some());
+        let Preemption {
+            past, penalties, ..
+        } = &mut self.reclaim;
+        penalties.keep(|framework| state.framework(framework).is_some());
         for framework in past.read(state, now.at) {
-            doubts.lapsed(framework);
+            penalties.lapsed(framework);
             self.stale.framework(framework);
         }
         past.cycles.expire(state, self.published.revision, now.at);
     }
 
-    fn log_reclaim(&mut self, command: Command, state: &State, now: Now) {
+    fn log_preemption(&mut self, command: Command, state: &State, now: Now) {
         match self.check(state, command, now) {
             (command, Ok(Preview::Change)) => {
                 self.reclaim.on_the_way = self.reclaim.on_the_way.saturating_add(1);
-                self.log(command, now, Waiting::Reclaim);
+                self.log(command, now, Waiting::Preemption);
             }
             (_, Ok(_)) => {}
             (command, Err(refusal)) => {
@@ -417,13 +424,13 @@ impl LeaderTerm {
 
     /// The claims that may preempt: by guarantee, by band, or by fair share once their role has
     /// been below its target for several rounds.
-    fn wishes<'a>(&mut self, state: &'a State, now: Now) -> Vec<Wish<'a>> {
-        let mut wishes: Vec<Wish<'a>> = Vec::new();
+    fn candidates<'a>(&mut self, state: &'a State, now: Now) -> Vec<Candidate<'a>> {
+        let mut candidates: Vec<Candidate<'a>> = Vec::new();
         let pace = fairness::pace(state, &self.kept.view().capacity(), now.at);
         let (targets, round) = (&self.published.targets, self.reclaim.rounds);
         let mut lacking: BTreeSet<RolePath> = BTreeSet::new();
         let usual = RoleQuota::default();
-        let mut trust = Trust::of(state, now.at);
+        let mut trust = RecentLapses::of(state, now.at);
         for waiting in self.reasons.iter().filter(|it| wants_room(it.reason)) {
             let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
                 continue;
@@ -473,7 +480,7 @@ impl LeaderTerm {
             let tasks = sets::wanted(record, state).saturating_sub(promised);
             let tasks = tasks.saturating_sub(idle);
             let may_take =
-                quota.reclaim != ReclaimPolicy::Never && trust.in_claim(record, quota.grace);
+                quota.reclaim != ReclaimPolicy::Never && trust.may_preempt(record, quota.grace);
             if tasks == 0 || !may_take {
                 continue;
             }
@@ -493,7 +500,7 @@ impl LeaderTerm {
             // A band preempts for a gang's minimum once.
             let has_minimum = together > 0 && promised >= together;
             let band = if has_minimum { Band::Spill } else { band };
-            wishes.push(Wish {
+            candidates.push(Candidate {
                 record,
                 tasks,
                 together,
@@ -505,7 +512,7 @@ impl LeaderTerm {
             });
         }
         self.reclaim.lacking.note(lacking, round);
-        self.whose_turn_it_is(wishes, state)
+        self.select_for_round(candidates, state)
     }
 
     /// Whether the role's quota is reserved for earlier claims.
@@ -521,19 +528,27 @@ impl LeaderTerm {
     }
 
     /// Selects and orders the candidates for this round.
-    fn whose_turn_it_is<'a>(&self, mut wishes: Vec<Wish<'a>>, state: &State) -> Vec<Wish<'a>> {
-        wishes.sort_by_key(|wish| {
-            let claim = &wish.record.claim;
-            let ahead = if wish.is_owned { AHEAD } else { 0 };
+    fn select_for_round<'a>(
+        &self,
+        mut candidates: Vec<Candidate<'a>>,
+        state: &State,
+    ) -> Vec<Candidate<'a>> {
+        candidates.sort_by_key(|candidate| {
+            let claim = &candidate.record.claim;
+            let ahead = if candidate.is_owned {
+                OWNER_HEAD_START
+            } else {
+                0
+            };
             (
-                wish.looked_at.saturating_sub(ahead),
-                std::cmp::Reverse((wish.band, claim.priority)),
-                wish.record.submitted,
+                candidate.looked_at.saturating_sub(ahead),
+                std::cmp::Reverse((candidate.band, claim.priority)),
+                candidate.record.submitted,
             )
         });
         let agents = self.kept.view().agents().count();
-        let most = AGENTS.checked_div(agents).unwrap_or(CLAIMS);
-        sets::one_at_the_end(wishes, most.clamp(1, CLAIMS), state)
+        let most = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
+        sets::with_one_super_gang(candidates, most.clamp(1, MAX_CLAIMS), state)
     }
 
     /// Roles that have exceeded their limit for longer than their `limit_delay`.
@@ -556,26 +571,33 @@ type Verdicts = Vec<(ClaimKey, Verdict)>;
 /// Plans for claims in order. What a claim wants beyond its role's part of an ancestor's guarantee
 /// comes after all others, so that children divide that guarantee by weight.
 fn plan_all<'a>(
-    survey: &mut Survey<'a>,
-    wishes: Vec<Wish<'a>>,
+    planning: &mut Planning<'a>,
+    candidates: Vec<Candidate<'a>>,
     (state, now): (&State, u64),
 ) -> (Verdicts, Vec<(&'a ClaimRecord, OpenTicket)>) {
     let (mut verdicts, mut planned) = (Vec::new(), Vec::new());
-    let is_set = |wish: &Wish<'_>| state.missing_sets(wish.record) > 1;
-    let sets = wishes.iter().filter(|wish| is_set(wish)).count();
-    let mut queue: VecDeque<(Wish<'a>, bool)> = wishes.into_iter().map(|it| (it, true)).collect();
-    while let Some((mut wish, is_first)) = queue.pop_front() {
-        let (whole, end) = (wish, queue.len().saturating_sub(sets));
-        let part = survey.inherited_tasks(&wish);
-        if is_first && !is_set(&wish) && part < survey.owned_tasks(&wish).min(wish.tasks) {
-            if part < wish.together.max(1) {
-                queue.insert(end, (wish, false));
+    let is_set = |candidate: &Candidate<'_>| state.missing_sets(candidate.record) > 1;
+    let sets = candidates
+        .iter()
+        .filter(|candidate| is_set(candidate))
+        .count();
+    let mut queue: VecDeque<(Candidate<'a>, bool)> =
+        candidates.into_iter().map(|it| (it, true)).collect();
+    while let Some((mut candidate, is_first)) = queue.pop_front() {
+        let (whole, end) = (candidate, queue.len().saturating_sub(sets));
+        let part = planning.inherited_tasks(&candidate);
+        if is_first
+            && !is_set(&candidate)
+            && part < planning.owned_tasks(&candidate).min(candidate.tasks)
+        {
+            if part < candidate.together.max(1) {
+                queue.insert(end, (candidate, false));
                 continue;
             }
-            wish.tasks = part;
+            candidate.tasks = part;
         }
         let mut round = now;
-        let why = match survey.plan(&wish) {
+        let why = match planning.plan(&candidate) {
             Found::Ticket(open) => {
                 // One plan follows one rule and scope. The rest of what is owned need not wait.
                 let slots = open
@@ -584,12 +606,13 @@ fn plan_all<'a>(
                     .map(|place| place.slots.len())
                     .sum::<usize>();
                 let tasks = (whole.tasks).saturating_sub(u32::try_from(slots).unwrap_or(u32::MAX));
-                let goes_on =
-                    tasks > 0 && slots < MOST_TASKS as usize && survey.owned_tasks(&wish) > 0;
-                if goes_on && !open.cause.is_fair() && !wish.record.claim.terms.mind_others() {
-                    queue.insert(end, (Wish { tasks, ..whole }, false));
+                let goes_on = tasks > 0
+                    && slots < MOST_TASKS as usize
+                    && planning.owned_tasks(&candidate) > 0;
+                if goes_on && !open.cause.is_fair() && !candidate.record.claim.terms.mind_others() {
+                    queue.insert(end, (Candidate { tasks, ..whole }, false));
                 }
-                planned.push((wish.record, *open));
+                planned.push((candidate.record, *open));
                 None
             }
             Found::Room => None,
@@ -597,14 +620,14 @@ fn plan_all<'a>(
             Found::Nothing(why) => {
                 if why == NoPlan::Later {
                     // It keeps its place in the queue.
-                    round = wish.looked_at;
+                    round = candidate.looked_at;
                 }
-                reason(&why, wish.is_owned)
+                reason(&why, candidate.is_owned)
             }
         };
-        let is_owned = wish.is_owned;
+        let is_owned = candidate.is_owned;
         verdicts.push((
-            wish.key(),
+            candidate.key(),
             Verdict {
                 why,
                 round,
@@ -637,7 +660,7 @@ pub(super) fn above_limit(state: &State) -> impl Iterator<Item = &Role> {
 
 /// A claim that may preempt.
 #[derive(Clone, Copy, Debug)]
-struct Wish<'a> {
+struct Candidate<'a> {
     record: &'a ClaimRecord,
     /// Tasks that have neither a ticket nor an offer.
     tasks: u32,
@@ -653,7 +676,7 @@ struct Wish<'a> {
     is_owned: bool,
 }
 
-impl Wish<'_> {
+impl Candidate<'_> {
     fn key(&self) -> ClaimKey {
         (self.record.framework, self.record.claim.id.clone())
     }

@@ -35,23 +35,23 @@ use crate::mint::Counted;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
 pub use forecast::forecast;
-pub use outlook::{Edit, Leaving, Outlook};
+pub use outlook::{Edit, ForecastVictim, QuotaForecast};
 
 /// If the cluster has not settled after this many rounds, the forecast is incomplete.
-const MOST_ROUNDS: usize = 500;
+const MAX_ROUNDS: usize = 500;
 
 /// Rounds without a change after which the cluster has settled. Some rules wait three rounds.
-const QUIET: usize = 4;
+const QUIET_ROUNDS: usize = 4;
 
 /// Claims that the preemption planner considers in one round.
-const PLANNED_AT_ONCE: usize = 128;
+const CLAIMS_PER_ROUND: usize = 128;
 
 /// Limit for commands that trigger further commands within one round.
-const MOST_TURNS: usize = 100;
+const MAX_PASSES: usize = 100;
 
 /// The state and connections that a dry run starts from. Cheap to take on the event loop.
 #[derive(Debug)]
-pub struct Cast {
+pub struct DryRunInput {
     state: State,
     term: u64,
     timing: Timing,
@@ -63,34 +63,36 @@ pub struct Cast {
 impl LeaderTerm {
     /// Captures the input of a dry run.
     #[must_use]
-    pub fn cast(&self, state: &State) -> Cast {
+    pub fn dry_run_input(&self, state: &State) -> DryRunInput {
         let frameworks = state.frameworks().map(|framework| framework.id);
-        Cast {
+        DryRunInput {
             state: state.clone(),
             term: self.term,
             timing: self.timing,
-            agents: self.presence.here_now().collect(),
-            frameworks: frameworks.filter(|id| self.streams.is_here(*id)).collect(),
+            agents: self.presence.connected_agents().collect(),
+            frameworks: frameworks
+                .filter(|id| self.streams.is_connected(*id))
+                .collect(),
             declines: self.declines.clone(),
         }
     }
 
     /// Connects the simulated agents and frameworks.
-    fn attend(&mut self, cast: Cast, state: &State, now: Now) {
-        for (number, agent) in (1..).zip(cast.agents) {
+    fn attend(&mut self, input: DryRunInput, state: &State, now: Now) {
+        for (number, agent) in (1..).zip(input.agents) {
             self.presence.here(agent, LinkId(number), now.monotonic);
             self.stale.agent(agent);
         }
-        for (number, id) in (1..).zip(cast.frameworks) {
+        for (number, id) in (1..).zip(input.frameworks) {
             if let Some(framework) = state.framework(id) {
                 self.streams
-                    .stand_in(id, framework.incarnation, StreamId(number));
+                    .connect_simulated(id, framework.incarnation, StreamId(number));
                 self.stale.framework(id);
             }
         }
-        let declined = cast.declines.iter().map(|(key, _)| key.clone());
+        let declined = input.declines.iter().map(|(key, _)| key.clone());
         self.stale.declined(declined.collect());
-        self.declines = cast.declines;
+        self.declines = input.declines;
     }
 }
 
@@ -99,29 +101,32 @@ impl LeaderTerm {
 ///
 /// # Errors
 /// The rejection that the change itself would get.
-pub fn rehearse(cast: Cast, change: ChangeRoles) -> Result<Outlook, Rejection> {
-    let mut rehearsal = Rehearsal::begin(cast)?;
-    rehearsal.term.reclaim.leave_out_fairness();
+pub fn forecast_quota_change(
+    input: DryRunInput,
+    change: ChangeRoles,
+) -> Result<QuotaForecast, Rejection> {
+    let mut dry_run = DryRun::begin(input)?;
+    dry_run.term.reclaim.disable_fair_share();
     let change = Command::ChangeRoles(change);
     let stamped = Stamped {
-        at: rehearsal.now.at,
+        at: dry_run.now.at,
         command: change,
     };
-    let is_change = rehearsal.state.check(&stamped)? == Preview::Change;
+    let is_change = dry_run.state.check(&stamped)? == Preview::Change;
     if !is_change {
-        let mark = rehearsal.mark();
-        return Ok(rehearsal.since(mark, true));
+        let baseline = dry_run.baseline();
+        return Ok(dry_run.since(baseline, true));
     }
-    let mut is_whole = rehearsal.rest();
-    let mark = rehearsal.mark();
-    rehearsal.command(stamped.command)?;
-    is_whole &= rehearsal.rest();
-    Ok(rehearsal.since(mark, is_whole))
+    let mut is_whole = dry_run.settle();
+    let baseline = dry_run.baseline();
+    dry_run.command(stamped.command)?;
+    is_whole &= dry_run.settle();
+    Ok(dry_run.since(baseline, is_whole))
 }
 
 /// A term on a copy of the state.
 #[derive(Debug)]
-struct Rehearsal {
+struct DryRun {
     state: State,
     term: LeaderTerm,
     now: Now,
@@ -153,9 +158,9 @@ fn needed(part: Part) -> Option<Part> {
     (!is_past).then_some(part)
 }
 
-impl Rehearsal {
-    fn begin(cast: Cast) -> Result<Self, Rejection> {
-        let state = State::from_parts(cast.state.to_parts().filter_map(needed));
+impl DryRun {
+    fn begin(input: DryRunInput) -> Result<Self, Rejection> {
+        let state = State::from_parts(input.state.to_parts().filter_map(needed));
         let state = state.map_err(|bad| {
             let detail = format!("the dry run's copy of the state is inconsistent: {bad}");
             Rejection::new(Code::Internal, detail)
@@ -164,9 +169,9 @@ impl Rehearsal {
             at: state.clock(),
             monotonic: Monotonic::default(),
         };
-        let (timing, mint) = (cast.timing, Box::new(Counted::new(0)));
-        let mut term = LeaderTerm::begin(cast.term, timing, mint, String::new(), &state, now);
-        term.attend(cast, &state, now);
+        let (timing, mint) = (input.timing, Box::new(Counted::new(0)));
+        let mut term = LeaderTerm::begin(input.term, timing, mint, String::new(), &state, now);
+        term.attend(input, &state, now);
         let stopping = state.all_runs().filter(|run| run.kill.is_some());
         let stopping = stopping.map(|run| (run.framework, run.id.clone()));
         Ok(Self {
@@ -187,16 +192,16 @@ impl Rehearsal {
     }
 
     /// Runs rounds until the cluster settles; false if it does not.
-    fn rest(&mut self) -> bool {
+    fn settle(&mut self) -> bool {
         let mut quiet: usize = 0;
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             if self.round() {
                 quiet = 0;
                 continue;
             }
             quiet = quiet.saturating_add(1);
-            let others = self.term.reasons.waiting().div_ceil(PLANNED_AT_ONCE);
-            if quiet < QUIET.saturating_add(others) {
+            let others = self.term.reasons.waiting().div_ceil(CLAIMS_PER_ROUND);
+            if quiet < QUIET_ROUNDS.saturating_add(others) {
                 continue;
             }
             if !self.wait() {
@@ -217,7 +222,7 @@ impl Rehearsal {
         self.carry_out();
         self.evict();
         self.end();
-        self.term.streams.hear_nothing();
+        self.term.streams.discard_events();
         is_unfinished || self.state.revision() != before
     }
 
@@ -262,7 +267,7 @@ impl Rehearsal {
 
     /// Applies the leader's proposals, and those that they trigger.
     fn carry_out(&mut self) {
-        for _ in 0..MOST_TURNS {
+        for _ in 0..MAX_PASSES {
             let work = self.term.take_work();
             if work.commands.is_empty() && work.reads.is_empty() {
                 return;

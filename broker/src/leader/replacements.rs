@@ -20,10 +20,10 @@ use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
 /// Milliseconds between marking one agent and the next.
-const TURN: u64 = 1000;
+const MARK_INTERVAL: u64 = 1000;
 
 /// Replacement is suspended while more than one in this many agents is unreachable.
-const PARTS: usize = 5;
+const OUTAGE_DIVISOR: usize = 5;
 
 /// The pacing state.
 #[derive(Debug)]
@@ -54,11 +54,11 @@ impl Replacements {
     }
 
     /// Whether a lease of length `silence` and its grace have run out. If this leader saw the agent
-    /// become unreachable, the last acknowledgement is `patience` older than that. Otherwise the
+    /// become unreachable, the last acknowledgement is `timeout` older than that. Otherwise the
     /// previous leader may have sent one until this term began.
-    fn is_over(&self, agent: AgentId, silence: Span, patience: Span, now: Now) -> bool {
+    fn is_over(&self, agent: AgentId, silence: Span, timeout: Span, now: Now) -> bool {
         let (since, before) = match self.lost.get(&agent) {
-            Some(lost) => (*lost, patience),
+            Some(lost) => (*lost, timeout),
             None => (self.began, Span::ZERO),
         };
         let passed = now.monotonic.since(since).saturating_add(before.0);
@@ -69,23 +69,23 @@ impl Replacements {
 /// Whether so many agents are affected that the network is the likely cause. A single agent never
 /// is, or a small cluster could replace nothing.
 #[must_use]
-pub fn is_held(unreachable: usize, agents: usize) -> bool {
-    unreachable > 1 && unreachable.saturating_mul(PARTS) > agents
+pub fn is_mass_outage(unreachable: usize, agents: usize) -> bool {
+    unreachable > 1 && unreachable.saturating_mul(OUTAGE_DIVISOR) > agents
 }
 
 impl LeaderTerm {
     /// Marks the overdue runs of one agent as replaceable.
-    pub(super) fn permit_replacements(&mut self, state: &State, now: Now) {
-        if self.due_on_the_way > 0 || now.monotonic < self.replacements.again {
+    pub(super) fn mark_replaceable(&mut self, state: &State, now: Now) {
+        if self.due_in_flight > 0 || now.monotonic < self.replacements.again {
             return;
         }
         if state.replaceable_agents(now.at).next().is_none() {
             self.replacements.held = false;
             return;
         }
-        self.replacements.again = now.monotonic.after(TURN);
+        self.replacements.again = now.monotonic.after(MARK_INTERVAL);
         let (unreachable, agents) = state.unreachable_agents();
-        let held = is_held(unreachable, agents);
+        let held = is_mass_outage(unreachable, agents);
         if held && !self.replacements.held {
             tracing::error!(
                 unreachable,
@@ -102,15 +102,15 @@ impl LeaderTerm {
             // A reconnected agent is about to be admitted.
             let is_back = self.presence.link(*agent).is_some();
             let silence = state.longest_silence(*agent, now.at);
-            let patience = self.timing.silence;
-            let is_over = |silence| (self.replacements).is_over(*agent, silence, patience, now);
+            let timeout = self.timing.silence;
+            let is_over = |silence| (self.replacements).is_over(*agent, silence, timeout, now);
             !is_back && silence.is_none_or(is_over)
         };
         let Some(agent) = state.replaceable_agents(now.at).find(may_be) else {
             return;
         };
         tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
-        self.due_on_the_way = self.due_on_the_way.saturating_add(1);
+        self.due_in_flight = self.due_in_flight.saturating_add(1);
         self.log(Command::MarkReplaceable { agent }, now, Waiting::Due);
     }
 }
@@ -132,7 +132,7 @@ mod tests {
             (201, 1000, true),
         ] {
             assert_eq!(
-                is_held(unreachable, agents),
+                is_mass_outage(unreachable, agents),
                 held,
                 "{unreachable} of {agents}"
             );

@@ -10,17 +10,17 @@ use mete_state::owed::owed_statuses;
 use mete_state::{AgentCondition, Effect, State};
 
 use super::dispatch::{Dispatched, ToFramework};
-use super::opening::LOOKED_AT;
-use super::returning::Returning;
+use super::opening::ITEMS_PER_STEP;
+use super::returning::RecoveringAgents;
 use crate::session::framework::{Source, Step};
 
 /// Produces the owed events in small steps: statuses, then agent conditions, then replaceable runs.
 #[derive(Debug)]
-pub(super) struct Retold {
+pub(super) struct ResendSource {
     /// The framework's part of the state.
     part: State,
     framework: FrameworkId,
-    returning: Returning,
+    returning: RecoveringAgents,
     /// The revision of the first dropped event. Every resent event carries it, so a framework that
     /// resumes halfway does not skip the rest.
     missed: Option<u64>,
@@ -40,12 +40,12 @@ enum Next {
     Nothing,
 }
 
-impl Retold {
+impl ResendSource {
     /// `part` is `State::part_of` the framework.
     pub(super) fn new(
         part: State,
         framework: FrameworkId,
-        returning: Returning,
+        returning: RecoveringAgents,
         missed: Option<u64>,
     ) -> Self {
         Self {
@@ -77,7 +77,10 @@ impl Retold {
 
     fn statuses(&mut self, from: Bound<RunId>) -> Next {
         let (mut owed, mut last) = (Vec::new(), None);
-        let runs = self.part.runs_from(self.framework, from).take(LOOKED_AT);
+        let runs = self
+            .part
+            .runs_from(self.framework, from)
+            .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(run.id.clone());
             owed.extend(owed_statuses(run));
@@ -92,7 +95,7 @@ impl Retold {
     /// Agents that are not ready, and those that have become ready since something was missed.
     fn agents(&mut self) -> Next {
         let mut owed = Vec::new();
-        for _ in 0..LOOKED_AT {
+        for _ in 0..ITEMS_PER_STEP {
             let Some(id) = self.agents.pop_first() else {
                 break;
             };
@@ -122,7 +125,10 @@ impl Retold {
 
     fn replaceable(&mut self, from: Bound<RunId>) -> Next {
         let (mut owed, mut last) = (Vec::new(), None);
-        let runs = self.part.runs_from(self.framework, from).take(LOOKED_AT);
+        let runs = self
+            .part
+            .runs_from(self.framework, from)
+            .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(run.id.clone());
             owed.extend(self.part.owed_leave(run));
@@ -134,7 +140,7 @@ impl Retold {
     }
 }
 
-impl Source for Retold {
+impl Source for ResendSource {
     fn step(&mut self) -> Step {
         if let Some(event) = self.ready.pop_front() {
             return Step::Event(Box::new(event));

@@ -7,20 +7,20 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use mete_model::AgentId;
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     awaited: BTreeSet<AgentId>,
     returned: BTreeMap<AgentId, u64>,
 }
 
 /// A shared handle. Only the event loop writes.
 #[derive(Clone, Debug, Default)]
-pub struct Returning(Arc<RwLock<Inside>>);
+pub struct RecoveringAgents(Arc<RwLock<Inner>>);
 
-impl Returning {
+impl RecoveringAgents {
     /// At the start of a term: all of `known` are awaited.
     #[must_use]
     pub fn begin(known: impl Iterator<Item = AgentId>) -> Self {
-        Self(Arc::new(RwLock::new(Inside {
+        Self(Arc::new(RwLock::new(Inner {
             awaited: known.collect(),
             returned: BTreeMap::new(),
         })))
@@ -53,11 +53,11 @@ impl Returning {
         self.read().returned.get(&agent).copied()
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Inside> {
+    fn read(&self) -> RwLockReadGuard<'_, Inner> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Inside> {
+    fn write(&self) -> RwLockWriteGuard<'_, Inner> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

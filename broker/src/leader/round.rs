@@ -11,9 +11,9 @@ use mete_proto::framework::v1::{Offer as WireOffer, Offers};
 use mete_state::State;
 use prost::Message as _;
 
-use super::offer_book::{Wanted, Why};
+use super::offer_book::{OfferSpec, RescindReason};
 use super::reclaim::above_limit;
-use super::view::Facts;
+use super::view::ViewSources;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
@@ -36,27 +36,27 @@ impl LeaderTerm {
     /// Updates the view and makes offers. Returns whether another round should follow at once.
     pub fn round(&mut self, state: &State, now: Now) -> bool {
         self.look_at_earmarked(state, now);
-        self.kept.tell_time(now.at);
-        self.patch(state, Patching::Noting);
+        self.kept.set_clock(now.at);
+        self.patch(state, PatchMode::MarkDirty);
         if self.offers_stopped {
             return false;
         }
         // Earmarks go first, so that their claims are not offered other resources.
         self.offer_earmarks(state, now);
-        self.patch(state, Patching::Noting);
+        self.patch(state, PatchMode::MarkDirty);
         let full_is_due = self
             .rounds
             .last_full
             .is_none_or(|last| now.monotonic.since(last) >= self.timing.full_round.0);
         if full_is_due && (self.reasons.anything_waits() || above_limit(state).next().is_some()) {
-            self.kept.look_at_all();
+            self.kept.mark_all_dirty();
         }
         if !self.kept.is_dirty() {
             // There is nothing to offer, but targets may still have changed.
             self.publish_targets(state, now);
             return false;
         }
-        self.cast_shadows(state, now);
+        self.update_reservations(state, now);
         let dirty = self.kept.take_dirty();
         if dirty.all {
             self.rounds.last_full = Some(now.monotonic);
@@ -72,13 +72,13 @@ impl LeaderTerm {
         for (framework, claim) in looked_at {
             self.maybe_served(framework, &claim, state);
         }
-        self.patch(state, Patching::Quietly);
+        self.patch(state, PatchMode::Quiet);
         self.publish_targets(state, now);
         if unfinished {
-            self.kept.look_at_all();
+            self.kept.mark_all_dirty();
         } else if dirty.all {
             self.renew_targets(state, now);
-            self.take_back(state, now);
+            self.plan_preemption(state, now);
         }
         unfinished
     }
@@ -96,29 +96,29 @@ impl LeaderTerm {
 
     /// Brings the view up to date between two rounds.
     pub(super) fn look(&mut self, state: &State) {
-        self.patch(state, Patching::Noting);
+        self.patch(state, PatchMode::MarkDirty);
     }
 
-    fn patch(&mut self, state: &State, patching: Patching) {
-        self.grants.look_again();
+    fn patch(&mut self, state: &State, patching: PatchMode) {
+        self.grants.invalidate_quota();
         self.stale.touched(self.book.take_touched());
         self.stale.declined(self.declines.take_touched());
         let stale = std::mem::take(&mut self.stale);
         self.published.is_stale |= !stale.is_empty();
         let (presence, streams, reclaim) = (&self.presence, &self.streams, &self.reclaim);
-        let facts = Facts {
+        let facts = ViewSources {
             state,
             book: &self.book,
             declines: &self.declines,
             agent_is_here: &|agent| presence.link(agent).is_some(),
-            framework_is_here: &|framework| streams.is_here(framework),
-            doubts_of: &|framework| reclaim.doubts_of(framework),
+            framework_is_here: &|framework| streams.is_connected(framework),
+            penalty_of: &|framework| reclaim.penalty_of(framework),
             offered_of_ticket: &|ticket, agent| reclaim.offered(ticket, agent),
         };
         let counted = self.kept.view().counted().total.clone();
         match patching {
-            Patching::Noting => self.kept.patch(stale, facts),
-            Patching::Quietly => self.kept.patch_quietly(stale, facts),
+            PatchMode::MarkDirty => self.kept.patch(stale, facts),
+            PatchMode::Quiet => self.kept.patch_quietly(stale, facts),
         }
         // Counted totals are set at the root, which commands do not report as a changed object.
         self.published.is_stale |= counted != self.kept.view().counted().total;
@@ -126,7 +126,7 @@ impl LeaderTerm {
 
     fn carry_out(&mut self, round: Round, state: &State, now: Now) {
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
-        let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<Wanted>> = BTreeMap::new();
+        let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<OfferSpec>> = BTreeMap::new();
         for placement in round.placements {
             let framework = placement.framework;
             let served = placement.claim.clone();
@@ -238,13 +238,13 @@ impl LeaderTerm {
             }
             None => ids,
         };
-        self.rescind_quietly(&dropped, Why::FrameworkAway, now);
+        self.rescind_quietly(&dropped, RescindReason::FrameworkAway, now);
     }
 }
 
-pub(super) fn wanted(placement: Placement, state: &State) -> Wanted {
+pub(super) fn wanted(placement: Placement, state: &State) -> OfferSpec {
     let agent = state.agent(placement.agent);
-    Wanted {
+    OfferSpec {
         framework: placement.framework,
         role: placement.role,
         claim: placement.claim,
@@ -257,7 +257,7 @@ pub(super) fn wanted(placement: Placement, state: &State) -> Wanted {
 
 /// Whether a patch marks its changes for the next round.
 #[derive(Clone, Copy)]
-enum Patching {
-    Noting,
-    Quietly,
+enum PatchMode {
+    MarkDirty,
+    Quiet,
 }

@@ -12,11 +12,11 @@ use super::{LeaderTerm, Now};
 
 /// The maximum number of runs examined per round to predict when roles have free quota. Large roles
 /// free quota all the time, so only small ones need the prediction.
-const RUNS_OF_ROLES: usize = 16_384;
+const MAX_RUNS_EXAMINED: usize = 16_384;
 
 impl LeaderTerm {
     /// Updates the backfill reservations before a round.
-    pub(super) fn cast_shadows(&mut self, state: &State, now: Now) {
+    pub(super) fn update_reservations(&mut self, state: &State, now: Now) {
         if self.kept.note_ahead_of(&self.published.targets) {
             self.renew_targets(state, now);
         }
@@ -38,7 +38,7 @@ impl LeaderTerm {
             let offered = offered.0.get(&agent).into_iter().flatten().copied();
             runs.map(end).chain(offered).collect()
         };
-        let left = Cell::new(RUNS_OF_ROLES);
+        let left = Cell::new(MAX_RUNS_EXAMINED);
         let of_role = |role: &RolePath| -> Option<Vec<End<'_>>> {
             let holders = state.frameworks().filter(|it| {
                 let mut held = state.used_by_framework(it.id);
@@ -57,7 +57,7 @@ impl LeaderTerm {
                     .collect(),
             )
         };
-        self.kept.cast_shadows(Facts {
+        self.kept.update_reservations(Facts {
             targets: &self.published.targets,
             ends: &ends,
             of_role: &of_role,

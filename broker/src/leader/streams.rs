@@ -10,9 +10,9 @@ use mete_state::{Command, Preview, State, Verdict};
 
 use super::applied::Waiting;
 use super::dispatch::ToFramework;
-use super::offer_book::Why;
-use super::opening::{MESSAGE_BYTES, Snapshotting};
-use super::retold::Retold;
+use super::offer_book::RescindReason;
+use super::opening::{MESSAGE_BYTES, SnapshotSource};
+use super::retold::ResendSource;
 use super::{LeaderTerm, Now};
 use crate::config::Timing;
 use crate::event::{Monotonic, StreamId, SubscribeRequest, SubscribeTo};
@@ -36,7 +36,7 @@ struct Stream {
 
 /// A stream whose subscription is in flight.
 #[derive(Debug)]
-pub(super) struct Opening {
+pub(super) struct PendingSubscription {
     /// The id that the leader knew or assigned when it proposed the subscription.
     pub(super) framework: FrameworkId,
     pub(super) stream: StreamId,
@@ -55,7 +55,7 @@ pub(super) struct Resume {
 
 /// All streams of a term.
 #[derive(Debug, Default)]
-pub(super) struct Streams {
+pub(super) struct Frameworks {
     open: BTreeMap<StreamId, Stream>,
     by_framework: BTreeMap<FrameworkId, StreamId>,
     /// Subscriptions in flight.
@@ -64,7 +64,7 @@ pub(super) struct Streams {
     awaited_until: Monotonic,
 }
 
-impl Streams {
+impl Frameworks {
     pub(super) fn begin(timing: Timing, now: Now) -> Self {
         Self {
             awaited_until: now.monotonic.after(timing.silence.0),
@@ -78,13 +78,13 @@ impl Streams {
         [self.open.len(), self.by_framework.len(), self.coming.len()]
     }
 
-    pub(super) fn is_here(&self, framework: FrameworkId) -> bool {
+    pub(super) fn is_connected(&self, framework: FrameworkId) -> bool {
         self.by_framework.contains_key(&framework)
     }
 
     /// Whether the framework has a stream or a subscription in flight.
-    fn is_here_or_coming(&self, framework: FrameworkId) -> bool {
-        self.is_here(framework) || self.coming.contains_key(&framework)
+    fn is_connected_or_subscribing(&self, framework: FrameworkId) -> bool {
+        self.is_connected(framework) || self.coming.contains_key(&framework)
     }
 
     fn comes(&mut self, framework: FrameworkId) {
@@ -120,7 +120,12 @@ impl Streams {
     }
 
     /// Gives a framework a stream without a reader, for a dry run.
-    pub(super) fn stand_in(&mut self, framework: FrameworkId, incarnation: u64, id: StreamId) {
+    pub(super) fn connect_simulated(
+        &mut self,
+        framework: FrameworkId,
+        incarnation: u64,
+        id: StreamId,
+    ) {
         let stream = Stream {
             framework,
             incarnation,
@@ -134,7 +139,7 @@ impl Streams {
     }
 
     /// Empties the outboxes of a dry run.
-    pub(super) fn hear_nothing(&self) {
+    pub(super) fn discard_events(&self) {
         for stream in self.open.values() {
             let empty = FrameworkQueue::new(usize::MAX);
             stream.outbox.put(|queue| *queue = empty);
@@ -184,7 +189,7 @@ impl LeaderTerm {
         let (incarnation, revision) = (request.incarnation, request.resume_revision);
         let known = state.framework_of_name(&request.principal, &request.name);
         let framework = known.map_or_else(|| self.mint.framework(), |known| known.id);
-        let opening = Opening {
+        let opening = PendingSubscription {
             framework,
             stream,
             outbox,
@@ -219,7 +224,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn refuse_stream(&mut self, opening: Opening, refusal: Refusal) {
+    pub(super) fn refuse_stream(&mut self, opening: PendingSubscription, refusal: Refusal) {
         self.outputs.push(Output::Subscribed {
             to: opening.reply,
             answer: Err(refusal),
@@ -229,7 +234,7 @@ impl LeaderTerm {
     /// Opens the stream of an applied subscription, starting with a snapshot.
     pub(super) fn open_stream(
         &mut self,
-        opened: Opening,
+        opened: PendingSubscription,
         verdict: &Verdict,
         state: &State,
         now: Now,
@@ -255,7 +260,7 @@ impl LeaderTerm {
             return;
         }
         if opened.outbox.is_closed() {
-            self.may_have_left(framework, state, now);
+            self.log_disconnect(framework, state, now);
             return;
         }
         self.streams.close_older(framework);
@@ -270,7 +275,7 @@ impl LeaderTerm {
             changes_only: since.is_some(),
             masters: self.masters.clone(),
         };
-        let source = Snapshotting::new(
+        let source = SnapshotSource::new(
             state.part_of(framework),
             subscribed,
             framework,
@@ -291,7 +296,7 @@ impl LeaderTerm {
         self.streams.open.insert(opened.stream, stream);
         // The new stream does not know the offers sent on the old one.
         let open = self.book.open_of_framework(framework, |_| true);
-        self.rescind_quietly(&open, Why::FrameworkAway, now);
+        self.rescind_quietly(&open, RescindReason::FrameworkAway, now);
         self.stale.framework(framework);
         self.outputs.push(Output::Subscribed {
             to: opened.reply,
@@ -305,17 +310,17 @@ impl LeaderTerm {
         };
         self.streams.by_framework.remove(&stream.framework);
         self.framework_is_away(stream.framework, now);
-        self.may_have_left(stream.framework, state, now);
+        self.log_disconnect(stream.framework, state, now);
     }
 
     /// Logs that a framework is disconnected, unless the state already says so. If a subscription
     /// is in flight, a disconnect logged after it would wrongly outlast it.
-    fn may_have_left(&mut self, framework: FrameworkId, state: &State, now: Now) {
+    fn log_disconnect(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
         };
         if record.away.is_some()
-            || self.streams.is_here_or_coming(framework)
+            || self.streams.is_connected_or_subscribing(framework)
             || !self.losses.log_framework(framework)
         {
             return;
@@ -329,13 +334,13 @@ impl LeaderTerm {
 
     /// Logs that a framework is connected if it has a stream but the state says that it is away.
     /// This happens when an old stream's disconnect is logged after a newer subscription.
-    pub(super) fn connect_again(&mut self, framework: FrameworkId, state: &State, now: Now) {
+    pub(super) fn log_reconnect(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
         };
         let here = self.streams.of(framework);
-        let is_here = here.is_some_and(|stream| stream.incarnation == record.incarnation);
-        if record.away.is_none() || !is_here || !self.losses.log_framework(framework) {
+        let is_connected = here.is_some_and(|stream| stream.incarnation == record.incarnation);
+        if record.away.is_none() || !is_connected || !self.losses.log_framework(framework) {
             return;
         }
         let command = Command::Subscribe(Subscribe {
@@ -357,23 +362,24 @@ impl LeaderTerm {
         let missing = state.frameworks().filter(|record| record.away.is_none());
         let missing = missing.map(|record| record.id);
         let missing: Vec<FrameworkId> = missing
-            .filter(|id| !self.streams.is_here_or_coming(*id))
+            .filter(|id| !self.streams.is_connected_or_subscribing(*id))
             .collect();
         for framework in missing {
-            self.may_have_left(framework, state, now);
+            self.log_disconnect(framework, state, now);
         }
     }
 
     /// Whether a framework's failover timeout may remove it. It first gets time to reconnect to
     /// this leader, because it could not connect during the election.
     pub(super) fn may_expire(&self, framework: FrameworkId, now: Now) -> bool {
-        now.monotonic >= self.streams.awaited_until && !self.streams.is_here_or_coming(framework)
+        now.monotonic >= self.streams.awaited_until
+            && !self.streams.is_connected_or_subscribing(framework)
     }
 
     /// Rescinds the offers of a disconnected framework.
     fn framework_is_away(&mut self, framework: FrameworkId, now: Now) {
         let open = self.book.open_of_framework(framework, |_| true);
-        self.rescind(&open, Why::FrameworkAway, now);
+        self.rescind(&open, RescindReason::FrameworkAway, now);
         self.stale.framework(framework);
     }
 
@@ -384,7 +390,7 @@ impl LeaderTerm {
             return;
         };
         let missed = stream.missed.take();
-        let source = Retold::new(
+        let source = ResendSource::new(
             state.part_of(stream.framework),
             stream.framework,
             self.returning.clone(),
@@ -432,7 +438,7 @@ impl LeaderTerm {
             }
         }
         self.counters.outbox_overflows = self.counters.outbox_overflows.saturating_add(overflows);
-        self.rescind_quietly(&dropped_offers, Why::FrameworkAway, now);
+        self.rescind_quietly(&dropped_offers, RescindReason::FrameworkAway, now);
     }
 
     fn fence(&mut self, framework: FrameworkId, incarnation: u64, now: Now) {
@@ -456,7 +462,7 @@ impl LeaderTerm {
             && let Some(stream) = self.streams.open.remove(&stream)
         {
             let open = self.book.open_of_framework(framework, |_| true);
-            self.rescind_quietly(&open, Why::FrameworkAway, now);
+            self.rescind_quietly(&open, RescindReason::FrameworkAway, now);
             end_outbox(&stream.outbox, why);
         }
         self.stale.framework(framework);

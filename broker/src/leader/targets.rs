@@ -8,11 +8,11 @@ use mete_state::State;
 use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
 
-const PAUSE: Span = Span(200);
+const MIN_INTERVAL: Span = Span(200);
 
 /// The last targets with their revision.
 #[derive(Debug, Default)]
-pub struct Published {
+pub struct PublishedTargets {
     /// What every role is entitled to.
     pub targets: Targets,
     /// The revision at which the targets last changed.
@@ -22,7 +22,7 @@ pub struct Published {
     pub(super) is_stale: bool,
 }
 
-impl Published {
+impl PublishedTargets {
     /// Empty targets that are due at once.
     pub(super) fn begin() -> Self {
         Self {
@@ -32,7 +32,9 @@ impl Published {
     }
 
     fn is_due(&self, now: Now) -> bool {
-        let has_waited = self.at.is_none_or(|at| now.monotonic.since(at) >= PAUSE.0);
+        let has_waited = self
+            .at
+            .is_none_or(|at| now.monotonic.since(at) >= MIN_INTERVAL.0);
         self.is_stale && has_waited
     }
 
@@ -75,7 +77,7 @@ impl LeaderTerm {
 
     /// What every role is entitled to, as last published.
     #[must_use]
-    pub fn published(&self) -> &Published {
+    pub fn published(&self) -> &PublishedTargets {
         &self.published
     }
 }

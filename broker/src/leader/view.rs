@@ -15,13 +15,13 @@ use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 use mete_state::{AgentCondition, Change, ClaimRecord, State};
 
 use super::declines::{Decline, Declines, Key};
-use super::free::Changes;
+use super::free::AgentChanges;
 use super::offer_book::{OfferBook, Touched};
 use super::reclaim::promised;
 
 /// The inputs of the view.
 #[derive(Clone, Copy)]
-pub struct Facts<'a> {
+pub struct ViewSources<'a> {
     /// The replicated state.
     pub state: &'a State,
     /// The outstanding offers.
@@ -33,14 +33,14 @@ pub struct Facts<'a> {
     /// Frameworks whose stream is open.
     pub framework_is_here: &'a dyn Fn(FrameworkId) -> bool,
     /// How many times a framework's waiting demand is halved as a penalty.
-    pub doubts_of: &'a dyn Fn(FrameworkId) -> u32,
+    pub penalty_of: &'a dyn Fn(FrameworkId) -> u32,
     /// The part of a ticket's earmark on an agent that is offered to its claim.
     pub offered_of_ticket: &'a dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
 }
 
-impl std::fmt::Debug for Facts<'_> {
+impl std::fmt::Debug for ViewSources<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Facts")
+        f.write_str("ViewSources")
     }
 }
 
@@ -122,18 +122,18 @@ impl Stale {
 
 /// The allocator's view, and the changes that the next round must consider.
 #[derive(Debug)]
-pub struct Kept {
+pub struct ViewCache {
     view: View,
     dirty: Dirty,
-    changes: Changes,
+    changes: AgentChanges,
     /// Claims that have already caused a recomputation of the targets and may still exceed them.
     ahead: BTreeSet<(FrameworkId, ClaimId)>,
 }
 
-impl Kept {
+impl ViewCache {
     /// Builds the view of a new term; the first round looks at everything.
     #[must_use]
-    pub fn build(facts: Facts<'_>) -> Self {
+    pub fn build(facts: ViewSources<'_>) -> Self {
         let mut view = View::default();
         for patch in everything(facts) {
             view.patch(patch);
@@ -145,12 +145,12 @@ impl Kept {
                 all: true,
                 ..Dirty::default()
             },
-            changes: Changes::default(),
+            changes: AgentChanges::default(),
         }
     }
 
     /// Updates the view and marks the changes for the next round.
-    pub fn patch(&mut self, stale: Stale, facts: Facts<'_>) {
+    pub fn patch(&mut self, stale: Stale, facts: ViewSources<'_>) {
         let better = self.bring_up_to_date(stale, facts);
         self.dirty.agents.extend(better.agents);
         self.dirty.claims.extend(better.claims);
@@ -158,12 +158,12 @@ impl Kept {
     }
 
     /// Updates the view with a round's own offers, which need no further round.
-    pub fn patch_quietly(&mut self, stale: Stale, facts: Facts<'_>) {
+    pub fn patch_quietly(&mut self, stale: Stale, facts: ViewSources<'_>) {
         self.bring_up_to_date(stale, facts);
     }
 
     /// Returns the changes that may allow new offers.
-    fn bring_up_to_date(&mut self, stale: Stale, facts: Facts<'_>) -> Dirty {
+    fn bring_up_to_date(&mut self, stale: Stale, facts: ViewSources<'_>) -> Dirty {
         let mut better = Dirty::default();
         let mut claims = stale.claims;
         if stale.tickets || !stale.roles.is_empty() {
@@ -227,7 +227,7 @@ impl Kept {
 
     /// Updates the cluster-wide counted resources. If more is free, returns the claims that want
     /// them.
-    fn settle_counted(&mut self, facts: Facts<'_>) -> Vec<(FrameworkId, ClaimId)> {
+    fn settle_counted(&mut self, facts: ViewSources<'_>) -> Vec<(FrameworkId, ClaimId)> {
         let (before, now) = (self.view.counted(), counted_view(facts));
         if *before == now {
             return Vec::new();
@@ -242,7 +242,7 @@ impl Kept {
     }
 
     /// Labels and devices rarely change, so compare them before rebuilding.
-    fn settle_site(&mut self, agent: AgentId, facts: Facts<'_>) {
+    fn settle_site(&mut self, agent: AgentId, facts: ViewSources<'_>) {
         let known = self.view.site(agent);
         let record = facts.state.agent(agent);
         let record = record.filter(|_| self.view.agent(agent).is_some());
@@ -258,12 +258,12 @@ impl Kept {
     }
 
     /// Sets the view's clock.
-    pub fn tell_time(&mut self, now: Timestamp) {
+    pub fn set_clock(&mut self, now: Timestamp) {
         self.view.patch(Patch::Clock(now));
     }
 
     /// Updates the backfill reservations, and marks released agents for the next round.
-    pub fn cast_shadows(&mut self, facts: shadow::Facts<'_>) {
+    pub fn update_reservations(&mut self, facts: shadow::Facts<'_>) {
         let brighter = shadow::cast(&mut self.view, self.dirty.all, facts);
         self.dirty.agents.extend(brighter);
     }
@@ -291,7 +291,7 @@ impl Kept {
     }
 
     /// The last change of each agent.
-    pub(super) fn changes(&self) -> &Changes {
+    pub(super) fn changes(&self) -> &AgentChanges {
         &self.changes
     }
 
@@ -311,7 +311,7 @@ impl Kept {
     }
 
     /// Makes the next round a full one.
-    pub fn look_at_all(&mut self) {
+    pub fn mark_all_dirty(&mut self) {
         self.dirty.all = true;
     }
 }
@@ -328,7 +328,7 @@ fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
 }
 
 /// The patches that build the whole view.
-pub fn everything(facts: Facts<'_>) -> Vec<Patch> {
+pub fn everything(facts: ViewSources<'_>) -> Vec<Patch> {
     let mut patches = vec![
         Patch::Counted(counted_view(facts)),
         Patch::Promised(promised(facts.state)),
@@ -369,7 +369,7 @@ pub fn everything(facts: Facts<'_>) -> Vec<Patch> {
 }
 
 /// The total and offerable amounts of cluster-wide counted resources.
-fn counted_view(facts: Facts<'_>) -> CountedView {
+fn counted_view(facts: ViewSources<'_>) -> CountedView {
     let total = facts.state.counted_total();
     if total.is_empty() {
         return CountedView::default();
@@ -387,7 +387,7 @@ fn counted_view(facts: Facts<'_>) -> CountedView {
     CountedView { total, free }
 }
 
-fn agent_view(facts: Facts<'_>, id: AgentId) -> Option<AgentView> {
+fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
     let agent = facts.state.agent(id)?;
     let is_active = match agent.condition {
         AgentCondition::Ready => agent.takes_new_work(),
@@ -432,7 +432,7 @@ pub(super) fn for_offers<'a>(
     free
 }
 
-fn framework_view(facts: Facts<'_>, id: FrameworkId) -> Option<FrameworkView> {
+fn framework_view(facts: ViewSources<'_>, id: FrameworkId) -> Option<FrameworkView> {
     let framework = facts.state.framework(id)?;
     let settings = &framework.settings;
     let mut held: BTreeMap<RolePath, Charge> = facts
@@ -455,7 +455,7 @@ fn framework_view(facts: Facts<'_>, id: FrameworkId) -> Option<FrameworkView> {
         held,
         offered,
         cap_halvings: facts.book.halvings(id),
-        doubts: (facts.doubts_of)(id),
+        doubts: (facts.penalty_of)(id),
     })
 }
 
@@ -464,14 +464,14 @@ fn highest_band(role: Option<&RoleView>) -> Band {
     role.map_or_else(Band::default, |role| role.quota.max_band)
 }
 
-fn role_view(facts: Facts<'_>, path: &RolePath) -> Option<RoleView> {
+fn role_view(facts: ViewSources<'_>, path: &RolePath) -> Option<RoleView> {
     let role = facts.state.role(path)?;
     Some(RoleView {
         quota: role.quota.clone(),
     })
 }
 
-fn claim_view(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> Option<ClaimView> {
+fn claim_view(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> Option<ClaimView> {
     let record = facts.state.claim(framework, id)?;
     let waiting = record.remaining();
     if waiting == 0 {
@@ -505,7 +505,7 @@ fn priority_of(state: &State, record: &ClaimRecord) -> i32 {
 }
 
 /// A claim's live and offered tasks per agent; empty unless their placement depends on each other.
-fn members(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<AgentId, u32> {
+fn members(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<AgentId, u32> {
     let record = facts.state.claim(framework, id);
     if !record.is_some_and(|record| record.claim.terms.mind_others()) {
         return BTreeMap::new();
@@ -519,7 +519,7 @@ fn members(facts: Facts<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<A
     members
 }
 
-fn refusal_view(facts: Facts<'_>, key: &Key) -> Option<RefusalView> {
+fn refusal_view(facts: ViewSources<'_>, key: &Key) -> Option<RefusalView> {
     let one = |decline: &Decline| RefusalView {
         resources: decline.resources.clone(),
         free: decline.free.clone(),

@@ -11,19 +11,19 @@ use mete_model::Span;
 
 use crate::event::Monotonic;
 
-const RECENT: usize = 64;
+const MAX_SAMPLES: usize = 64;
 
 /// Older samples are dropped, in milliseconds.
-const RECENT_FOR: u64 = 60_000;
+const MAX_SAMPLE_AGE: u64 = 60_000;
 
 /// With fewer samples the disk does not count as slow.
-const FEWEST: usize = 8;
+const MIN_SAMPLES: usize = 8;
 
 /// How long the median must disagree with the verdict to change it, in milliseconds.
-const LASTS: u64 = 5_000;
+const HOLD_TIME: u64 = 5_000;
 
 /// Milliseconds between two evaluations.
-const LOOK_EVERY: u64 = 1_000;
+const CHECK_INTERVAL: u64 = 1_000;
 
 /// Statistics of the recent flushes; all zero if there were none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct Flushes {
     /// The threshold in microseconds: half the Raft heartbeat interval.
     limit: u32,
     recent: VecDeque<(Monotonic, u32)>,
-    look_again: Monotonic,
+    next_check: Monotonic,
     times: FlushTimes,
     /// Since when the median has disagreed with the verdict.
     otherwise: Option<Monotonic>,
@@ -57,7 +57,7 @@ impl Flushes {
         Self {
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
             recent: VecDeque::new(),
-            look_again: Monotonic::default(),
+            next_check: Monotonic::default(),
             times: FlushTimes::default(),
             otherwise: None,
         }
@@ -65,7 +65,7 @@ impl Flushes {
 
     /// Records a flush.
     pub(super) fn note(&mut self, took: Duration, now: Monotonic) {
-        if self.recent.len() >= RECENT {
+        if self.recent.len() >= MAX_SAMPLES {
             self.recent.pop_front();
         }
         let took = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
@@ -80,19 +80,20 @@ impl Flushes {
 
     /// Evaluates the recent flushes, at most once a second.
     pub(super) fn look(&mut self, now: Monotonic) -> FlushTimes {
-        if now < self.look_again {
+        if now < self.next_check {
             return self.times;
         }
-        self.look_again = now.after(LOOK_EVERY);
-        self.recent.retain(|(at, _)| now.since(*at) < RECENT_FOR);
+        self.next_check = now.after(CHECK_INTERVAL);
+        self.recent
+            .retain(|(at, _)| now.since(*at) < MAX_SAMPLE_AGE);
         let mut took: Vec<u32> = self.recent.iter().map(|(_, took)| *took).collect();
         took.sort_unstable();
         let median = took.get(took.len() / 2).copied().unwrap_or(0);
         let believed = self.times.slow;
         let limit = if believed { self.limit / 2 } else { self.limit };
-        let seems = took.len() >= FEWEST && median >= limit;
+        let seems = took.len() >= MIN_SAMPLES && median >= limit;
         let since = *self.otherwise.get_or_insert(now);
-        let changes = seems != believed && now.since(since) >= LASTS;
+        let changes = seems != believed && now.since(since) >= HOLD_TIME;
         if changes || seems == believed {
             self.otherwise = None;
         }
@@ -133,7 +134,7 @@ mod tests {
         let slow = write(&mut flushes, &mut at, 10, 120);
         assert_eq!(
             (slow.slow, slow.count, slow.median),
-            (true, RECENT, 120_000)
+            (true, MAX_SAMPLES, 120_000)
         );
 
         // Better, but not well.

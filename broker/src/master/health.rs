@@ -18,7 +18,7 @@ use crate::leader::Now;
 
 /// A leader with a slow disk leads for at least this many milliseconds, so that two slow masters do
 /// not pass leadership back and forth.
-const LEAST_TERM: u64 = 60_000;
+const MIN_TERM: u64 = 60_000;
 
 /// Health information that the replica does not track.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Master {
 
     /// Reports this master's health to its peers. A leader transfers leadership if its state is
     /// outvoted or alone violates an invariant, or if its disk is full or slow.
-    pub(super) fn look_at_own_health(&mut self, now: Now) {
+    pub(super) fn check_health(&mut self, now: Now) {
         let flushes = self.health.flushes.look(now.monotonic);
         let health = PeerHealth {
             space_low: self.replica.space_low(),
@@ -73,10 +73,10 @@ impl Master {
         };
         let before = self.peers.tell_health(health);
         if health.facts() != before.facts() {
-            say(health, flushes);
+            log_health(health, flushes);
         }
         self.compare_states();
-        self.doubt_the_state();
+        self.update_offer_stop();
         let Some(leader) = &self.leader else { return };
         let (transferee, why) = if self.weigh_states(|looks| looks.outvoted().is_some()) {
             let transferee = self.read_seats(|facts| facts.sound_transferee());
@@ -91,7 +91,7 @@ impl Master {
             // The other master can log what this one must refuse.
             let transferee = self.read_seats(|facts| facts.roomy_transferee());
             (transferee, "this master's disk is nearly full")
-        } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= LEAST_TERM {
+        } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= MIN_TERM {
             let transferee = self.read_seats(|facts| facts.quicker_transferee(health.flush_us));
             (transferee, "this master's disk is slow")
         } else {
@@ -173,7 +173,7 @@ impl Master {
     }
 
     /// Stops new offers while the replicated state may be corrupt.
-    fn doubt_the_state(&mut self) {
+    fn update_offer_stop(&mut self) {
         let (undecided, broken) =
             self.weigh_states(|looks| (looks.is_undecided(), looks.is_broken()));
         let stops = undecided || broken;
@@ -227,7 +227,7 @@ impl Master {
     }
 }
 
-fn say(health: PeerHealth, flushes: FlushTimes) {
+fn log_health(health: PeerHealth, flushes: FlushTimes) {
     if health.is_well() {
         tracing::info!("this master is healthy again");
         return;

@@ -6,10 +6,10 @@
 use crate::event::Monotonic;
 
 /// Milliseconds to wait after a failed attempt.
-const PAUSE: u64 = 5_000;
+const BACKOFF: u64 = 5_000;
 
 /// A reason is logged as a warning again after this many milliseconds without an attempt.
-const NEWS_AFTER: u64 = 60_000;
+const WARN_AGAIN_AFTER: u64 = 60_000;
 
 /// The requested transfer and the last attempt.
 #[derive(Debug)]
@@ -45,11 +45,11 @@ impl LeaderTransfer {
 
     /// Starts a transfer, unless one is in progress or has just failed.
     pub(super) fn attempt(&mut self, transferee: u64, why: &'static str, now: Monotonic) {
-        let wait = self.lasts.saturating_add(PAUSE);
+        let wait = self.lasts.saturating_add(BACKOFF);
         if self.last.is_some_and(|last| now.since(last.at) < wait) {
             return;
         }
-        let known = |last: Attempt| last.why == why && now.since(last.at) < wait + NEWS_AFTER;
+        let known = |last: Attempt| last.why == why && now.since(last.at) < wait + WARN_AGAIN_AFTER;
         if self.last.is_some_and(known) {
             tracing::debug!(transferee, why, "retrying the leadership transfer");
         } else {

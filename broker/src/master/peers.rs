@@ -23,10 +23,10 @@ use crate::seats::{self, Facts, Peer, Said, Step};
 use crate::session::peers::Outlet;
 
 /// How many connected masters that are not in the state are remembered.
-const MOST_UNNAMED: usize = 32;
+const MAX_UNKNOWN_PEERS: usize = 32;
 
 /// Milliseconds between two membership checks.
-const LOOK_EVERY: u64 = 100;
+const CHECK_INTERVAL: u64 = 100;
 
 /// A peer has caught up if it has the log that the leader had this many milliseconds ago.
 const CAUGHT_UP_WITHIN: u64 = 1_000;
@@ -35,11 +35,11 @@ const CAUGHT_UP_WITHIN: u64 = 1_000;
 const STUCK_AFTER: u64 = 2_000;
 
 /// Milliseconds to wait for the leadership transfer at shutdown.
-const FAREWELL: u64 = 1_500;
+const SHUTDOWN_TRANSFER_TIMEOUT: u64 = 1_500;
 
 /// Recent ends of the log, which decide whether a peer has caught up.
 #[derive(Clone, Copy, Debug, Default)]
-struct Mark {
+struct LogMark {
     /// When the newest mark was set, and where the log ended then.
     newest: Option<(Monotonic, u64)>,
     /// The one before: at least [`CAUGHT_UP_WITHIN`] old.
@@ -48,7 +48,7 @@ struct Mark {
 
 /// Timeouts for peers, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct PeerTimeouts {
     /// After this a peer counts as unresponsive. Ten heartbeats.
     silent: u64,
     /// After this, clients are not redirected to the leader. Three heartbeats, and at most the
@@ -58,7 +58,7 @@ pub(super) struct Patience {
     transfer: u64,
 }
 
-impl Patience {
+impl PeerTimeouts {
     pub(super) fn of(config: &Config) -> Self {
         let (heartbeat, election) = (config.peer_heartbeat().0, config.peer_election().0);
         Self {
@@ -72,7 +72,7 @@ impl Patience {
 /// What this master knows of the others.
 pub(super) struct Peers {
     outlet: Box<dyn Outlet>,
-    patience: Patience,
+    timeouts: PeerTimeouts,
     heard: BTreeMap<u64, Monotonic>,
     /// Peers whose connection has failed since their last message.
     broken: BTreeSet<u64>,
@@ -86,8 +86,8 @@ pub(super) struct Peers {
     own_health: PeerHealth,
     /// The addresses of all masters, this one included.
     directory: BTreeMap<u64, String>,
-    look_again: Monotonic,
-    mark: Mark,
+    next_check: Monotonic,
+    mark: LogMark,
     changing_since: Option<Monotonic>,
     messages: Vec<Vec<u8>>,
     unreachable: Vec<u64>,
@@ -101,10 +101,10 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) fn new(outlet: Box<dyn Outlet>, patience: Patience) -> Self {
+    pub(super) fn new(outlet: Box<dyn Outlet>, timeouts: PeerTimeouts) -> Self {
         Self {
             outlet,
-            patience,
+            timeouts,
             heard: BTreeMap::new(),
             broken: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
@@ -112,8 +112,8 @@ impl Peers {
             health: BTreeMap::new(),
             own_health: PeerHealth::default(),
             directory: BTreeMap::new(),
-            look_again: Monotonic::default(),
-            mark: Mark::default(),
+            next_check: Monotonic::default(),
+            mark: LogMark::default(),
             changing_since: None,
             messages: Vec::new(),
             unreachable: Vec::new(),
@@ -121,7 +121,7 @@ impl Peers {
             transfers: Vec::new(),
             received: Vec::new(),
             change: None,
-            transfer: LeaderTransfer::new(patience.transfer),
+            transfer: LeaderTransfer::new(timeouts.transfer),
             removed: false,
         }
     }
@@ -158,7 +158,7 @@ impl Peers {
     /// Records a peer's hello. Unknown masters may be about to join, so a few are remembered.
     fn tell(&mut self, facts: PeerFacts, state: &State) {
         let unnamed = |node: &u64| state.master(*node).is_none();
-        let room = self.told.keys().filter(|node| unnamed(node)).count() < MOST_UNNAMED;
+        let room = self.told.keys().filter(|node| unnamed(node)).count() < MAX_UNKNOWN_PEERS;
         if room || !unnamed(&facts.node) || self.told.contains_key(&facts.node) {
             self.told.insert(facts.node, facts);
         }
@@ -171,13 +171,13 @@ impl Peers {
     /// Whether the peer sent something very recently and its connection has not failed since.
     pub(super) fn is_heard(&self, node: u64, now: Monotonic) -> bool {
         let heard = self.heard_at(node);
-        !self.broken.contains(&node) && heard.is_some_and(|at| now.since(at) < self.patience.missed)
+        !self.broken.contains(&node) && heard.is_some_and(|at| now.since(at) < self.timeouts.missed)
     }
 
     /// Whether the peer is responsive, so that its health report is current.
     pub(super) fn answers(&self, node: u64, now: Monotonic) -> bool {
         let heard = self.heard_at(node);
-        heard.is_some_and(|at| now.since(at) < self.patience.silent)
+        heard.is_some_and(|at| now.since(at) < self.timeouts.silent)
     }
 
     pub(super) fn heard_at(&self, node: u64) -> Option<Monotonic> {
@@ -215,7 +215,7 @@ impl Peers {
     }
 
     /// Updates the address directory from the state and from the peers' own reports.
-    fn look_at_addresses(&mut self, state: &State, own: u64, advertised: &str) {
+    fn update_addresses(&mut self, state: &State, own: u64, advertised: &str) {
         self.told.retain(|node, _| !state.has_left(*node));
         let told = &self.told;
         let known = |node: &u64| state.master(*node).is_some() || told.contains_key(node);
@@ -252,10 +252,10 @@ impl Peers {
             .collect()
     }
 
-    fn look_at_log(&mut self, last_index: u64, now: Monotonic) {
-        let Mark { newest, .. } = self.mark;
+    fn mark_log_end(&mut self, last_index: u64, now: Monotonic) {
+        let LogMark { newest, .. } = self.mark;
         if newest.is_none_or(|(when, _)| now.since(when) >= CAUGHT_UP_WITHIN) {
-            self.mark = Mark {
+            self.mark = LogMark {
                 newest: Some((now, last_index)),
                 before: newest.map(|(_, last)| last),
             };
@@ -310,7 +310,7 @@ impl Master {
     /// The peers' replication progress and health. Meaningful on the leader only.
     pub(crate) fn seat_peers(&self) -> Vec<Peer> {
         let mark = self.peers.mark.before;
-        let silent = self.peers.patience.silent;
+        let silent = self.peers.timeouts.silent;
         let now = self.now().monotonic;
         let peers = self.replica.peers();
         let peers = peers.iter().map(|peer| {
@@ -346,22 +346,22 @@ impl Master {
 
     /// Updates addresses and health. A leader also moves the Raft membership towards the desired
     /// one.
-    pub(super) fn tend_masters(&mut self, now: Now) {
-        if now.monotonic < self.peers.look_again {
+    pub(super) fn maintain_membership(&mut self, now: Now) {
+        if now.monotonic < self.peers.next_check {
             return;
         }
-        self.peers.look_again = now.monotonic.after(LOOK_EVERY);
+        self.peers.next_check = now.monotonic.after(CHECK_INTERVAL);
         let own = self.replica.identity().node;
         let advertised = self.advertised.clone();
         let state = self.shared_state();
         let state = state.read().unwrap_or_else(PoisonError::into_inner);
-        self.peers.look_at_addresses(&state, own, &advertised);
+        self.peers.update_addresses(&state, own, &advertised);
         drop(state);
-        self.look_at_own_health(now);
+        self.check_health(now);
         let state = self.shared_state();
         let state = state.read().unwrap_or_else(PoisonError::into_inner);
         if self.leader.is_none() {
-            self.peers.mark = Mark::default();
+            self.peers.mark = LogMark::default();
             self.peers.acknowledged.clear();
             self.peers.transfer.is_done();
             return;
@@ -372,10 +372,10 @@ impl Master {
             }
         }
         if let Some(leader) = &mut self.leader {
-            leader.know_masters(self.peers.addresses());
+            leader.set_masters(self.peers.addresses());
         }
         self.peers
-            .look_at_log(self.replica.last_index(), now.monotonic);
+            .mark_log_end(self.replica.last_index(), now.monotonic);
         self.peers.changing_since = match self.peers.changing_since {
             _ if !self.replica.members().changing => None,
             None => Some(now.monotonic),
@@ -433,7 +433,7 @@ impl Master {
 
     /// Answers or refuses operator calls that depend on Raft membership. Returns the event if the
     /// leader logic is to handle it.
-    pub(super) fn judge_seats(&mut self, event: Event) -> Option<Event> {
+    pub(super) fn intercept_membership_call(&mut self, event: Event) -> Option<Event> {
         let Event::Call {
             request:
                 Request::Operator {
@@ -563,7 +563,11 @@ impl Master {
         if let Some(transferee) = transferee {
             self.peers.transfer.demand(transferee, now.monotonic);
         }
-        let wait = if transferee.is_some() { FAREWELL } else { 0 };
+        let wait = if transferee.is_some() {
+            SHUTDOWN_TRANSFER_TIMEOUT
+        } else {
+            0
+        };
         self.stopping = Stopping::Until(now.monotonic.after(wait));
     }
 
@@ -638,7 +642,7 @@ impl Master {
 
     /// Detects this master's own removal after a membership change. A joining master has no
     /// membership yet.
-    pub(super) fn look_at_own_seat(&mut self) {
+    pub(super) fn check_own_membership(&mut self) {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let known = self.read_state(|state| own <= state.last_master());
         // A joint configuration still needs the members that are leaving.
@@ -655,8 +659,8 @@ mod tests {
     use crate::session::peers::Nobody;
 
     fn alone() -> Peers {
-        let patience = Patience::of(&Config::single(Storage::Memory));
-        Peers::new(Box::new(Nobody), patience)
+        let timeouts = PeerTimeouts::of(&Config::single(Storage::Memory));
+        Peers::new(Box::new(Nobody), timeouts)
     }
 
     fn says(node: u64, address: &str) -> PeerFacts {
@@ -678,7 +682,7 @@ mod tests {
         peers.tell(says(2, "moved:1"), &state);
         peers.tell(says(3, ""), &state);
 
-        peers.look_at_addresses(&state, 1, "own:1");
+        peers.update_addresses(&state, 1, "own:1");
 
         let addresses = [1, 2, 3].map(|node| peers.address(node));
         assert_eq!(addresses, [Some("own:1"), Some("moved:1"), Some("c:1")]);
@@ -694,7 +698,7 @@ mod tests {
         // One that is named has its place all the same.
         peers.tell(says(1, "a:2"), &state);
 
-        assert_eq!(peers.told.len(), MOST_UNNAMED + 1);
+        assert_eq!(peers.told.len(), MAX_UNKNOWN_PEERS + 1);
         assert!(peers.told(1).is_some());
     }
 }

@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use mete_model::{Bytes, ClaimId, MilliCpu, RunId, Span, TaskId, TaskSpec, Timestamp};
 
-use super::super::offer_book::Wanted;
+use super::super::offer_book::OfferSpec;
 use super::*;
 use crate::event::Monotonic;
 
@@ -24,7 +24,7 @@ fn cpu(milli: u64) -> Resources {
 }
 
 fn make(book: &mut OfferBook, owner: u128, on: u128, role: &str) -> OfferId {
-    let wanted = Wanted {
+    let wanted = OfferSpec {
         framework: framework(owner),
         role: RolePath::new(role).expect("a role"),
         claim: Some(ClaimId::new("c").expect("a claim")),
@@ -59,14 +59,14 @@ fn accept(offers: &[OfferId], launches: Vec<AcceptLaunch>) -> Accept {
     }
 }
 
-fn codes(judged: Judged) -> Vec<Code> {
+fn codes(judged: Validated) -> Vec<Code> {
     match judged {
-        Judged::Refused(verdicts) => verdicts.into_iter().map(|verdict| verdict.code).collect(),
-        Judged::Passed(passed) => panic!("passed: {passed:?}"),
+        Validated::Refused(verdicts) => verdicts.into_iter().map(|verdict| verdict.code).collect(),
+        Validated::Passed(passed) => panic!("passed: {passed:?}"),
     }
 }
 
-fn judged(book: &OfferBook, accept: &Accept) -> Judged {
+fn judged(book: &OfferBook, accept: &Accept) -> Validated {
     judge(book, framework(1), accept, &|_| true)
 }
 
@@ -75,7 +75,7 @@ fn launches_that_fit_the_offers_together_pass() {
     let mut book = OfferBook::new(1, Span::seconds(10));
     let ids = [make(&mut book, 1, 1, "a"), make(&mut book, 1, 1, "a")];
 
-    let Judged::Passed(passed) = judged(&book, &accept(&ids, vec![launch("t", 1500)])) else {
+    let Validated::Passed(passed) = judged(&book, &accept(&ids, vec![launch("t", 1500)])) else {
         panic!("it fits both together");
     };
 
@@ -96,7 +96,7 @@ fn more_than_offered_refuses_all_or_that_one_alone() {
     assert_eq!(all, [Code::NotAlone, Code::NotOffered, Code::NotAlone]);
 
     wanted.each_alone = true;
-    let Judged::Passed(passed) = judged(&book, &wanted) else {
+    let Validated::Passed(passed) = judged(&book, &wanted) else {
         panic!("two of three pass");
     };
     assert_eq!(passed.parts[0].tasks.len(), 2);
@@ -127,7 +127,7 @@ fn offers_of_two_agents_or_two_roles_are_split_before_any_effect() {
 #[test]
 fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
     let mut book = OfferBook::new(1, Span::seconds(10));
-    let part = |on| Wanted {
+    let part = |on| OfferSpec {
         framework: framework(1),
         role: RolePath::new("a").expect("a role"),
         claim: Some(ClaimId::new("c").expect("a claim")),
@@ -149,7 +149,7 @@ fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
         ..launch(name, 500)
     };
     let launches = vec![on("t1", 1), on("t2", 2), on("t3", 2), on("t4", 1)];
-    let Judged::Passed(passed) = judged(&book, &accept(&ids, launches.clone())) else {
+    let Validated::Passed(passed) = judged(&book, &accept(&ids, launches.clone())) else {
         panic!("all of it was offered");
     };
     let sizes: Vec<(AgentId, usize)> = passed
@@ -167,7 +167,7 @@ fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
     let mixed = accept(&[ids[0], other], vec![on("t", 1)]);
     assert_eq!(codes(judged(&book, &mixed)), [Code::BundleSplit]);
 
-    let taken = book.rescind(&ids[2..], Why::Agent, Timestamp(2));
+    let taken = book.rescind(&ids[2..], RescindReason::Agent, Timestamp(2));
     assert_eq!(taken.len(), 3, "one agent is lost, and all of it falls");
 }
 
@@ -180,8 +180,8 @@ fn each_way_for_an_offer_to_be_gone_has_its_answer() {
     book.accept(ids[1]);
     book.settle(ids[1], true, Timestamp(2));
     book.decline(ids[2], "no", Timestamp(2));
-    book.rescind(&ids[3..4], Why::Suppressed, Timestamp(2));
-    book.rescind(&ids[4..5], Why::Agent, Timestamp(2));
+    book.rescind(&ids[3..4], RescindReason::Suppressed, Timestamp(2));
+    book.rescind(&ids[4..5], RescindReason::Agent, Timestamp(2));
     book.expire(Timestamp(2), Monotonic(60_000));
 
     let code = |id: OfferId| {

@@ -21,8 +21,8 @@ fn cpu(milli: u64) -> Resources {
 }
 
 /// So much given back out of so much, of offers made at that time.
-fn given(resources: u64, free: u64, made: u64) -> GivenBack {
-    GivenBack {
+fn given(resources: u64, free: u64, made: u64) -> DeclinedResources {
+    DeclinedResources {
         resources: cpu(resources),
         free: cpu(free),
         made: Monotonic(made),
@@ -31,7 +31,7 @@ fn given(resources: u64, free: u64, made: u64) -> GivenBack {
 }
 
 /// Lifts and is lifted whatever the order.
-const ANY: Place = Place {
+const ANY: CallPosition = CallPosition {
     incarnation: 0,
     call: 0,
 };
@@ -112,10 +112,10 @@ fn a_decline_for_a_time_ends_early_for_shapes_declared_since_and_for_all_if_they
     declines.demand_changed(a.0, &a.1, &shape(1), ANY);
     assert_eq!(declines.get(&a)[0].except.len(), 1);
     assert_eq!(declines.take_touched(), BTreeSet::from([a.clone()]));
-    for milli in 1..=MOST_EXCEPT as u64 {
+    for milli in 1..=MAX_EXEMPT_SHAPES as u64 {
         declines.demand_changed(a.0, &a.1, &shape(milli), ANY);
     }
-    assert_eq!(declines.get(&a)[0].except.len(), MOST_EXCEPT);
+    assert_eq!(declines.get(&a)[0].except.len(), MAX_EXEMPT_SHAPES);
     declines.demand_changed(a.0, &a.1, &shape(100), ANY);
     assert!(declines.get(&a).is_empty());
     assert_eq!(declines.by_end, BTreeSet::new());
@@ -125,7 +125,7 @@ fn a_decline_for_a_time_ends_early_for_shapes_declared_since_and_for_all_if_they
 fn what_silence_hides_is_not_shown_again_for_new_demand() {
     let a = key(1, "a", 1);
     let mut declines = Declines::default();
-    let lapsed = GivenBack {
+    let lapsed = DeclinedResources {
         place: None,
         ..given(1, 1, 0)
     };
@@ -140,9 +140,9 @@ fn what_silence_hides_is_not_shown_again_for_new_demand() {
 #[test]
 fn what_was_sent_before_a_decline_does_not_lift_it() {
     let a = key(1, "a", 1);
-    let at = |incarnation, call| Place { incarnation, call };
+    let at = |incarnation, call| CallPosition { incarnation, call };
     let mut declines = Declines::default();
-    let given = GivenBack {
+    let given = DeclinedResources {
         place: Some(at(2, 5)),
         ..given(1, 1, 0)
     };
@@ -214,7 +214,7 @@ fn declines_of_one_key_are_bounded_and_none_stands_that_another_covers() {
         let given = given(100 - number, 100 - number, 200 + number);
         declines.note(a.clone(), given, SHORT, "small", Monotonic(200 + number));
     }
-    assert_eq!(declines.get(&a).len(), MOST);
+    assert_eq!(declines.get(&a).len(), MAX_PER_KEY);
     assert!(
         reasons(&declines, &a).contains(&"long".to_owned()),
         "the longest stays"

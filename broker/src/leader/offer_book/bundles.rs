@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::{AgentId, ClaimId, FrameworkId, OfferId, Timestamp};
 
-use super::{OfferBook, Wanted};
+use super::{OfferBook, OfferSpec};
 use crate::event::Monotonic;
 
 impl OfferBook {
     /// Books offers as one bundle.
     pub fn make_bundle(
         &mut self,
-        wanted: Vec<Wanted>,
+        wanted: Vec<OfferSpec>,
         now: Timestamp,
         monotonic: Monotonic,
     ) -> Vec<OfferId> {

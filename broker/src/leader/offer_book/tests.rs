@@ -11,8 +11,8 @@ fn framework(number: u128) -> FrameworkId {
     FrameworkId(uuid::Uuid::from_u128(1000 + number))
 }
 
-fn wanted(framework_number: u128, agent_number: u128) -> Wanted {
-    Wanted {
+fn wanted(framework_number: u128, agent_number: u128) -> OfferSpec {
+    OfferSpec {
         framework: framework(framework_number),
         role: RolePath::new("batch").expect("a role"),
         claim: Some(ClaimId::new("c").expect("a claim")),
@@ -42,7 +42,10 @@ fn an_offer_lapses_at_its_time_and_not_before() {
 
     assert_eq!(lapsed.len(), 1);
     assert!(book.get(id).is_none());
-    assert_eq!(book.ended(id).map(|ended| &ended.how), Some(&How::Expired));
+    assert_eq!(
+        book.ended(id).map(|ended| &ended.how),
+        Some(&OfferOutcome::Expired)
+    );
     assert!(book.offered_of_agent(agent(1)).is_none());
     let claim = ClaimId::new("c").expect("a claim");
     assert_eq!(book.slots_of(framework(1), &claim), 0);
@@ -56,12 +59,18 @@ fn an_accepted_offer_neither_lapses_nor_is_taken_back_until_its_command_applied(
     assert!(book.accept(id));
     assert!(!book.accept(id), "only once");
     assert!(book.expire(Timestamp(9), Monotonic(60_000)).is_empty());
-    assert!(book.rescind(&[id], Why::Agent, Timestamp(9)).is_empty());
+    assert!(
+        book.rescind(&[id], RescindReason::Agent, Timestamp(9))
+            .is_empty()
+    );
     assert!(book.offered_of_agent(agent(1)).is_some(), "still booked");
 
     book.settle(id, true, Timestamp(9));
     assert!(book.offered_of_agent(agent(1)).is_none());
-    assert_eq!(book.ended(id).map(|ended| &ended.how), Some(&How::Accepted));
+    assert_eq!(
+        book.ended(id).map(|ended| &ended.how),
+        Some(&OfferOutcome::Accepted)
+    );
 }
 
 #[test]
@@ -75,7 +84,7 @@ fn an_accept_that_was_never_logged_leaves_the_offer_open_with_its_old_deadline()
     assert!(book.decline(id, "too small", Timestamp(6)).is_some());
     assert_eq!(
         book.ended(id).map(|ended| ended.how.clone()),
-        Some(How::Declined("too small".to_owned()))
+        Some(OfferOutcome::Declined("too small".to_owned()))
     );
 }
 
@@ -114,7 +123,7 @@ fn what_became_of_a_frameworks_offers_is_counted_until_it_is_no_more() {
     assert_eq!(book.counts_of(framework(1)).made, 2);
     book.settle(second, true, Timestamp(1_000));
     assert_eq!(book.counts_of(framework(1)), Counts::default());
-    book.rescind(&[others], Why::Operator, Timestamp(2_000));
+    book.rescind(&[others], RescindReason::Operator, Timestamp(2_000));
     assert_eq!(book.counts().average_hold(), Span(2_000));
     assert_eq!(book.counts_of(framework(2)).rescinded, 1);
 
@@ -137,7 +146,7 @@ fn ids_of_another_term_mean_nothing() {
     assert!(!book.was_made(other));
     assert!(book.was_made(id));
     assert!(
-        book.rescind(&[other], Why::Operator, Timestamp(0))
+        book.rescind(&[other], RescindReason::Operator, Timestamp(0))
             .is_empty()
     );
 }
@@ -146,13 +155,13 @@ fn ids_of_another_term_mean_nothing() {
 fn history_is_bounded_and_still_finds_the_newest() {
     let mut book = book();
     let mut last = None;
-    for _ in 0..HISTORY + 10 {
+    for _ in 0..MAX_HISTORY + 10 {
         let id = book.make(wanted(1, 1), Timestamp(0), Monotonic(0));
         book.decline(id, "", Timestamp(0));
         last = Some(id);
     }
     let last = last.expect("one was made");
-    assert_eq!(book.history().count(), HISTORY);
+    assert_eq!(book.history().count(), MAX_HISTORY);
     assert!(book.ended(last).is_some());
     let first = OfferId { number: 1, ..last };
     assert!(book.ended(first).is_none());
@@ -202,7 +211,7 @@ proptest! {
                 Step::Decline(at) => { book.decline(pick(at), "", Timestamp(0)); }
                 Step::RescindAgent(a) => {
                     let open = book.open_of_agent(agent(a));
-                    book.rescind(&open, Why::Agent, Timestamp(0));
+                    book.rescind(&open, RescindReason::Agent, Timestamp(0));
                 }
                 Step::Expire(by) => {
                     monotonic = monotonic.after(by);

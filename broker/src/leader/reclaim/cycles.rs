@@ -29,7 +29,7 @@ pub(super) enum Pause {
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct ClaimHistory {
     /// It has won room by band or fair share, and lost none since.
     has_won: bool,
     losses: u32,
@@ -41,7 +41,7 @@ struct History {
     targets: u64,
 }
 
-impl History {
+impl ClaimHistory {
     fn win(&mut self, ticket: &Ticket, at: Timestamp) {
         self.has_won |= ticket.cause == Cause::R0 || ticket.cause.is_fair();
         let win = (ticket.opened..=at, ticket.launched);
@@ -79,7 +79,7 @@ impl History {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Cycles(BTreeMap<ClaimKey, History>);
+pub(super) struct Cycles(BTreeMap<ClaimKey, ClaimHistory>);
 
 impl Cycles {
     /// Records a ticket that has ended.

@@ -13,35 +13,35 @@ use mete_model::{Code, RolePath, Span, Timestamp};
 use mete_state::{State, Ticket};
 
 /// Rounds for which a role must have been below its target.
-const SETTLE: u64 = 3;
+const SETTLE_ROUNDS: u64 = 3;
 
 /// Fair share is planned only every fifth round, because it examines the whole cluster. Guarantees
 /// are planned in every round.
-const EVERY: u64 = 5;
+const ROUND_INTERVAL: u64 = 5;
 
 /// Rounds between two fair-share plans for the same claim.
-const AGAIN: u64 = 30;
+const CLAIM_INTERVAL: u64 = 30;
 
 /// The sliding window of the fair-share budget, counted from each ticket's end.
 const WINDOW: Span = Span::minutes(1);
 
 /// The sliding window of the move budget.
-const BUDGET: Span = Span::minutes(60);
+const MOVE_WINDOW: Span = Span::minutes(60);
 
 /// How long a claim waits before other tasks are moved for it.
-pub(super) const PATIENCE: Span = Span::minutes(1);
+pub(super) const MOVE_AFTER: Span = Span::minutes(1);
 
 /// Each budget is the cluster's capacity divided by this.
-const PART: u64 = 50;
+const BUDGET_DIVISOR: u64 = 50;
 
 /// Roles that wait below their targets, and since which round.
 #[derive(Debug, Default)]
-pub(super) struct Lacking {
+pub(super) struct BelowTarget {
     since: BTreeMap<RolePath, u64>,
     is_left_out: bool,
 }
 
-impl Lacking {
+impl BelowTarget {
     /// Records the roles that are below their targets in this round. Each keeps the first round of
     /// its unbroken streak.
     pub(super) fn note(&mut self, roles: BTreeSet<RolePath>, round: u64) {
@@ -67,14 +67,14 @@ impl Lacking {
     /// Whether the role has been below its target for long enough.
     pub(super) fn is_settled(&self, role: &RolePath, round: u64) -> bool {
         let since = self.since.get(role);
-        since.is_some_and(|since| round.saturating_sub(*since) >= SETTLE)
+        since.is_some_and(|since| round.saturating_sub(*since) >= SETTLE_ROUNDS)
     }
 }
 
 /// Whether fair share is planned in this round for a claim last planned in `looked_at`; 0 = never.
 pub(super) fn is_due(looked_at: u64, round: u64) -> bool {
-    let is_new = looked_at == 0 || round.saturating_sub(looked_at) >= AGAIN;
-    is_new && round.is_multiple_of(EVERY)
+    let is_new = looked_at == 0 || round.saturating_sub(looked_at) >= CLAIM_INTERVAL;
+    is_new && round.is_multiple_of(ROUND_INTERVAL)
 }
 
 /// Whether the budget allows preempting for one such task.
@@ -90,7 +90,9 @@ pub(super) fn pace(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
 
 /// The remaining move budget.
 pub(super) fn moves(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
-    left(state, capacity, (now, BUDGET), |cause| cause == Cause::Move)
+    left(state, capacity, (now, MOVE_WINDOW), |cause| {
+        cause == Cause::Move
+    })
 }
 
 /// The budget less the open and recent tickets whose cause `counts`.
@@ -109,7 +111,7 @@ fn left(
         }
     }
     let left = capacity.iter().map(|(kind, amount)| {
-        let part = amount.checked_div(PART).unwrap_or(0);
+        let part = amount.checked_div(BUDGET_DIVISOR).unwrap_or(0);
         (kind.clone(), part.saturating_sub(taken.get(kind)))
     });
     Pace {
@@ -169,7 +171,7 @@ mod tests {
     #[test]
     fn a_role_counts_from_the_first_of_the_rounds_without_a_break() {
         let role = RolePath::new("a").expect("a role");
-        let mut lacking = Lacking::default();
+        let mut lacking = BelowTarget::default();
         for round in [1, 2, 3] {
             assert!(!lacking.is_settled(&role, round), "round {round}");
             lacking.note(BTreeSet::from([role.clone()]), round);

@@ -16,13 +16,13 @@ use super::trust::is_lapse;
 const MEMORY: Span = Span::minutes(60);
 
 /// A task preempted this often within [`MEMORY`] is exempt from fair share.
-const HITS: usize = 3;
+const MAX_PREEMPTIONS: usize = 3;
 
 /// The window in which repeated or mutual preemption counts as thrashing.
-const TURNS: Span = Span::minutes(10);
+const THRASH_WINDOW: Span = Span::minutes(10);
 
 /// The oldest entries are dropped first.
-const MOST: usize = 100_000;
+const MAX_ENTRIES: usize = 100_000;
 
 /// A task, whatever its attempt.
 type Task = (FrameworkId, TaskId);
@@ -39,7 +39,7 @@ struct Taken {
 
 /// The preemptions of the last hour, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Past {
+pub(super) struct History {
     taken: VecDeque<Taken>,
     /// The last ticket that was read.
     last: Option<TicketId>,
@@ -48,7 +48,7 @@ pub(super) struct Past {
     pub(super) cycles: Cycles,
 }
 
-impl Past {
+impl History {
     /// Reads newly closed tickets and drops old entries. Returns the framework of each recent
     /// ticket whose earmark went unused.
     pub(super) fn read(&mut self, state: &State, now: Timestamp) -> Vec<FrameworkId> {
@@ -59,7 +59,7 @@ impl Past {
             .collect();
         let is_lapse = |ticket: &&&Ticket| {
             let ended = ticket.ended.unwrap_or_default();
-            is_lapse(ticket) && ended.after(TURNS) > now
+            is_lapse(ticket) && ended.after(THRASH_WINDOW) > now
         };
         let mut lapses: Vec<_> = new.iter().filter(is_lapse).collect();
         lapses.dedup_by(|one, other| are_one([one, other], state));
@@ -73,7 +73,7 @@ impl Past {
             self.cycles.add(ticket, state);
         }
         self.last = newest.or(self.last);
-        let surplus = self.taken.len().saturating_sub(MOST);
+        let surplus = self.taken.len().saturating_sub(MAX_ENTRIES);
         self.taken.drain(..surplus);
         while self
             .taken
@@ -83,7 +83,7 @@ impl Past {
             self.taken.pop_front();
         }
         if is_news {
-            self.say_turns(now);
+            self.log_thrashing(now);
         }
         lapses
     }
@@ -112,23 +112,25 @@ impl Past {
             let hits = hits.entry(&taken.task).or_default();
             *hits = hits.saturating_add(1);
         }
-        let spared = hits.into_iter().filter(|(_, hits)| *hits >= HITS);
+        let spared = hits
+            .into_iter()
+            .filter(|(_, hits)| *hits >= MAX_PREEMPTIONS);
         spared.map(|(task, _)| task).collect()
     }
 
     /// Pairs of preempting and preempted role in which one claim preempted the same task twice, or
     /// each role preempted the other by fair share.
-    pub(super) fn turns(&self, now: Timestamp) -> BTreeSet<(&RolePath, &RolePath)> {
+    pub(super) fn thrashing(&self, now: Timestamp) -> BTreeSet<(&RolePath, &RolePath)> {
         let mut seen: BTreeSet<(&Task, &Claimant)> = BTreeSet::new();
         let mut fair: BTreeSet<(&RolePath, &RolePath)> = BTreeSet::new();
-        let mut turns = BTreeSet::new();
+        let mut thrashing = BTreeSet::new();
         let recent = self.taken.iter().rev();
-        for taken in recent.take_while(|taken| taken.at.after(TURNS) > now) {
+        for taken in recent.take_while(|taken| taken.at.after(THRASH_WINDOW) > now) {
             let Some((claimant, role)) = &taken.by else {
                 continue;
             };
             if !seen.insert((&taken.task, claimant)) {
-                turns.insert((role, &taken.from));
+                thrashing.insert((role, &taken.from));
             }
             if taken.is_fair && *role != taken.from {
                 fair.insert((role, &taken.from));
@@ -137,17 +139,18 @@ impl Past {
         let both = fair
             .iter()
             .filter(|(by, from)| fair.contains(&(*from, *by)));
-        turns.extend(both);
-        turns
+        thrashing.extend(both);
+        thrashing
     }
 
-    fn say_turns(&mut self, now: Timestamp) {
-        let turns = self.turns(now).into_iter();
-        let turns: BTreeSet<(RolePath, RolePath)> =
-            turns.map(|(by, from)| (by.clone(), from.clone())).collect();
-        for (by, from) in turns.difference(&self.said) {
+    fn log_thrashing(&mut self, now: Timestamp) {
+        let thrashing = self.thrashing(now).into_iter();
+        let thrashing: BTreeSet<(RolePath, RolePath)> = thrashing
+            .map(|(by, from)| (by.clone(), from.clone()))
+            .collect();
+        for (by, from) in thrashing.difference(&self.said) {
             tracing::warn!(%by, %from, "preemption is thrashing between two roles; pausing fair share between them");
         }
-        self.said = turns;
+        self.said = thrashing;
     }
 }

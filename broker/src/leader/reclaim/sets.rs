@@ -6,9 +6,9 @@ use mete_model::{FrameworkId, RolePath, Sets};
 use mete_state::command::OpenTicket;
 use mete_state::{ClaimRecord, Command, State, Ticket};
 
-use super::Wish;
+use super::Candidate;
 use crate::leader::LeaderTerm;
-use crate::leader::offer_book::Wanted;
+use crate::leader::offer_book::OfferSpec;
 
 /// The number of tasks to preempt for. A set of a super-gang that has not started asks only for its
 /// minimum.
@@ -63,7 +63,7 @@ fn with_tickets(record: &ClaimRecord, state: &State) -> usize {
 }
 
 /// Cancels a super-gang's tickets once too few of its sets have one.
-pub(super) fn left_alone(state: &State) -> impl Iterator<Item = Command> {
+pub(super) fn cancel_incomplete(state: &State) -> impl Iterator<Item = Command> {
     let alone = state.open_tickets().filter(|ticket| {
         record_of(ticket, state).is_some_and(|it| with_tickets(it, state) < state.missing_sets(it))
     });
@@ -97,18 +97,18 @@ fn gang_of(record: &ClaimRecord) -> Option<(FrameworkId, &RolePath, &Sets)> {
 
 /// The first `most` candidates, then the sets of the first super-gang. The sets go last because
 /// their bookings may be dropped, and later claims could not use what they booked.
-pub(super) fn one_at_the_end<'a>(
-    wishes: Vec<Wish<'a>>,
+pub(super) fn with_one_super_gang<'a>(
+    candidates: Vec<Candidate<'a>>,
     most: usize,
     state: &State,
-) -> Vec<Wish<'a>> {
-    let (sets, mut wishes): (Vec<_>, Vec<_>) = wishes
+) -> Vec<Candidate<'a>> {
+    let (sets, mut candidates): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|it| state.missing_sets(it.record) > 1);
-    wishes.truncate(most);
+    candidates.truncate(most);
     let first = sets.first().and_then(|it| gang_of(it.record));
-    wishes.extend(sets.iter().filter(|it| gang_of(it.record) == first));
-    wishes
+    candidates.extend(sets.iter().filter(|it| gang_of(it.record) == first));
+    candidates
 }
 
 impl LeaderTerm {
@@ -117,7 +117,7 @@ impl LeaderTerm {
         &self,
         record: &ClaimRecord,
         state: &State,
-    ) -> Vec<(TicketId, Wanted)> {
+    ) -> Vec<(TicketId, OfferSpec)> {
         let ready = state.waiting_sets(record).filter_map(|set| {
             let ticket = state
                 .tickets_of_claim(set.framework, &set.claim.id)

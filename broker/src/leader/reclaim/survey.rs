@@ -18,10 +18,10 @@ use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
 use mete_state::{Claimant, OpenTicket, PlacePlan, QuotaKinds, Run, State};
 
 use super::balance::Balance;
-use super::fairness::{PATIENCE, moves, pace};
+use super::fairness::{MOVE_AFTER, moves, pace};
 use super::places::{Group, groups};
 use super::roles::Roles;
-use super::{Reclaim, Wish, knows_quota_tickets};
+use super::{Candidate, Preemption, knows_quota_tickets};
 use crate::leader::declines::Declines;
 use crate::leader::offer_book::OfferBook;
 
@@ -35,7 +35,7 @@ pub(super) struct Sources<'a> {
     pub(super) revision: u64,
     pub(super) book: &'a OfferBook,
     pub(super) declines: &'a Declines,
-    pub(super) reclaim: &'a Reclaim,
+    pub(super) reclaim: &'a Preemption,
     pub(super) now: Timestamp,
     /// Runs that are certain to end within this time are awaited instead of preempted.
     pub(super) soon: Span,
@@ -57,7 +57,7 @@ pub(super) enum Found {
 type Planned = (reclaim::Claimant, Result<Plan, NoPlan>);
 
 #[derive(Debug)]
-pub(super) struct Survey<'a> {
+pub(super) struct Planning<'a> {
     sources: Sources<'a>,
     planner: Planner<'a>,
     /// These three map the planner's indexes to roles, agents and runs.
@@ -70,14 +70,14 @@ pub(super) struct Survey<'a> {
     given: BTreeSet<(FrameworkId, &'a RunId)>,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> Planning<'a> {
     pub(super) fn of(sources: Sources<'a>) -> Self {
         let mut cluster = Cluster {
             counted: sources.state.root_quota().counted.clone(),
             capacity: sources.targets.capacity.clone(),
             ..Cluster::default()
         };
-        let mut survey = Self {
+        let mut planning = Self {
             sources,
             planner: Planner::default(),
             roles: Roles::of(sources, &mut cluster),
@@ -86,22 +86,24 @@ impl<'a> Survey<'a> {
             moves: Pace::default(),
             given: BTreeSet::new(),
         };
-        survey.take_units(&mut cluster);
-        survey.roles.protect_own_work(sources.targets, &mut cluster);
-        survey.set_apart(&mut cluster);
+        planning.take_units(&mut cluster);
+        planning
+            .roles
+            .protect_own_work(sources.targets, &mut cluster);
+        planning.set_apart(&mut cluster);
         let capacity = sources.view.capacity();
         cluster.pace = Some(pace(sources.state, &capacity, sources.now));
-        survey.moves = moves(sources.state, &capacity, sources.now);
+        planning.moves = moves(sources.state, &capacity, sources.now);
         match Planner::new(cluster) {
-            Ok(planner) => survey.planner = planner,
+            Ok(planner) => planning.planner = planner,
             Err(why) => {
                 tracing::error!(?why, "the preemption planner rejected the cluster snapshot")
             }
         }
         for ticket in sources.state.open_tickets() {
-            survey.defer_surplus(&Balance::of(ticket, sources.state));
+            planning.defer_surplus(&Balance::of(ticket, sources.state));
         }
-        survey
+        planning
     }
 
     fn defer_surplus(&mut self, balance: &Balance<'a>) {
@@ -113,7 +115,7 @@ impl<'a> Survey<'a> {
 
     /// Pauses fair share between roles that are thrashing.
     fn set_apart(&self, cluster: &mut Cluster<'a>) {
-        for (by, from) in self.sources.reclaim.past.turns(self.sources.now) {
+        for (by, from) in self.sources.reclaim.past.thrashing(self.sources.now) {
             if let Some((by, from)) = self.roles.leaf(by).zip(self.roles.leaf(from)) {
                 cluster.apart.extend([(by, from), (from, by)]);
             }
@@ -218,12 +220,12 @@ impl<'a> Survey<'a> {
     }
 
     /// Plans for a claim and books its ticket.
-    pub(super) fn plan(&mut self, wish: &Wish<'a>) -> Found {
-        let claim = &wish.record.claim;
+    pub(super) fn plan(&mut self, candidate: &Candidate<'a>) -> Found {
+        let claim = &candidate.record.claim;
         let Some(role) = self.roles.leaf(&claim.role) else {
             return Found::Room;
         };
-        let Some((claimant, plan)) = self.search(wish, role) else {
+        let Some((claimant, plan)) = self.search(candidate, role) else {
             return Found::Room;
         };
         let plan = match plan {
@@ -232,18 +234,18 @@ impl<'a> Survey<'a> {
                 if why == NoPlan::Later {
                     self.planner.stop_fairness();
                 }
-                let Some(plan) = self.move_for(wish, &claimant) else {
+                let Some(plan) = self.move_for(candidate, &claimant) else {
                     return Found::Nothing(why);
                 };
                 plan
             }
         };
-        let is_set = self.sources.state.missing_sets(wish.record) > 1;
+        let is_set = self.sources.state.missing_sets(candidate.record) > 1;
         let together = claimant.min > 1 || is_set;
         let mut frees_quota = QuotaKinds::default();
         if plan.rule.is_some() && knows_quota_tickets(self.sources.state) {
             frees_quota.0.clone_from(&plan.frees_quota);
-            if self.needs_all_victims(wish, &plan) {
+            if self.needs_all_victims(candidate, &plan) {
                 let task = Charge::of_shape(&claim.shape);
                 frees_quota.0 = task.iter().map(|(kind, _)| kind.clone()).collect();
             }
@@ -253,7 +255,7 @@ impl<'a> Survey<'a> {
                 let everywhere = together || !frees_quota.is_empty();
                 let mut places = self.places(&plan, &claim.shape, everywhere);
                 if matches!(cause, Cause::R1 | Cause::R1L) {
-                    self.name_stopping(&mut places, wish.grace);
+                    self.name_stopping(&mut places, candidate.grace);
                 }
                 // The planner also reports `R1L` for a victim that merely ranks as owned.
                 let is_plain = cause == Cause::R1L && !plan.takes_guarantee;
@@ -265,12 +267,12 @@ impl<'a> Survey<'a> {
             }
             None if plan.ready == 0 => return Found::Room,
             None => {
-                let owned = self.owned_tasks(wish).min(claimant.count);
+                let owned = self.owned_tasks(candidate).min(claimant.count);
                 if owned < claimant.min.max(1) {
                     return Found::Ending;
                 }
                 let least = if together { claimant.min } else { 0 };
-                let places = self.stopping(&plan, (&claim.shape, owned), (least, wish.grace));
+                let places = self.stopping(&plan, (&claim.shape, owned), (least, candidate.grace));
                 if places.is_empty() {
                     return Found::Ending;
                 }
@@ -281,13 +283,13 @@ impl<'a> Survey<'a> {
         Found::Ticket(Box::new(OpenTicket {
             cause,
             claimant: Some(Claimant {
-                framework: wish.record.framework,
+                framework: candidate.record.framework,
                 claim: claim.id.clone(),
             }),
             role: Some(claim.role.clone()),
             places,
             frees_quota,
-            deadline: self.sources.now.after(wish.grace),
+            deadline: self.sources.now.after(candidate.grace),
             kill_grace: EVICTION_GRACE,
             targets: self.sources.revision,
         }))
@@ -297,7 +299,7 @@ impl<'a> Survey<'a> {
     /// a band would give the idle room of several places away, which delays an owner and makes a
     /// gang start over. One for a guarantee would spare a victim whenever a task of the owner ends
     /// beside it, which brings the owner nothing.
-    fn needs_all_victims(&self, wish: &Wish<'_>, plan: &Plan) -> bool {
+    fn needs_all_victims(&self, candidate: &Candidate<'_>, plan: &Plan) -> bool {
         let Sources { state, book, .. } = self.sources;
         let mut agents = plan
             .places
@@ -305,25 +307,25 @@ impl<'a> Survey<'a> {
             .filter_map(|it| self.agents.get(it.agent));
         let has_own = |agent: &AgentId| {
             let mut runs = state.runs_on(*agent);
-            runs.any(|run| run.role == wish.record.claim.role)
+            runs.any(|run| run.role == candidate.record.claim.role)
                 || book.offered_of_agent(*agent).is_some()
         };
         if plan.rule == Some(Cause::R0) {
-            return (wish.is_owned || wish.together > 1) && plan.places.len() > 1;
+            return (candidate.is_owned || candidate.together > 1) && plan.places.len() > 1;
         }
         matches!(plan.rule, Some(Cause::R1 | Cause::R1L))
-            && wish.tasks > plan.tasks
+            && candidate.tasks > plan.tasks
             && agents.any(has_own)
     }
 
     /// Plans in each candidate domain and keeps the plan with the fewest victims; `None` if there
     /// is no domain.
-    fn search(&self, wish: &Wish<'_>, role: usize) -> Option<Planned> {
+    fn search(&self, candidate: &Candidate<'_>, role: usize) -> Option<Planned> {
         let mut best: Option<Planned> = None;
-        for group in self.groups_for(wish) {
-            let mut claimant = wish.claimant(role, group);
-            claimant.insists = self.sources.state.insists(&wish.record.claim.role);
-            if wish.record.claim.terms.no_reclaim {
+        for group in self.groups_for(candidate) {
+            let mut claimant = candidate.claimant(role, group);
+            claimant.insists = self.sources.state.insists(&candidate.record.claim.role);
+            if candidate.record.claim.terms.no_reclaim {
                 // What a parent owns, a sibling could take back.
                 let is_own_work = role >= self.roles.paths().len();
                 claimant.levels = Some(if is_own_work { 2 } else { 1 });
@@ -331,12 +333,12 @@ impl<'a> Survey<'a> {
             if claimant.count < claimant.min {
                 continue;
             }
-            let mut plan = self.planner.plan(&claimant, wish.rules);
-            let all = self.owned_tasks(wish).min(claimant.count);
+            let mut plan = self.planner.plan(&claimant, candidate.rules);
+            let all = self.owned_tasks(candidate).min(claimant.count);
             if plan.is_err() && claimant.min <= 1 && all > 1 {
                 // A victim too large to preempt for one task may be justified for all of them.
                 let least = std::mem::replace(&mut claimant.min, all);
-                match self.planner.plan(&claimant, wish.rules) {
+                match self.planner.plan(&claimant, candidate.rules) {
                     Ok(found) => plan = Ok(found),
                     Err(_) => claimant.min = least,
                 }
@@ -373,23 +375,24 @@ impl<'a> Survey<'a> {
     }
 
     /// The claim's role and its ancestors.
-    fn path(&self, wish: &Wish<'_>) -> impl Iterator<Item = &Role> {
+    fn path(&self, candidate: &Candidate<'_>) -> impl Iterator<Item = &Role> {
         let role = |place: Option<usize>| self.planner.cluster().roles.get(place?);
-        let leaf = role(self.roles.leaf(&wish.record.claim.role));
+        let leaf = role(self.roles.leaf(&candidate.record.claim.role));
         std::iter::successors(leaf, move |below| role(below.parent))
     }
 
     /// Tasks of a claim that its role or an ancestor still owns.
-    pub(super) fn owned_tasks(&self, wish: &Wish<'_>) -> u32 {
-        let owned = |role| self.tasks_within(role, &wish.record.claim.shape, &Charge::default());
-        self.path(wish).map(owned).max().unwrap_or(0)
+    pub(super) fn owned_tasks(&self, candidate: &Candidate<'_>) -> u32 {
+        let owned =
+            |role| self.tasks_within(role, &candidate.record.claim.shape, &Charge::default());
+        self.path(candidate).map(owned).max().unwrap_or(0)
     }
 
     /// Tasks of a claim that its role gets when the ancestors' guarantees are divided by weight.
-    pub(super) fn inherited_tasks(&self, wish: &Wish<'_>) -> u32 {
-        let claim = &wish.record.claim;
+    pub(super) fn inherited_tasks(&self, candidate: &Candidate<'_>) -> u32 {
+        let claim = &candidate.record.claim;
         let both = self
-            .path(wish)
+            .path(candidate)
             .next()
             .zip(self.sources.targets.of_work(&claim.role));
         both.map_or(0, |(role, it)| {
@@ -398,9 +401,13 @@ impl<'a> Survey<'a> {
     }
 
     /// Plans moves that make room for one task of a long-waiting claim, within the budget.
-    fn move_for(&mut self, wish: &Wish<'a>, claimant: &reclaim::Claimant) -> Option<Plan> {
+    fn move_for(
+        &mut self,
+        candidate: &Candidate<'a>,
+        claimant: &reclaim::Claimant,
+    ) -> Option<Plan> {
         let Sources { now, .. } = self.sources;
-        if wish.record.submitted.after(PATIENCE) > now {
+        if candidate.record.submitted.after(MOVE_AFTER) > now {
             return None;
         }
         let plan = self.planner.move_for(claimant)?;
@@ -421,14 +428,19 @@ impl<'a> Survey<'a> {
 
     /// The candidate domains for a claim, without agents on which its framework has a decline for
     /// the role.
-    fn groups_for(&self, wish: &Wish<'_>) -> Vec<Group> {
-        let (framework, role) = (wish.record.framework, &wish.record.claim.role);
+    fn groups_for(&self, candidate: &Candidate<'_>) -> Vec<Group> {
+        let (framework, role) = (candidate.record.framework, &candidate.record.claim.role);
         let declined = self.sources.declines.of_framework(framework);
         let declined = declined.filter(|(key, _)| key.1 == *role);
         let declined: BTreeSet<AgentId> = declined.map(|(key, _)| key.2).collect();
         let Sources { state, view, .. } = self.sources;
         let round = self.sources.reclaim.rounds;
-        groups((state, view), wish.record, (&self.agents, &declined), round)
+        groups(
+            (state, view),
+            candidate.record,
+            (&self.agents, &declined),
+            round,
+        )
     }
 
     /// Converts a plan to each agent's task resources and victims. Unless the tasks start together,

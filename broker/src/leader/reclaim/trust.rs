@@ -18,22 +18,22 @@ const DECLINED: &str = "the claim declined what was set aside for it";
 const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
 /// The weight never falls below 1/1024.
-const MOST_DOUBTS: u32 = 10;
+const MAX_PENALTY: u32 = 10;
 
 /// Penalties for unused earmarks. Each lapse halves the weight of a framework's waiting demand in
 /// the targets, and each accept doubles it again.
 #[derive(Debug, Default)]
-pub(super) struct Doubts(BTreeMap<FrameworkId, u32>);
+pub(super) struct Penalties(BTreeMap<FrameworkId, u32>);
 
-impl Doubts {
+impl Penalties {
     /// How many times the weight is halved.
     pub(super) fn of(&self, framework: FrameworkId) -> u32 {
         self.0.get(&framework).copied().unwrap_or(0)
     }
 
     pub(super) fn lapsed(&mut self, framework: FrameworkId) {
-        let doubts = self.0.entry(framework).or_default();
-        *doubts = doubts.saturating_add(1).min(MOST_DOUBTS);
+        let penalty = self.0.entry(framework).or_default();
+        *penalty = penalty.saturating_add(1).min(MAX_PENALTY);
     }
 
     pub(super) fn accepted(&mut self, framework: FrameworkId) {
@@ -55,11 +55,11 @@ impl Doubts {
 const MEMORY: Span = Span::minutes(10);
 
 /// This many recent lapses without a launch since block a framework's tickets.
-const LAPSES: usize = 3;
+const MAX_LAPSES: usize = 3;
 
 /// The recent lapses of each framework, newest first.
 #[derive(Debug)]
-pub(super) struct Trust<'a> {
+pub(super) struct RecentLapses<'a> {
     state: &'a State,
     now: Timestamp,
     lapses: BTreeMap<FrameworkId, Vec<&'a Ticket>>,
@@ -67,7 +67,7 @@ pub(super) struct Trust<'a> {
     redeemed: BTreeMap<FrameworkId, bool>,
 }
 
-impl<'a> Trust<'a> {
+impl<'a> RecentLapses<'a> {
     pub(super) fn of(state: &'a State, now: Timestamp) -> Self {
         let ended = |ticket: &Ticket| ticket.ended.unwrap_or_default();
         let recent = state.closed_tickets().rev();
@@ -87,7 +87,7 @@ impl<'a> Trust<'a> {
     }
 
     /// Whether the claim may get a ticket.
-    pub(super) fn in_claim(&mut self, record: &ClaimRecord, grace: Span) -> bool {
+    pub(super) fn may_preempt(&mut self, record: &ClaimRecord, grace: Span) -> bool {
         let Some(lapses) = self.lapses.get(&record.framework) else {
             return true;
         };
@@ -103,7 +103,7 @@ impl<'a> Trust<'a> {
         let times = lapses
             .chunk_by(|one, other| are_one([one, other], self.state))
             .count();
-        let Some(last) = lapses.first().filter(|_| times >= LAPSES) else {
+        let Some(last) = lapses.first().filter(|_| times >= MAX_LAPSES) else {
             return true;
         };
         let (state, last) = (self.state, ended(last));

@@ -3,7 +3,7 @@
 use mete_model::{Claim, FrameworkId};
 use mete_state::{Caller, Command, State};
 
-use super::{Cast, PLANNED_AT_ONCE, QUIET, Rehearsal};
+use super::{CLAIMS_PER_ROUND, DryRun, DryRunInput, QUIET_ROUNDS};
 
 /// Caps the rounds that a long queue adds.
 const MAX_EXTRA_ROUNDS: usize = 16;
@@ -11,9 +11,9 @@ const MAX_EXTRA_ROUNDS: usize = 16;
 /// Declares the claims and returns the state after the planner has considered each of them.
 /// Copies the whole state, so it must not run on the master's loop.
 #[must_use]
-pub fn forecast(cast: Cast, framework: FrameworkId, claims: Vec<Claim>) -> Option<State> {
-    let mut rehearsal = Rehearsal::begin(cast).ok()?;
-    let known = rehearsal.state.framework(framework)?;
+pub fn forecast(input: DryRunInput, framework: FrameworkId, claims: Vec<Claim>) -> Option<State> {
+    let mut dry_run = DryRun::begin(input).ok()?;
+    let known = dry_run.state.framework(framework)?;
     let declare = Command::UpdateDemand {
         caller: Caller {
             framework,
@@ -25,11 +25,11 @@ pub fn forecast(cast: Cast, framework: FrameworkId, claims: Vec<Claim>) -> Optio
         upsert: claims,
         remove: Vec::new(),
     };
-    rehearsal.command(declare).ok()?;
-    rehearsal.round();
-    let extra = rehearsal.term.reasons.waiting().div_ceil(PLANNED_AT_ONCE);
-    for _ in 0..QUIET.saturating_add(extra.min(MAX_EXTRA_ROUNDS)) {
-        rehearsal.round();
+    dry_run.command(declare).ok()?;
+    dry_run.round();
+    let extra = dry_run.term.reasons.waiting().div_ceil(CLAIMS_PER_ROUND);
+    for _ in 0..QUIET_ROUNDS.saturating_add(extra.min(MAX_EXTRA_ROUNDS)) {
+        dry_run.round();
     }
-    Some(rehearsal.state)
+    Some(dry_run.state)
 }

@@ -7,7 +7,7 @@ use mete_model::quota::{Cause, RoleExtras, RoleQuota, RootQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Span};
 use mete_state::{Claimant, Run};
 
-use super::Rehearsal;
+use super::DryRun;
 use crate::leader::numbers::{ByRole, numbers};
 use crate::leader::reasons::Record;
 
@@ -24,7 +24,7 @@ pub type Edit = (Option<RoleSettings>, Option<RoleSettings>);
 
 /// The forecast effect of a quota change.
 #[derive(Clone, Debug, Default)]
-pub struct Outlook {
+pub struct QuotaForecast {
     /// The log index of the state that the forecast started from.
     pub revision: u64,
     /// The roles that change.
@@ -34,7 +34,7 @@ pub struct Outlook {
     /// Tasks that start because of the change, by claim and agent.
     pub starts: BTreeMap<ClaimKey, BTreeMap<AgentId, u32>>,
     /// Runs that are preempted because of the change.
-    pub leaves: Vec<Leaving>,
+    pub leaves: Vec<ForecastVictim>,
     /// Claims with more waiting tasks than before, with their reasons.
     pub waits: Vec<Record>,
     /// The roles' figures before the change.
@@ -47,7 +47,7 @@ pub struct Outlook {
 
 /// A run that the change would preempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leaving {
+pub struct ForecastVictim {
     /// Its framework.
     pub framework: FrameworkId,
     /// The run.
@@ -70,7 +70,7 @@ pub struct Leaving {
 
 /// The state just before the change.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct Baseline {
     index: u64,
     roles: BTreeMap<RolePath, RoleSettings>,
     root: RootSettings,
@@ -78,11 +78,11 @@ pub(super) struct Mark {
     numbers: ByRole,
 }
 
-impl Rehearsal {
-    pub(super) fn mark(&self) -> Mark {
+impl DryRun {
+    pub(super) fn baseline(&self) -> Baseline {
         let waiting = self.term.reasons.iter();
         let waiting = waiting.map(|it| ((it.framework, it.claim.clone()), it.remaining));
-        Mark {
+        Baseline {
             index: self.index,
             roles: self.quotas(),
             root: self.root_settings(),
@@ -106,30 +106,30 @@ impl Rehearsal {
     }
 
     /// Compares the current state with the baseline.
-    pub(super) fn since(&self, mark: Mark, is_whole: bool) -> Outlook {
+    pub(super) fn since(&self, baseline: Baseline, is_whole: bool) -> QuotaForecast {
         let root = self.root_settings();
-        let root = (root != mark.root).then_some((mark.root, root));
-        let mut outlook = Outlook {
+        let root = (root != baseline.root).then_some((baseline.root, root));
+        let mut outlook = QuotaForecast {
             revision: self.began,
-            edits: edits(mark.roles, self.quotas()),
+            edits: edits(baseline.roles, self.quotas()),
             root,
-            before: mark.numbers,
+            before: baseline.numbers,
             after: numbers(&self.state, self.term.view()),
             is_whole,
-            ..Outlook::default()
+            ..QuotaForecast::default()
         };
         for run in self.state.all_runs() {
-            let is_new = run.launched_at > mark.index;
+            let is_new = run.launched_at > baseline.index;
             let is_over = run.phase.is_terminal();
             if is_new && !is_over {
                 outlook.begins(run);
-            } else if is_over && run.revision > mark.index && run.launched_at <= self.began {
+            } else if is_over && run.revision > baseline.index && run.launched_at <= self.began {
                 outlook.leaves.extend(self.leaving(run));
             }
         }
         let more = self.term.reasons.iter().filter(|it| {
             let key = (it.framework, it.claim.clone());
-            let before = mark.waiting.get(&key).copied();
+            let before = baseline.waiting.get(&key).copied();
             it.remaining > before.unwrap_or(0)
         });
         outlook.waits = more.cloned().collect();
@@ -137,10 +137,10 @@ impl Rehearsal {
     }
 
     /// Describes the run as a victim, if it was preempted.
-    fn leaving(&self, run: &Run) -> Option<Leaving> {
+    fn leaving(&self, run: &Run) -> Option<ForecastVictim> {
         let reclaimed = run.kill.as_ref()?.reclaimed?;
         let ticket = self.state.ticket(reclaimed.ticket);
-        Some(Leaving {
+        Some(ForecastVictim {
             framework: run.framework,
             run: run.id.clone(),
             role: run.role.clone(),
@@ -171,7 +171,7 @@ fn edits(
     edits
 }
 
-impl Outlook {
+impl QuotaForecast {
     fn begins(&mut self, run: &Run) {
         let Some(claim) = run.claim.clone() else {
             return;

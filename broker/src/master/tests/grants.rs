@@ -10,19 +10,19 @@ use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::event::Event;
-use crate::leader::free::{Asked, Page};
+use crate::leader::free::{Page, PageRequest};
 use crate::leader::grants::LaunchCounts;
 use crate::request::{AcceptLaunch, FrameworkAction, Grant, OperatorAction, Request};
 
-fn asked() -> Asked {
-    Asked {
+fn asked() -> PageRequest {
+    PageRequest {
         since: None,
         next: None,
         size: 500,
     }
 }
 
-fn view(world: &World, asked: Asked) -> Page {
+fn view(world: &World, asked: PageRequest) -> Page {
     let leader = world.master.leader().unwrap();
     world
         .master
@@ -279,9 +279,9 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
     let mut world = World::new();
     let agents = ["n1", "n2", "n3"].map(|name| world.agent(name, 1000));
     let mut framework = world.framework("f", &["a"]);
-    let whole = view(&world, Asked { size: 2, ..asked() });
+    let whole = view(&world, PageRequest { size: 2, ..asked() });
     assert_eq!((whole.whole, whole.agents.len()), (true, 2));
-    let next = Asked {
+    let next = PageRequest {
         next: whole.next,
         ..asked()
     };
@@ -289,7 +289,7 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
     assert_eq!((rest.agents.len(), rest.next), (1, None));
     assert_eq!(rest.basis, whole.basis);
 
-    let since = |basis| Asked {
+    let since = |basis| PageRequest {
         since: Some(basis),
         ..asked()
     };

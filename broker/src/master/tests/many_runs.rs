@@ -9,7 +9,7 @@ use mete_state::{Effect, State};
 use super::world::*;
 use crate::event::Event;
 use crate::leader::dispatch::{Dispatched, ToFramework};
-use crate::leader::opening::LOOKED_AT;
+use crate::leader::opening::ITEMS_PER_STEP;
 use crate::leader::opening::tests::take_shown;
 use crate::session::OUTBOX_BYTES;
 use crate::session::framework::FrameworkQueue;
@@ -61,7 +61,7 @@ fn the_turn_that_opens_a_stream_shows_no_run_and_the_reader_a_few_at_a_time() {
     let mut heard = Vec::new();
     loop {
         let popped = again.outbox.put(Queue::pop);
-        assert!(take_shown() <= LOOKED_AT);
+        assert!(take_shown() <= ITEMS_PER_STEP);
         match popped {
             Popped::Item(Ok(event)) => heard.push(event),
             Popped::Soon => {}

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::event::Event;
-use crate::leader::view::{Facts, Kept};
+use crate::leader::view::{ViewCache, ViewSources};
 use crate::request::{FrameworkAction, Refuse, Request};
 
 #[test]
@@ -431,16 +431,19 @@ proptest! {
 pub(super) fn audits(world: &World) -> (String, String) {
     let leader = world.master.leader().unwrap();
     world.master.read_state(|state| {
-        let facts = Facts {
+        let facts = ViewSources {
             state,
             book: leader.book(),
             declines: leader.declines(),
             agent_is_here: &|agent| leader.agent_is_here(agent),
             framework_is_here: &|framework| leader.framework_is_here(framework),
-            doubts_of: &|_| 0,
+            penalty_of: &|_| 0,
             offered_of_ticket: &|_, _| None,
         };
-        (leader.view().audit(), Kept::build(facts).view().audit())
+        (
+            leader.view().audit(),
+            ViewCache::build(facts).view().audit(),
+        )
     })
 }
 

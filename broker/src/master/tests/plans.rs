@@ -7,7 +7,7 @@ use mete_model::{Claim, FrameworkId, MilliCpu, RunId, TaskPhase};
 use mete_state::ChangeRoles;
 
 use super::world::*;
-use crate::leader::rehearsal::{Outlook, rehearse};
+use crate::leader::rehearsal::{QuotaForecast, forecast_quota_change};
 use crate::request::{OperatorAction, Request};
 
 /// Numbers that a seed decides.
@@ -134,14 +134,17 @@ impl Cluster {
         }
     }
 
-    fn plan(&self, roles: &Change) -> Outlook {
+    fn plan(&self, roles: &Change) -> QuotaForecast {
         let leader = self.world.master.leader().unwrap();
-        let cast = self.world.master.read_state(|state| leader.cast(state));
+        let cast = self
+            .world
+            .master
+            .read_state(|state| leader.dry_run_input(state));
         let change = ChangeRoles {
             roles: roles.clone(),
             ..ChangeRoles::default()
         };
-        rehearse(cast, change).unwrap()
+        forecast_quota_change(cast, change).unwrap()
     }
 }
 
@@ -211,12 +214,15 @@ fn a_plan_without_a_change_says_so_and_a_wrong_one_is_refused_as_the_change_woul
     );
 
     let leader = cluster.world.master.leader().unwrap();
-    let cast = cluster.world.master.read_state(|state| leader.cast(state));
+    let cast = cluster
+        .world
+        .master
+        .read_state(|state| leader.dry_run_input(state));
     let change = ChangeRoles {
         roles: guarantees("b", 9000),
         ..ChangeRoles::default()
     };
-    let refused = rehearse(cast, change).expect_err("there are 8 only");
+    let refused = forecast_quota_change(cast, change).expect_err("there are 8 only");
     assert_eq!(refused.code, mete_model::Code::Invalid);
 }
 
@@ -257,7 +263,7 @@ fn what_fairness_takes_is_no_part_of_a_plan() {
     assert!(!cluster.ended.is_empty(), "fairness has taken something");
 }
 
-fn leaves(outlook: &Outlook) -> BTreeSet<(FrameworkId, RunId)> {
+fn leaves(outlook: &QuotaForecast) -> BTreeSet<(FrameworkId, RunId)> {
     let leaves = outlook.leaves.iter();
     leaves.map(|it| (it.framework, it.run.clone())).collect()
 }
