@@ -1,5 +1,13 @@
 //! Agent connections (links): registration, heartbeats, status reports and disconnection.
 
+mod fencing;
+pub mod flapping;
+mod kills;
+pub(crate) mod lease;
+pub mod presence;
+pub mod recovering;
+pub mod replacements;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -11,13 +19,14 @@ use mete_proto::types::v1::RunRef;
 use mete_state::command::AdmitAgent;
 use mete_state::{AgentCondition, Command, Effect, Preview, State};
 
-use super::applied::Waiting;
-use super::assurance::{LeaseConfirmation, LeaseRound};
-use super::dispatch::{Dispatched, discards};
-use super::fencing::Rivals;
-use super::offer_book::RescindReason;
-use super::{LeaderTerm, Now, preflight};
 use crate::event::LinkId;
+use crate::leader::agents::fencing::Rivals;
+use crate::leader::agents::lease::{LeaseConfirmation, LeaseRound};
+use crate::leader::applied::Waiting;
+use crate::leader::dispatch::{Dispatched, discards};
+use crate::leader::offers::book::RescindReason;
+use crate::leader::preflight;
+use crate::leader::{LeaderTerm, Now};
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
 
@@ -32,12 +41,12 @@ const MAX_DISCARDS_PER_WELCOME: usize = 500;
 
 /// One open stream of an agent.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(crate) struct Link {
     outbox: Arc<AgentOutbox>,
     /// The agent's registration, with its latest inventory.
-    pub(super) hello: AdmitAgent,
+    pub(crate) hello: AdmitAgent,
     /// The first confirmation round that covers the registration.
-    pub(super) came: LeaseRound,
+    pub(crate) came: LeaseRound,
     /// Set once the agent is admitted.
     agent: Option<AgentId>,
     /// The agent's latest heartbeat number, and the round that covers it.
@@ -49,12 +58,12 @@ pub(super) struct Link {
     /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that asked for this agent's identity.
-    pub(super) rivals: Rivals,
+    pub(crate) rivals: Rivals,
 }
 
 impl Link {
     /// Rises with each heartbeat.
-    pub(super) fn progress(&self) -> u64 {
+    pub(crate) fn progress(&self) -> u64 {
         self.progress.0
     }
 
@@ -75,13 +84,13 @@ impl Link {
         self.progress = (progress, assurance.next());
     }
 
-    pub(super) fn end(&self, why: &Refusal) {
+    pub(crate) fn end(&self, why: &Refusal) {
         end_outbox(&self.outbox, why);
     }
 }
 
 /// Ends an agent's stream with the reason.
-pub(super) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
+pub(crate) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
     let leader = why.leader.as_ref();
     outbox.put(|queue| {
         queue.end(Redirect {
@@ -94,7 +103,7 @@ pub(super) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
 }
 
 impl LeaderTerm {
-    pub(super) fn hello(
+    pub(crate) fn hello(
         &mut self,
         link: LinkId,
         mut hello: AdmitAgent,
@@ -143,7 +152,7 @@ impl LeaderTerm {
     }
 
     /// Proposes the admission, unless it changes nothing.
-    pub(super) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
+    pub(crate) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
         let known = hello.agent;
         // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_assured = self
@@ -177,12 +186,12 @@ impl LeaderTerm {
     }
 
     /// The admission was rejected when it applied.
-    pub(super) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
+    pub(crate) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
         self.reject_link(link, refusal);
     }
 
     /// Welcomes an admitted agent and sends it everything that it is owed.
-    pub(super) fn welcome(
+    pub(crate) fn welcome(
         &mut self,
         link: LinkId,
         agent: AgentId,
@@ -270,7 +279,10 @@ impl LeaderTerm {
 
     /// Queues messages for agents. Messages for a full outbox or a disconnected agent are dropped
     /// and recomputed from the state later.
-    pub(super) fn send_to_agents(&mut self, batches: BTreeMap<AgentId, super::dispatch::ToAgent>) {
+    pub(crate) fn send_to_agents(
+        &mut self,
+        batches: BTreeMap<AgentId, crate::leader::dispatch::ToAgent>,
+    ) {
         for (agent, batch) in batches {
             let Some(link) = self.presence.link(agent) else {
                 continue;
@@ -299,13 +311,13 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn agent_drained(&mut self, link: LinkId, state: &State) {
+    pub(crate) fn agent_drained(&mut self, link: LinkId, state: &State) {
         if let Some(agent) = self.presence.agent(link) {
             self.send_owed_to_agent(agent, state);
         }
     }
 
-    pub(super) fn statuses(
+    pub(crate) fn statuses(
         &mut self,
         link: LinkId,
         mut statuses: Vec<(FrameworkId, Status)>,
@@ -335,7 +347,7 @@ impl LeaderTerm {
     }
 
     /// Proposes the buffered statuses, one command per agent.
-    pub(super) fn flush_statuses(&mut self) {
+    pub(crate) fn flush_statuses(&mut self) {
         for (link, now) in std::mem::take(&mut self.status_links) {
             let Some(agent) = self.presence.agent(link) else {
                 continue;
@@ -354,7 +366,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn beacon(&mut self, link: LinkId, progress: u64, now: Now) {
+    pub(crate) fn beacon(&mut self, link: LinkId, progress: u64, now: Now) {
         let Some(entry) = self.links.get_mut(&link) else {
             return;
         };
@@ -365,7 +377,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn inventory(
+    pub(crate) fn inventory(
         &mut self,
         link: LinkId,
         inventory: Inventory,
@@ -384,7 +396,7 @@ impl LeaderTerm {
 
     /// Admits a connected agent again, because its inventory changed or it returned while it was
     /// being marked unreachable.
-    pub(super) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
+    pub(crate) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
         let Some(link) = self.presence.link(agent) else {
             return;
         };
@@ -398,7 +410,7 @@ impl LeaderTerm {
         self.admit(link, hello, state, now);
     }
 
-    pub(super) fn agent_closed(&mut self, link: LinkId, now: Now) {
+    pub(crate) fn agent_closed(&mut self, link: LinkId, now: Now) {
         let link_was = self.links.remove(&link);
         let ended_here = link_was.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
         if let Some(agent) = self.presence.closed(link) {
@@ -417,7 +429,7 @@ impl LeaderTerm {
     }
 
     /// Marks agents unreachable whose heartbeats have timed out.
-    pub(super) fn declare_unreachable(&mut self, state: &State, now: Now) {
+    pub(crate) fn declare_unreachable(&mut self, state: &State, now: Now) {
         for agent in self.presence.overdue(now.monotonic) {
             if self.losses.is_agent_in_flight(agent) {
                 continue;
@@ -446,7 +458,7 @@ impl LeaderTerm {
     }
 
     /// An operator has removed the agent.
-    pub(super) fn agent_removed(&mut self, agent: AgentId, now: Now) {
+    pub(crate) fn agent_removed(&mut self, agent: AgentId, now: Now) {
         if let Some(link) = self.presence.forget(agent)
             && let Some(link) = self.links.remove(&link)
         {
@@ -459,7 +471,7 @@ impl LeaderTerm {
         self.agent_is_away(agent, now);
     }
 
-    pub(super) fn send_beacons(&mut self, now: Now) {
+    pub(crate) fn send_beacons(&mut self, now: Now) {
         let next = now.monotonic.after(self.timing.beacon.0);
         while let Some((due, link)) = self.beacons.front().copied()
             && due <= now.monotonic

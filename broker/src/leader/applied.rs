@@ -11,20 +11,21 @@ use mete_proto::convert::write_offer_id;
 use mete_proto::framework::v1::Rescinded;
 use mete_state::{AgentCondition, Caller, Change, Command, Rejection, State, Verdict};
 
-use super::assurance::LeaseRound;
-use super::declines::CallPosition;
-use super::dispatch::Dispatched;
-use super::launches::PendingLaunch;
-use super::offer_book::RescindReason;
-use super::streams::PendingSubscription;
-use super::{LeaderTerm, Now, Token, view};
 use crate::event::{LinkId, Monotonic, ReplyTo};
+use crate::leader::agents::lease::LeaseRound;
+use crate::leader::dispatch::Dispatched;
+use crate::leader::frameworks::PendingSubscription;
+use crate::leader::offers::book::RescindReason;
+use crate::leader::offers::declines::CallPosition;
+use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::offers::view;
+use crate::leader::{LeaderTerm, Now, Token};
 use crate::machine::Done;
 use crate::request::{FrameworkAction, Refusal, Refuse, Reply};
 
 /// What waits for the result of a command or a read.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(crate) enum Waiting {
     /// A framework's call.
     Call(Box<Call>),
     /// An operator's call.
@@ -60,24 +61,24 @@ pub(super) enum Waiting {
 
 /// An answer computed from the state without logging a command.
 #[derive(Debug)]
-pub(super) struct UnloggedAnswer {
+pub(crate) struct UnloggedAnswer {
     /// Set if the caller is a framework.
-    pub(super) caller: Option<Caller>,
-    pub(super) replies: Vec<ReplyTo>,
-    pub(super) answer: Result<Reply, Refusal>,
+    pub(crate) caller: Option<Caller>,
+    pub(crate) replies: Vec<ReplyTo>,
+    pub(crate) answer: Result<Reply, Refusal>,
 }
 
 /// A framework's call in flight.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) caller: Caller,
-    pub(super) replies: Vec<ReplyTo>,
-    pub(super) kind: CallKind,
+pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    pub(crate) replies: Vec<ReplyTo>,
+    pub(crate) kind: CallKind,
 }
 
 /// What a call requires besides its answer once it has applied.
 #[derive(Debug)]
-pub(super) enum CallKind {
+pub(crate) enum CallKind {
     Accept(Box<PendingLaunch>),
     /// A resize that grows a run. These book entries hold the additional resources.
     Growth(Vec<mete_model::OfferId>),
@@ -94,7 +95,7 @@ pub(super) enum CallKind {
 }
 
 impl CallKind {
-    pub(super) fn of(action: &FrameworkAction) -> Self {
+    pub(crate) fn of(action: &FrameworkAction) -> Self {
         match action {
             FrameworkAction::UpdateDemand { .. } => Self::Demand,
             FrameworkAction::Suppress {
@@ -241,7 +242,7 @@ impl LeaderTerm {
     }
 
     /// Answers a caller at the end of the term, when the outcome of its command is unknown.
-    pub(super) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
+    pub(crate) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
         match waiting {
             Waiting::Call(call) => {
                 let again = self.orders.done(call.caller);
@@ -420,7 +421,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn revived(&mut self, caller: Caller, roles: &[RolePath]) {
+    pub(crate) fn revived(&mut self, caller: Caller, roles: &[RolePath]) {
         let by = CallPosition::of(caller);
         if roles.is_empty() {
             self.declines.revived_all(caller.framework, by);
@@ -630,7 +631,7 @@ impl LeaderTerm {
     }
 
     /// Rescinds open offers and notifies their frameworks.
-    pub(super) fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
+    pub(crate) fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         let taken = self.book.rescind(ids, why, now.at);
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in taken {
@@ -645,11 +646,11 @@ impl LeaderTerm {
     }
 
     /// Rescinds open offers without notice: the framework never saw them or has no stream.
-    pub(super) fn rescind_quietly(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
+    pub(crate) fn rescind_quietly(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         self.book.rescind(ids, why, now.at);
     }
 
-    pub(super) fn expire_offers(&mut self, state: &State, now: Now) {
+    pub(crate) fn expire_offers(&mut self, state: &State, now: Now) {
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in self.book.expire(now.at, now.monotonic) {
             // An expiry counts as a decline for one offer lifetime. Otherwise a hung framework

@@ -8,23 +8,23 @@ use std::collections::BTreeMap;
 use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources};
 use mete_state::{Caller, Command, ItemVerdict, Preview, State, Verdict};
 
-use super::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
-use super::applied::{Call, CallKind, UnloggedAnswer, Waiting};
-use super::declines::{CallPosition, DeclinedResources};
-use super::grants::LaunchCall;
-use super::launches::PendingLaunch;
-use super::offer_book::RescindReason;
-use super::order::{Arrived, WINDOW};
-use super::preflight::{framework_command, operator_command};
-use super::{LeaderTerm, Now};
 use crate::event::{Monotonic, ReplyTo};
+use crate::leader::applied::{Call, CallKind, UnloggedAnswer, Waiting};
+use crate::leader::frameworks::call_order::{Arrived, WINDOW};
+use crate::leader::offers::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
+use crate::leader::offers::book::RescindReason;
+use crate::leader::offers::declines::{CallPosition, DeclinedResources};
+use crate::leader::offers::grants::LaunchCall;
+use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::preflight::{framework_command, operator_command};
+use crate::leader::{LeaderTerm, Now};
 use crate::output::Output;
 use crate::request::{
     Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
 };
 
 /// Whether a call could be evaluated.
-pub(super) enum Handled {
+pub(crate) enum Handled {
     /// It was answered or proposed.
     Yes,
     /// It must wait until the calls before it have applied.
@@ -32,7 +32,7 @@ pub(super) enum Handled {
 }
 
 impl LeaderTerm {
-    pub(super) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
+    pub(crate) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
         self.counters.calls = self.counters.calls.saturating_add(1);
         match request {
             Request::Framework { caller, action } => {
@@ -97,7 +97,7 @@ impl LeaderTerm {
     }
 
     /// Handles the framework's buffered calls that are next in order.
-    pub(super) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
+    pub(crate) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
         while let Some((incarnation, call, held)) = self.orders.take_next(framework) {
             let caller = Caller {
                 framework,
@@ -311,7 +311,7 @@ impl LeaderTerm {
 
     /// Answers a repeated launch call, or one from a stale incarnation. Returns the replies if the
     /// call is new.
-    pub(super) fn filter_repeat(
+    pub(crate) fn filter_repeat(
         &mut self,
         caller: Caller,
         launches: &[AcceptLaunch],
@@ -341,7 +341,7 @@ impl LeaderTerm {
         None
     }
 
-    pub(super) fn launch_judged(
+    pub(crate) fn launch_judged(
         &mut self,
         caller: Caller,
         (basis, judged): (LaunchCall, Validated),
@@ -429,7 +429,8 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> Vec<ItemVerdict> {
-        let mut declined_resources: BTreeMap<super::declines::Key, Resources> = BTreeMap::new();
+        let mut declined_resources: BTreeMap<crate::leader::offers::declines::Key, Resources> =
+            BTreeMap::new();
         let made = (self.book.last_made(offers), Some(CallPosition::of(caller)));
         let mut verdicts = Vec::with_capacity(offers.len());
         // Declining one offer of a bundle declines the whole bundle.
@@ -469,7 +470,7 @@ impl LeaderTerm {
     }
 
     /// Describes declined resources, together with everything now free on their agent.
-    pub(super) fn declined_resources(
+    pub(crate) fn declined_resources(
         &self,
         state: &State,
         agent: AgentId,
@@ -489,7 +490,7 @@ impl LeaderTerm {
     }
 
     fn why_not_declined(&self, caller: Caller, id: OfferId) -> (Code, String) {
-        use super::offer_book::OfferOutcome;
+        use crate::leader::offers::book::OfferOutcome;
         let ended = self.book.ended(id);
         let declined_before = ended.is_some_and(|ended| {
             ended.offer.framework == caller.framework
@@ -588,7 +589,7 @@ impl LeaderTerm {
     }
 
     /// Refuses buffered calls whose predecessors did not arrive in time.
-    pub(super) fn refuse_gaps(&mut self, state: &State, now: Now) {
+    pub(crate) fn refuse_gaps(&mut self, state: &State, now: Now) {
         let holding: Vec<FrameworkId> = self.orders.holding.iter().copied().collect();
         for framework in holding {
             self.advance(framework, state, now);
@@ -608,7 +609,7 @@ impl LeaderTerm {
     }
 
     /// Refuses the buffered calls of an incarnation older than `present`.
-    pub(super) fn end_order(&mut self, framework: FrameworkId, present: u64) {
+    pub(crate) fn end_order(&mut self, framework: FrameworkId, present: u64) {
         let is_older = self
             .orders
             .by_framework
@@ -621,7 +622,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn end_orders(&mut self) {
+    pub(crate) fn end_orders(&mut self) {
         for (_, (_, order)) in std::mem::take(&mut self.orders.by_framework) {
             self.refuse_all(order.into_replies().collect(), &Refusal::unknown());
         }
@@ -650,7 +651,7 @@ impl LeaderTerm {
         self.work.reads.push(token);
     }
 
-    pub(super) fn refuse_confirmed(
+    pub(crate) fn refuse_confirmed(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -661,7 +662,7 @@ impl LeaderTerm {
     }
 
     /// Refuses a call whose answer could not be confirmed.
-    pub(super) fn refuse_unlogged(
+    pub(crate) fn refuse_unlogged(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -680,7 +681,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn answer_all(
+    pub(crate) fn answer_all(
         &mut self,
         replies: impl IntoIterator<Item = ReplyTo>,
         answer: &Result<Reply, Refusal>,
@@ -691,7 +692,7 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
+    pub(crate) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
         self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
         self.answer_all(replies, &Err(refusal.clone()));
     }

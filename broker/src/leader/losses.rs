@@ -9,15 +9,15 @@ use std::collections::BTreeSet;
 use mete_model::{AgentId, FrameworkId};
 use mete_state::{AgentCondition, State};
 
-use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
+use crate::leader::{LeaderTerm, Now};
 
 /// Milliseconds between two scans, and the backoff after a refusal.
 const SCAN_INTERVAL: u64 = 1000;
 
 /// Losses whose commands are in flight.
 #[derive(Debug)]
-pub(super) struct Losses {
+pub(crate) struct Losses {
     agents: BTreeSet<AgentId>,
     frameworks: BTreeSet<FrameworkId>,
     /// The time of the next scan.
@@ -27,7 +27,7 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub(super) fn begin(now: Now) -> Self {
+    pub(crate) fn begin(now: Now) -> Self {
         Self {
             agents: BTreeSet::new(),
             frameworks: BTreeSet::new(),
@@ -36,34 +36,34 @@ impl Losses {
         }
     }
 
-    pub(super) fn is_agent_in_flight(&self, agent: AgentId) -> bool {
+    pub(crate) fn is_agent_in_flight(&self, agent: AgentId) -> bool {
         self.agents.contains(&agent)
     }
 
     /// Notes that the agent's loss is in flight.
-    pub(super) fn log_agent(&mut self, agent: AgentId) {
+    pub(crate) fn log_agent(&mut self, agent: AgentId) {
         self.agents.insert(agent);
     }
 
     /// Notes that a command about the framework is in flight; false if one already was.
-    pub(super) fn log_framework(&mut self, framework: FrameworkId) -> bool {
+    pub(crate) fn log_framework(&mut self, framework: FrameworkId) -> bool {
         self.frameworks.insert(framework)
     }
 
-    pub(super) fn settled_agent(&mut self, agent: AgentId) {
+    pub(crate) fn settled_agent(&mut self, agent: AgentId) {
         self.agents.remove(&agent);
     }
 
-    pub(super) fn settled_framework(&mut self, framework: FrameworkId) {
+    pub(crate) fn settled_framework(&mut self, framework: FrameworkId) {
         self.frameworks.remove(&framework);
     }
 
-    pub(super) fn refused_agent(&mut self, agent: AgentId, now: Now) {
+    pub(crate) fn refused_agent(&mut self, agent: AgentId, now: Now) {
         self.settled_agent(agent);
         self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
 
-    pub(super) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
+    pub(crate) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
         self.settled_framework(framework);
         self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
@@ -71,7 +71,7 @@ impl Losses {
 
 impl LeaderTerm {
     /// Proposes the losses that the state does not record yet.
-    pub(super) fn find_losses(&mut self, state: &State, now: Now) {
+    pub(crate) fn find_losses(&mut self, state: &State, now: Now) {
         if now.monotonic >= self.losses.again {
             self.losses.again = now.monotonic.after(SCAN_INTERVAL);
             let ready = state

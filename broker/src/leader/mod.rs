@@ -9,38 +9,17 @@
 //! Promises: a call is reported as done only after it has applied; every caller gets one answer; a
 //! message that a stream did not take can be recomputed from the state.
 
-pub mod accept;
-mod agents;
+pub mod agents;
 mod applied;
-mod assurance;
 mod calls;
-pub mod declines;
 pub mod dispatch;
-mod fencing;
-pub mod flapping;
-pub mod free;
-pub mod grants;
-mod kills;
-mod launches;
+pub mod dry_run;
+pub mod frameworks;
 mod losses;
 pub mod numbers;
-pub mod offer_book;
-pub mod opening;
-pub mod order;
-mod orders;
-pub mod preflight;
-pub mod presence;
-pub mod reasons;
-mod reclaim;
-pub mod rehearsal;
-pub mod replacements;
-mod retold;
-pub mod returning;
-mod round;
-mod shadows;
-mod streams;
-pub mod targets;
-pub mod view;
+pub mod offers;
+mod preemption;
+mod preflight;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -55,23 +34,23 @@ use crate::output::Output;
 use crate::request::{Leader, Refusal, Request};
 
 use agents::Link;
+use agents::flapping::Flapping;
+use agents::lease::LeaseConfirmation;
+use agents::presence::Presence;
+use agents::recovering::RecoveringAgents;
+use agents::replacements::Replacements;
 use applied::Waiting;
-use assurance::LeaseConfirmation;
-use declines::Declines;
-use flapping::Flapping;
-use grants::Grants;
+use frameworks::Frameworks;
+use frameworks::call_orders::CallOrders;
 use losses::Losses;
-use offer_book::OfferBook;
-use orders::CallOrders;
-use presence::Presence;
-use reasons::Reasons;
-use reclaim::Preemption;
-use replacements::Replacements;
-use returning::RecoveringAgents;
-use round::Rounds;
-use streams::Frameworks;
-use targets::PublishedTargets;
-use view::{Stale, ViewCache, ViewSources};
+use offers::book::OfferBook;
+use offers::declines::Declines;
+use offers::grants::Grants;
+use offers::reasons::Reasons;
+use offers::round::Rounds;
+use offers::targets::PublishedTargets;
+use offers::view::{Stale, ViewCache, ViewSources};
+use preemption::Preemption;
 
 /// Identifies a proposed command or a read until its result arrives.
 pub type Token = u64;

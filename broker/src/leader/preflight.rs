@@ -8,13 +8,13 @@ use mete_model::{AgentId, Code, RolePath};
 use mete_state::command::{AddMaster, HeldRun, SetMaster};
 use mete_state::{Caller, Command, Preview, Seat, Stamped, State};
 
-use super::{LeaderTerm, Now};
 use crate::guard;
+use crate::leader::{LeaderTerm, Now};
 use crate::request::{FrameworkAction, OperatorAction, Refusal};
 
 impl LeaderTerm {
     /// Checks the command against the state without applying it, and returns it with the result.
-    pub(super) fn check(
+    pub(crate) fn check(
         &mut self,
         state: &State,
         command: Command,
@@ -48,7 +48,7 @@ impl LeaderTerm {
 }
 
 /// The command for a framework's action; `None` for actions that are handled separately.
-pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Option<Command> {
+pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Option<Command> {
     Some(match action {
         FrameworkAction::UpdateDemand {
             version,
@@ -128,7 +128,7 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
 ///
 /// # Errors
 /// `NOT_FOUND` for an unknown master.
-pub(super) fn operator_command(
+pub(crate) fn operator_command(
     state: &State,
     actor: String,
     action: OperatorAction,
@@ -251,7 +251,7 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
 }
 
 /// The runs that the state records on an agent.
-pub(super) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
+pub(crate) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
     let held = state.runs_on(agent).map(|run| HeldRun {
         framework: run.framework,
         run: run.id.clone(),

@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::event::Event;
-use crate::leader::free::{Page, PageRequest};
-use crate::leader::grants::LaunchCounts;
+use crate::leader::offers::free::{Page, PageRequest};
+use crate::leader::offers::grants::LaunchCounts;
 use crate::request::{AcceptLaunch, FrameworkAction, Grant, OperatorAction, Request};
 
 fn asked() -> PageRequest {

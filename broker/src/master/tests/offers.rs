@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::event::Event;
-use crate::leader::view::{ViewCache, ViewSources};
+use crate::leader::offers::view::{ViewCache, ViewSources};
 use crate::request::{FrameworkAction, Refuse, Request};
 
 #[test]

@@ -7,7 +7,7 @@ use mete_model::{Claim, FrameworkId, MilliCpu, RunId, TaskPhase};
 use mete_state::ChangeRoles;
 
 use super::world::*;
-use crate::leader::rehearsal::{QuotaForecast, forecast_quota_change};
+use crate::leader::dry_run::{QuotaForecast, forecast_quota_change};
 use crate::request::{OperatorAction, Request};
 
 /// Numbers that a seed decides.

@@ -1,0 +1,141 @@
+//! Paces the replacement of runs on unreachable agents.
+//!
+//! The state knows when a run's `replace_after` has passed; this module decides when to mark it
+//! replaceable. Agents return within seconds when a partition heals, so a new leader first waits
+//! one heartbeat timeout, then marks one agent per second, and marks none while more than a fifth
+//! of all agents are unreachable, which suggests a network fault.
+//!
+//! The replicated clock can jump with a new leader. A `stop_if_silent` lease and its grace are
+//! therefore waited out on the monotonic clock, from when this leader saw the agent become
+//! unreachable or else from the start of its term.
+
+use std::collections::BTreeMap;
+
+use mete_model::partition::SILENT_GRACE;
+use mete_model::{AgentId, Span};
+use mete_state::{Command, State};
+
+use crate::event::Monotonic;
+use crate::leader::applied::Waiting;
+use crate::leader::{LeaderTerm, Now};
+
+/// Milliseconds between marking one agent and the next.
+const MARK_INTERVAL: u64 = 1000;
+
+/// Replacement is suspended while more than one in this many agents is unreachable.
+const OUTAGE_DIVISOR: usize = 5;
+
+/// The pacing state.
+#[derive(Debug)]
+pub(crate) struct Replacements {
+    began: Monotonic,
+    again: Monotonic,
+    held: bool,
+    /// When this leader saw an agent become unreachable.
+    lost: BTreeMap<AgentId, Monotonic>,
+}
+
+impl Replacements {
+    pub(crate) fn begin(began: Now, window: u64) -> Self {
+        Self {
+            began: began.monotonic,
+            again: began.monotonic.after(window),
+            held: false,
+            lost: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn lost(&mut self, agent: AgentId, now: Now) {
+        self.lost.insert(agent, now.monotonic);
+    }
+
+    pub(crate) fn found(&mut self, agent: AgentId) {
+        self.lost.remove(&agent);
+    }
+
+    /// Whether a lease of length `silence` and its grace have run out. If this leader saw the agent
+    /// become unreachable, the last acknowledgement is `timeout` older than that. Otherwise the
+    /// previous leader may have sent one until this term began.
+    fn is_over(&self, agent: AgentId, silence: Span, timeout: Span, now: Now) -> bool {
+        let (since, before) = match self.lost.get(&agent) {
+            Some(lost) => (*lost, timeout),
+            None => (self.began, Span::ZERO),
+        };
+        let passed = now.monotonic.since(since).saturating_add(before.0);
+        passed >= silence.0.saturating_add(SILENT_GRACE.0)
+    }
+}
+
+/// Whether so many agents are affected that the network is the likely cause. A single agent never
+/// is, or a small cluster could replace nothing.
+#[must_use]
+pub fn is_mass_outage(unreachable: usize, agents: usize) -> bool {
+    unreachable > 1 && unreachable.saturating_mul(OUTAGE_DIVISOR) > agents
+}
+
+impl LeaderTerm {
+    /// Marks the overdue runs of one agent as replaceable.
+    pub(crate) fn mark_replaceable(&mut self, state: &State, now: Now) {
+        if self.due_in_flight > 0 || now.monotonic < self.replacements.again {
+            return;
+        }
+        if state.replaceable_agents(now.at).next().is_none() {
+            self.replacements.held = false;
+            return;
+        }
+        self.replacements.again = now.monotonic.after(MARK_INTERVAL);
+        let (unreachable, agents) = state.unreachable_agents();
+        let held = is_mass_outage(unreachable, agents);
+        if held && !self.replacements.held {
+            tracing::error!(
+                unreachable,
+                agents,
+                "too many agents are unreachable: no run is replaced until more reconnect or are \
+                 removed"
+            );
+        }
+        self.replacements.held = held;
+        if held {
+            return;
+        }
+        let may_be = |agent: &AgentId| {
+            // A reconnected agent is about to be admitted.
+            let is_back = self.presence.link(*agent).is_some();
+            let silence = state.longest_silence(*agent, now.at);
+            let timeout = self.timing.silence;
+            let is_over = |silence| (self.replacements).is_over(*agent, silence, timeout, now);
+            !is_back && silence.is_none_or(is_over)
+        };
+        let Some(agent) = state.replaceable_agents(now.at).find(may_be) else {
+            return;
+        };
+        tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
+        self.due_in_flight = self.due_in_flight.saturating_add(1);
+        self.log(Command::MarkReplaceable { agent }, now, Waiting::Due);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_than_a_fifth_is_too_many_and_one_alone_never_is() {
+        for (unreachable, agents, held) in [
+            (0, 0, false),
+            (1, 1, false),
+            (1, 4, false),
+            (2, 4, true),
+            (2, 10, false),
+            (3, 10, true),
+            (200, 1000, false),
+            (201, 1000, true),
+        ] {
+            assert_eq!(
+                is_mass_outage(unreachable, agents),
+                held,
+                "{unreachable} of {agents}"
+            );
+        }
+    }
+}

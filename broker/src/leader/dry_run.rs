@@ -1,0 +1,512 @@
+//! Dry runs: forecasts the effect of a change by running the real leader logic on a copy of the
+//! state.
+//!
+//! A [`LeaderTerm`] starts on the copy with the agents and frameworks that are connected. Simulated
+//! frameworks accept every offer at once; victims end at their deadline and are requested again.
+//! Tasks never end by themselves. A quota forecast also leaves out fair-share preemption, which
+//! happens with or without the change, and settles the cluster first, so that everything after the
+//! change is caused by it.
+
+mod quota;
+mod tickets;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use mete_model::device::WHOLE;
+use mete_model::quota::Cause;
+use mete_model::{
+    AgentId, Claim, ClaimId, Code, DeviceWant, FrameworkId, MilliCpu, Offer, OfferId, Resources,
+    RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
+    fit_on,
+};
+use mete_state::limits::ITEMS_OF_A_CALL;
+use mete_state::{
+    Caller, ChangeRoles, Command, Part, Preview, Rejection, Run, Stamped, State, TicketPhase,
+};
+use tokio::sync::oneshot;
+
+use crate::config::Timing;
+use crate::event::{Event, LinkId, Monotonic, StreamId};
+use crate::leader::offers::declines::Declines;
+use crate::leader::{LeaderTerm, Now};
+use crate::machine::Done;
+use crate::mint::Counted;
+use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
+
+pub use quota::{Edit, ForecastVictim, QuotaForecast};
+pub use tickets::forecast;
+
+/// If the cluster has not settled after this many rounds, the forecast is incomplete.
+const MAX_ROUNDS: usize = 500;
+
+/// Rounds without a change after which the cluster has settled. Some rules wait three rounds.
+const QUIET_ROUNDS: usize = 4;
+
+/// Claims that the preemption planner considers in one round.
+const CLAIMS_PER_ROUND: usize = 128;
+
+/// Limit for commands that trigger further commands within one round.
+const MAX_PASSES: usize = 100;
+
+/// The state and connections that a dry run starts from. Cheap to take on the event loop.
+#[derive(Debug)]
+pub struct DryRunInput {
+    state: State,
+    term: u64,
+    timing: Timing,
+    agents: Vec<AgentId>,
+    frameworks: Vec<FrameworkId>,
+    declines: Declines,
+}
+
+impl LeaderTerm {
+    /// Captures the input of a dry run.
+    #[must_use]
+    pub fn dry_run_input(&self, state: &State) -> DryRunInput {
+        let frameworks = state.frameworks().map(|framework| framework.id);
+        DryRunInput {
+            state: state.clone(),
+            term: self.term,
+            timing: self.timing,
+            agents: self.presence.connected_agents().collect(),
+            frameworks: frameworks
+                .filter(|id| self.streams.is_connected(*id))
+                .collect(),
+            declines: self.declines.clone(),
+        }
+    }
+
+    /// Connects the simulated agents and frameworks.
+    fn attend(&mut self, input: DryRunInput, state: &State, now: Now) {
+        for (number, agent) in (1..).zip(input.agents) {
+            self.presence.here(agent, LinkId(number), now.monotonic);
+            self.stale.agent(agent);
+        }
+        for (number, id) in (1..).zip(input.frameworks) {
+            if let Some(framework) = state.framework(id) {
+                self.streams
+                    .connect_simulated(id, framework.incarnation, StreamId(number));
+                self.stale.framework(id);
+            }
+        }
+        let declined = input.declines.iter().map(|(key, _)| key.clone());
+        self.stale.declined(declined.collect());
+        self.declines = input.declines;
+    }
+}
+
+/// Forecasts the effect of a change to the role tree. It copies the whole state and runs several
+/// allocation rounds, so it must not run on the event loop.
+///
+/// # Errors
+/// The rejection that the change itself would get.
+pub fn forecast_quota_change(
+    input: DryRunInput,
+    change: ChangeRoles,
+) -> Result<QuotaForecast, Rejection> {
+    let mut dry_run = DryRun::begin(input)?;
+    dry_run.term.reclaim.disable_fair_share();
+    let change = Command::ChangeRoles(change);
+    let stamped = Stamped {
+        at: dry_run.now.at,
+        command: change,
+    };
+    let is_change = dry_run.state.check(&stamped)? == Preview::Change;
+    if !is_change {
+        let baseline = dry_run.baseline();
+        return Ok(dry_run.since(baseline, true));
+    }
+    let mut is_whole = dry_run.settle();
+    let baseline = dry_run.baseline();
+    dry_run.command(stamped.command)?;
+    is_whole &= dry_run.settle();
+    Ok(dry_run.since(baseline, is_whole))
+}
+
+/// A term on a copy of the state.
+#[derive(Debug)]
+struct DryRun {
+    state: State,
+    term: LeaderTerm,
+    now: Now,
+    /// Between two rounds.
+    pause: Span,
+    /// Index of the state that it began with.
+    began: u64,
+    /// Index of the last command.
+    index: u64,
+    launched: u64,
+    spec: Arc<TaskSpec>,
+    /// Runs that were told to stop.
+    stopping: BTreeSet<(FrameworkId, RunId)>,
+    /// Roles above their limit whose `limit_delay` has been simulated.
+    waited_for: BTreeSet<RolePath>,
+}
+
+/// Keeps the parts of the state that allocation reads. Plain offers are switched off, because a
+/// framework's response to them cannot be predicted.
+fn needed(part: Part) -> Option<Part> {
+    let is_past = matches!(
+        part,
+        Part::History(_) | Part::Ended(_) | Part::Store(_) | Part::Verdict(_) | Part::RoleEdit(_)
+    );
+    if let Part::Framework(mut framework) = part {
+        framework.settings.plain_offers = false;
+        return Some(Part::Framework(framework));
+    }
+    (!is_past).then_some(part)
+}
+
+impl DryRun {
+    fn begin(input: DryRunInput) -> Result<Self, Rejection> {
+        let state = State::from_parts(input.state.to_parts().filter_map(needed));
+        let state = state.map_err(|bad| {
+            let detail = format!("the dry run's copy of the state is inconsistent: {bad}");
+            Rejection::new(Code::Internal, detail)
+        })?;
+        let now = Now {
+            at: state.clock(),
+            monotonic: Monotonic::default(),
+        };
+        let (timing, mint) = (input.timing, Box::new(Counted::new(0)));
+        let mut term = LeaderTerm::begin(input.term, timing, mint, String::new(), &state, now);
+        term.attend(input, &state, now);
+        let stopping = state.all_runs().filter(|run| run.kill.is_some());
+        let stopping = stopping.map(|run| (run.framework, run.id.clone()));
+        Ok(Self {
+            stopping: stopping.collect(),
+            began: state.revision(),
+            index: state.revision(),
+            state,
+            term,
+            now,
+            pause: timing.full_round,
+            launched: 0,
+            spec: Arc::new(TaskSpec {
+                command: vec!["rehearsed".to_owned()],
+                ..TaskSpec::default()
+            }),
+            waited_for: BTreeSet::new(),
+        })
+    }
+
+    /// Runs rounds until the cluster settles; false if it does not.
+    fn settle(&mut self) -> bool {
+        let mut quiet: usize = 0;
+        for _ in 0..MAX_ROUNDS {
+            if self.round() {
+                quiet = 0;
+                continue;
+            }
+            quiet = quiet.saturating_add(1);
+            let others = self.term.reasons.waiting().div_ceil(CLAIMS_PER_ROUND);
+            if quiet < QUIET_ROUNDS.saturating_add(others) {
+                continue;
+            }
+            if !self.wait() {
+                return true;
+            }
+            quiet = 0;
+        }
+        false
+    }
+
+    /// Runs one round; false if nothing happened.
+    fn round(&mut self) -> bool {
+        let before = self.state.revision();
+        self.pass(self.pause);
+        let is_unfinished = self.term.round(&self.state, self.now);
+        self.carry_out();
+        self.accept();
+        self.carry_out();
+        self.evict();
+        self.end();
+        self.term.streams.discard_events();
+        is_unfinished || self.state.revision() != before
+    }
+
+    fn pass(&mut self, span: Span) {
+        self.now = Now {
+            at: self.now.at.after(span),
+            monotonic: self.now.monotonic.after(span.0),
+        };
+    }
+
+    /// Advances time to the next deadline; false if there is none.
+    fn wait(&mut self) -> bool {
+        let open = self.state.open_tickets();
+        let open = open.filter(|ticket| {
+            // Drains do not depend on quota.
+            let is_due = ticket.evicted.is_none() && ticket.phase < TicketPhase::Earmarked;
+            is_due && ticket.cause != Cause::Drain
+        });
+        let deadlines = open.map(|ticket| ticket.deadline).min();
+        let next = deadlines.into_iter().chain(self.limit_is_due()).min();
+        let Some(next) = next else {
+            return false;
+        };
+        self.pass(next.since(self.now.at));
+        true
+    }
+
+    /// When the next role above its limit exhausts its `limit_delay`. Each role counts once.
+    fn limit_is_due(&mut self) -> Option<Timestamp> {
+        let is_beyond = |role: &&mete_state::record::Role| {
+            let used = self.state.used_by_role(&role.path);
+            let mut limits = role.quota.limit.iter();
+            !self.waited_for.contains(&role.path)
+                && limits.any(|(kind, limit)| used.get(kind) > *limit)
+        };
+        let beyond = self.state.roles().filter(is_beyond);
+        let beyond = beyond.map(|role| (role.quota.limit_delay, role.path.clone()));
+        let (delay, role) = beyond.min()?;
+        self.waited_for.insert(role);
+        Some(self.now.at.after(delay))
+    }
+
+    /// Applies the leader's proposals, and those that they trigger.
+    fn carry_out(&mut self) {
+        for _ in 0..MAX_PASSES {
+            let work = self.term.take_work();
+            if work.commands.is_empty() && work.reads.is_empty() {
+                return;
+            }
+            let mut done = Vec::with_capacity(work.commands.len());
+            for (token, stamped) in work.commands {
+                done.push((Some(token), self.apply(stamped)));
+            }
+            self.term.applied(done, &self.state, self.now);
+            for token in work.reads {
+                self.term.read_at(token, self.index, &self.state, self.now);
+            }
+            // Nobody waits for an answer.
+            drop(self.term.take_outputs());
+        }
+    }
+
+    fn apply(&mut self, stamped: Stamped) -> Box<Done> {
+        self.index = self.index.saturating_add(1);
+        let result = self.state.apply(self.index, &stamped);
+        Box::new(Done {
+            revision: self.index,
+            at: self.state.clock(),
+            command: stamped.command,
+            result,
+        })
+    }
+
+    /// Applies a command that the leader did not propose.
+    fn command(&mut self, command: Command) -> Result<(), Rejection> {
+        let done = self.apply(Stamped {
+            at: self.now.at,
+            command,
+        });
+        let result = done.result.as_ref().map(|_| ()).map_err(Clone::clone);
+        self.term.applied(vec![(None, done)], &self.state, self.now);
+        result
+    }
+
+    /// Every framework takes all that it is offered.
+    fn accept(&mut self) {
+        let mut together: BTreeMap<OfferId, Vec<Offer>> = BTreeMap::new();
+        for booked in self.term.book.iter().filter(|booked| !booked.accepted) {
+            let offer = &booked.offer;
+            let key = offer.bundle.unwrap_or(offer.id);
+            together.entry(key).or_default().push(offer.clone());
+        }
+        for offers in together.into_values() {
+            if let Some(request) = self.accepts(&offers) {
+                let (reply, _) = oneshot::channel();
+                let event = Event::Call { request, reply };
+                self.term.take(event, &self.state, self.now);
+            }
+        }
+    }
+
+    /// The accept of an offer, or of a bundle.
+    fn accepts(&mut self, offers: &[Offer]) -> Option<Request> {
+        let first = offers.first()?;
+        let framework = self.state.framework(first.framework)?;
+        let caller = Caller {
+            framework: framework.id,
+            incarnation: framework.incarnation,
+            call: 0,
+            answered: 0,
+        };
+        let mut launches = Vec::new();
+        for offer in offers {
+            let claim = self.state.claim(offer.framework, offer.claim.as_ref()?)?;
+            let shape = claim.claim.shape.clone();
+            let agent = self.state.agent(offer.agent);
+            let topology = agent.and_then(|agent| agent.inventory.topology.clone());
+            let mut left = offer.resources.clone();
+            for _ in 0..offer.slots {
+                let Ok(resources) = fit_on(&shape, &left, topology.as_deref()) else {
+                    break;
+                };
+                left.saturating_subtract(&resources);
+                launches.push(self.launch(offer, resources)?);
+            }
+        }
+        let accept = Accept {
+            offers: offers.iter().map(|offer| offer.id).collect(),
+            launches,
+            each_alone: first.bundle.is_none(),
+            unused_reason: String::new(),
+            unused_refuse: None,
+        };
+        let action = FrameworkAction::Accept(accept);
+        Some(Request::Framework { caller, action })
+    }
+
+    fn launch(&mut self, offer: &Offer, resources: Resources) -> Option<AcceptLaunch> {
+        self.launched = self.launched.saturating_add(1);
+        let task = TaskId::new(&format!("rehearsed-{}", self.launched)).ok()?;
+        Some(AcceptLaunch {
+            run: RunId::new(task, 1),
+            claim: offer.claim.clone(),
+            agent: Some(offer.agent),
+            resources,
+            spec: Arc::clone(&self.spec),
+            environment: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            replaces: None,
+        })
+    }
+
+    /// Evicts the tickets whose deadline has passed.
+    fn evict(&mut self) {
+        let now = self.now.at;
+        let due = self.state.open_tickets().filter(|ticket| {
+            let is_due = ticket.evicted.is_none() && ticket.phase < TicketPhase::Earmarked;
+            is_due && ticket.deadline <= now
+        });
+        let due: Vec<_> = due.map(|ticket| ticket.id).collect();
+        for ticket in due {
+            let evicted = self.command(Command::EvictTicket { ticket });
+            debug_assert!(evicted.is_ok(), "{evicted:?}");
+            let live = self.state.ticket(ticket).into_iter();
+            let live = live.flat_map(mete_state::Ticket::live);
+            let live = live.map(|(_, victim)| (victim.framework, victim.run.clone()));
+            self.stopping.extend(live);
+        }
+    }
+
+    /// Ends the runs that are being killed, and requests the preempted ones again.
+    fn end(&mut self) {
+        let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, Status)>> = BTreeMap::new();
+        let mut again: BTreeMap<(FrameworkId, ClaimId), (Run, u32)> = BTreeMap::new();
+        for (framework, id) in std::mem::take(&mut self.stopping) {
+            let run = self.state.run(framework, &id);
+            let Some(run) = run.filter(|run| !run.phase.is_terminal()) else {
+                continue;
+            };
+            // Runs on a disconnected agent cannot report their end.
+            if !self.term.agent_is_here(run.agent) {
+                continue;
+            }
+            let status = stopped(run, self.now.at);
+            ended
+                .entry(run.agent)
+                .or_default()
+                .push((framework, status));
+            let is_taken = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
+            if let Some(claim) = run.claim.clone().filter(|_| is_taken) {
+                let wanted = again.entry((framework, claim));
+                let (_, count) = wanted.or_insert_with(|| (run.clone(), 0));
+                *count = count.saturating_add(1);
+            }
+        }
+        for (agent, statuses) in ended {
+            for statuses in statuses.chunks(ITEMS_OF_A_CALL) {
+                let statuses = statuses.to_vec();
+                // A status that is refused leaves its run as it is.
+                drop(self.command(Command::RecordStatuses { agent, statuses }));
+            }
+        }
+        for ((framework, claim), (run, count)) in again {
+            self.want_again(framework, claim, &run, count);
+        }
+    }
+
+    fn want_again(&mut self, framework: FrameworkId, id: ClaimId, run: &Run, count: u32) {
+        let Some(known) = self.state.framework(framework) else {
+            return;
+        };
+        let caller = Caller {
+            framework,
+            incarnation: known.incarnation,
+            call: 0,
+            answered: 0,
+        };
+        let version = known.demand_version.saturating_add(1);
+        let claim = match self.state.claim(framework, &id) {
+            Some(record) => Claim {
+                count: record.claim.count.saturating_add(count),
+                ..record.claim.clone()
+            },
+            // The claim was withdrawn once all its tasks ran.
+            None => Claim {
+                id,
+                role: run.role.clone(),
+                shape: shape_of(&run.resources),
+                count,
+                priority: 0,
+                labels: run.labels.to_map(),
+                expected_runtime: None,
+                terms: run.terms.clone(),
+            },
+        };
+        // If the role may not declare the claim any more, nothing waits.
+        drop(self.command(Command::UpdateDemand {
+            caller,
+            version,
+            upsert: vec![claim],
+            remove: Vec::new(),
+        }));
+    }
+}
+
+fn stopped(run: &Run, at: Timestamp) -> Status {
+    Status {
+        run: run.id.clone(),
+        sequence: run.sequence.saturating_add(1),
+        phase: TaskPhase::Killed,
+        reason: None,
+        message: String::new(),
+        source: StatusSource::Agent,
+        at,
+        exit: None,
+        usage: None,
+        coalesced: false,
+        resized: 0,
+    }
+}
+
+/// The shape that would request these resources.
+fn shape_of(resources: &Resources) -> Shape {
+    let mut devices: BTreeMap<_, (u32, u32)> = BTreeMap::new();
+    for share in &resources.devices {
+        let (count, milli) = devices.entry(share.class.clone()).or_insert((0, WHOLE));
+        *count = count.saturating_add(1);
+        *milli = share.milli.min(*milli);
+    }
+    let devices = devices.into_iter();
+    let devices = devices.map(|(class, (count, milli))| DeviceWant {
+        class,
+        count,
+        milli,
+    });
+    let cores = resources.cores.len();
+    let pinned = u64::from(cores).saturating_mul(1000);
+    Shape {
+        cpu: MilliCpu(resources.cpu.0.saturating_sub(pinned)),
+        memory: resources.memory,
+        disk: resources.disk,
+        cores,
+        devices: devices.collect(),
+        counted: resources.counted.clone(),
+        ..Shape::default()
+    }
+}

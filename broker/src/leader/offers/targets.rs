@@ -1,0 +1,83 @@
+//! Caches the roles' targets (their current entitlements) for the admin API, backfill and
+//! preemption. They are recomputed after changes, at a limited rate.
+
+use mete_allocator::{Targets, targets};
+use mete_model::Span;
+use mete_state::State;
+
+use crate::event::Monotonic;
+use crate::leader::{LeaderTerm, Now};
+
+const MIN_INTERVAL: Span = Span(200);
+
+/// The last targets with their revision.
+#[derive(Debug, Default)]
+pub struct PublishedTargets {
+    /// What every role is entitled to.
+    pub targets: Targets,
+    /// The revision at which the targets last changed.
+    pub revision: u64,
+    at: Option<Monotonic>,
+    /// An input of the targets has changed.
+    pub(crate) is_stale: bool,
+}
+
+impl PublishedTargets {
+    /// Empty targets that are due at once.
+    pub(crate) fn begin() -> Self {
+        Self {
+            is_stale: true,
+            ..Self::default()
+        }
+    }
+
+    fn is_due(&self, now: Now) -> bool {
+        let has_waited = self
+            .at
+            .is_none_or(|at| now.monotonic.since(at) >= MIN_INTERVAL.0);
+        self.is_stale && has_waited
+    }
+
+    fn put(&mut self, new: Targets, revision: u64) {
+        let entitled = |targets: &Targets| {
+            let roles = targets.roles.iter();
+            let roles =
+                roles.map(|(path, role)| (path.clone(), role.target.clone(), role.owned.clone()));
+            roles.collect::<Vec<_>>()
+        };
+        if self.revision == 0 || entitled(&self.targets) != entitled(&new) {
+            self.revision = revision;
+        }
+        self.targets = new;
+    }
+}
+
+impl LeaderTerm {
+    /// Recomputes stale targets, subject to the rate limit.
+    pub(crate) fn publish_targets(&mut self, state: &State, now: Now) {
+        if self.published.is_due(now) {
+            self.work_out_targets(state, now);
+        }
+    }
+
+    /// Recomputes stale targets at once, for decisions that must not use old ones.
+    pub(crate) fn renew_targets(&mut self, state: &State, now: Now) {
+        if self.published.is_stale {
+            self.work_out_targets(state, now);
+        }
+    }
+
+    fn work_out_targets(&mut self, state: &State, now: Now) {
+        self.published.at = Some(now.monotonic);
+        self.published.is_stale = false;
+        let targets = targets(self.kept.view());
+        self.kept.caught_up(&targets);
+        self.published.put(targets, state.revision());
+    }
+
+    /// What every role is entitled to, as last published.
+    #[must_use]
+    pub fn published(&self) -> &PublishedTargets {
+        &self.published
+    }
+}

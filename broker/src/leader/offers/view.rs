@@ -1,0 +1,534 @@
+//! Maintains the allocator's view incrementally from the replicated state, the offer book and the
+//! declines. The view is built from scratch only when a term begins.
+//!
+//! Building and patching use the same function for each part of the view, so they agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_allocator::quota::Targets;
+use mete_allocator::{
+    AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, RefusalView,
+    RoleView, Site, View, shadow,
+};
+use mete_model::quota::{Band, Charge, TicketId};
+use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
+use mete_state::{AgentCondition, Change, ClaimRecord, State};
+
+use crate::leader::offers::book::{OfferBook, Touched};
+use crate::leader::offers::declines::{Decline, Declines, Key};
+use crate::leader::offers::free::AgentChanges;
+use crate::leader::preemption::promised;
+
+/// The inputs of the view.
+#[derive(Clone, Copy)]
+pub struct ViewSources<'a> {
+    /// The replicated state.
+    pub state: &'a State,
+    /// The outstanding offers.
+    pub book: &'a OfferBook,
+    /// The declines in force.
+    pub declines: &'a Declines,
+    /// Agents whose stream is open.
+    pub agent_is_here: &'a dyn Fn(AgentId) -> bool,
+    /// Frameworks whose stream is open.
+    pub framework_is_here: &'a dyn Fn(FrameworkId) -> bool,
+    /// How many times a framework's waiting demand is halved as a penalty.
+    pub penalty_of: &'a dyn Fn(FrameworkId) -> u32,
+    /// The part of a ticket's earmark on an agent that is offered to its claim.
+    pub offered_of_ticket: &'a dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
+}
+
+impl std::fmt::Debug for ViewSources<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ViewSources")
+    }
+}
+
+/// Objects whose part of the view must be recomputed.
+#[derive(Debug, Default)]
+pub struct Stale {
+    agents: BTreeSet<AgentId>,
+    frameworks: BTreeSet<FrameworkId>,
+    roles: BTreeSet<RolePath>,
+    claims: BTreeSet<(FrameworkId, ClaimId)>,
+    declines: BTreeSet<Key>,
+    /// Frameworks that came back, changed their settings, or have less out than before.
+    relieved: BTreeSet<FrameworkId>,
+    tickets: bool,
+}
+
+impl Stale {
+    /// Whether nothing is stale, apart from tickets.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.agents.is_empty()
+            && self.frameworks.is_empty()
+            && self.roles.is_empty()
+            && self.claims.is_empty()
+            && self.declines.is_empty()
+            && self.relieved.is_empty()
+    }
+
+    /// Notes what a command has changed.
+    pub fn changed(&mut self, change: &Change) {
+        match change {
+            Change::Agent(agent) => {
+                self.agents.insert(*agent);
+            }
+            Change::Framework(framework) => {
+                self.frameworks.insert(*framework);
+            }
+            Change::Role(role) => {
+                self.roles.insert(role.clone());
+            }
+            Change::Claim(framework, claim) => {
+                self.claims.insert((*framework, claim.clone()));
+            }
+            // A run appears in the view through its agent, framework and claim. Masters have no
+            // resources.
+            Change::Run(..) | Change::Master(_) => {}
+            Change::Ticket(_) => self.tickets = true,
+        }
+    }
+
+    /// Notes what has changed in the book.
+    pub fn touched(&mut self, touched: Touched) {
+        self.agents.extend(touched.agents);
+        self.relieved.extend(touched.relieved);
+        self.frameworks.extend(touched.frameworks);
+        self.claims.extend(touched.claims);
+    }
+
+    /// Notes declines that were made or lifted.
+    pub fn declined(&mut self, keys: BTreeSet<Key>) {
+        self.declines.extend(keys);
+    }
+
+    pub(crate) fn agents(&self) -> &BTreeSet<AgentId> {
+        &self.agents
+    }
+
+    /// Notes that an agent's stream has opened or closed.
+    pub fn agent(&mut self, agent: AgentId) {
+        self.agents.insert(agent);
+    }
+
+    /// Notes that a framework's stream has opened or closed, or that its settings have changed.
+    pub fn framework(&mut self, framework: FrameworkId) {
+        self.frameworks.insert(framework);
+        self.relieved.insert(framework);
+    }
+}
+
+/// The allocator's view, and the changes that the next round must consider.
+#[derive(Debug)]
+pub struct ViewCache {
+    view: View,
+    dirty: Dirty,
+    changes: AgentChanges,
+    /// Claims that have already caused a recomputation of the targets and may still exceed them.
+    ahead: BTreeSet<(FrameworkId, ClaimId)>,
+}
+
+impl ViewCache {
+    /// Builds the view of a new term; the first round looks at everything.
+    #[must_use]
+    pub fn build(facts: ViewSources<'_>) -> Self {
+        let mut view = View::default();
+        for patch in everything(facts) {
+            view.patch(patch);
+        }
+        Self {
+            ahead: BTreeSet::new(),
+            view,
+            dirty: Dirty {
+                all: true,
+                ..Dirty::default()
+            },
+            changes: AgentChanges::default(),
+        }
+    }
+
+    /// Updates the view and marks the changes for the next round.
+    pub fn patch(&mut self, stale: Stale, facts: ViewSources<'_>) {
+        let better = self.bring_up_to_date(stale, facts);
+        self.dirty.agents.extend(better.agents);
+        self.dirty.claims.extend(better.claims);
+        self.dirty.frameworks.extend(better.frameworks);
+    }
+
+    /// Updates the view with a round's own offers, which need no further round.
+    pub fn patch_quietly(&mut self, stale: Stale, facts: ViewSources<'_>) {
+        self.bring_up_to_date(stale, facts);
+    }
+
+    /// Returns the changes that may allow new offers.
+    fn bring_up_to_date(&mut self, stale: Stale, facts: ViewSources<'_>) -> Dirty {
+        let mut better = Dirty::default();
+        let mut claims = stale.claims;
+        if stale.tickets || !stale.roles.is_empty() {
+            self.view.patch(Patch::Promised(promised(facts.state)));
+        }
+        for role in stale.roles {
+            let value = role_view(facts, &role);
+            if highest_band(self.view.role(&role)) != highest_band(value.as_ref()) {
+                // The role's highest band caps the bands of its claims.
+                let own = self
+                    .view
+                    .claims()
+                    .filter(|(_, _, claim)| claim.role == role);
+                claims.extend(own.map(|(framework, id, _)| (framework, id.clone())));
+            }
+            self.view.patch(Patch::Role(role, value));
+        }
+        for framework in stale.frameworks {
+            let value = framework_view(facts, framework);
+            self.view.patch(Patch::Framework(framework, value));
+        }
+        better.claims.extend(self.settle_counted(facts));
+        better.frameworks.extend(stale.relieved);
+        let is_gone = |agent| facts.state.agent(agent).is_none();
+        self.changes.note(&stale.agents, is_gone);
+        for agent in stale.agents {
+            let value = agent_view(facts, agent);
+            if has_more(self.view.agent(agent), value.as_ref()) {
+                better.agents.push(agent);
+            }
+            self.view.patch(Patch::Agent(agent, value));
+            self.settle_site(agent, facts);
+        }
+        // An offer to one set of a super-gang holds back the others.
+        let records = claims
+            .iter()
+            .filter_map(|(framework, id)| facts.state.claim(*framework, id));
+        let sets = records.flat_map(|record| facts.state.waiting_sets(record));
+        let sets: Vec<_> = sets
+            .map(|set| (set.framework, set.claim.id.clone()))
+            .collect();
+        claims.extend(sets);
+        for (framework, claim) in claims {
+            let value = claim_view(facts, framework, &claim);
+            better.claims.push((framework, claim.clone()));
+            let members = members(facts, framework, &claim);
+            if !members.is_empty() || self.view.members(framework, &claim).is_some() {
+                let members = Patch::Members(framework, claim.clone(), members);
+                self.view.patch(members);
+            }
+            self.view.patch(Patch::Claim(framework, claim, value));
+        }
+        for key in stale.declines {
+            let value = refusal_view(facts, &key);
+            // The decline may have been lifted.
+            better.frameworks.push(key.0);
+            self.view.patch(Patch::Refusal(key.0, key.1, key.2, value));
+        }
+        better
+    }
+
+    /// Updates the cluster-wide counted resources. If more is free, returns the claims that want
+    /// them.
+    fn settle_counted(&mut self, facts: ViewSources<'_>) -> Vec<(FrameworkId, ClaimId)> {
+        let (before, now) = (self.view.counted(), counted_view(facts));
+        if *before == now {
+            return Vec::new();
+        }
+        let is_more = before.free.shortage(&now.free).is_some() || before.total != now.total;
+        self.view.patch(Patch::Counted(now));
+        if is_more {
+            self.view.wanting_pieces()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Labels and devices rarely change, so compare them before rebuilding.
+    fn settle_site(&mut self, agent: AgentId, facts: ViewSources<'_>) {
+        let known = self.view.site(agent);
+        let record = facts.state.agent(agent);
+        let record = record.filter(|_| self.view.agent(agent).is_some());
+        let is_same = match (known, record) {
+            (Some(known), Some(record)) => known.is_of(&record.node_name, &record.inventory),
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        if !is_same {
+            let site = record.map(|record| Site::of(&record.node_name, &record.inventory));
+            self.view.patch(Patch::Site(agent, site));
+        }
+    }
+
+    /// Sets the view's clock.
+    pub fn set_clock(&mut self, now: Timestamp) {
+        self.view.patch(Patch::Clock(now));
+    }
+
+    /// Updates the backfill reservations, and marks released agents for the next round.
+    pub fn update_reservations(&mut self, facts: shadow::Facts<'_>) {
+        let brighter = shadow::cast(&mut self.view, self.dirty.all, facts);
+        self.dirty.agents.extend(brighter);
+    }
+
+    /// Whether a changed claim needs newer targets for its backfill reservation. Each claim counts
+    /// once, because one that a limit blocks also exceeds the new targets.
+    pub(crate) fn note_ahead_of(&mut self, targets: &Targets) -> bool {
+        let before = self.ahead.len();
+        let changed = self.dirty.claims.iter();
+        let ahead = changed.filter(|key| shadow::is_ahead_of(targets, &self.view, key));
+        self.ahead.extend(ahead.cloned());
+        self.ahead.len() > before
+    }
+
+    /// Forgets the claims that these targets cover.
+    pub(crate) fn caught_up(&mut self, targets: &Targets) {
+        self.ahead
+            .retain(|key| shadow::is_ahead_of(targets, &self.view, key));
+    }
+
+    /// The view.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// The last change of each agent.
+    pub(crate) fn changes(&self) -> &AgentChanges {
+        &self.changes
+    }
+
+    /// Takes the changes that the next round must consider.
+    pub fn take_dirty(&mut self) -> Dirty {
+        std::mem::take(&mut self.dirty)
+    }
+
+    /// Whether a round has anything to consider.
+    #[must_use]
+    pub fn is_dirty(&self) -> bool {
+        let dirty = &self.dirty;
+        dirty.all
+            || !dirty.claims.is_empty()
+            || !dirty.agents.is_empty()
+            || !dirty.frameworks.is_empty()
+    }
+
+    /// Makes the next round a full one.
+    pub fn mark_all_dirty(&mut self) {
+        self.dirty.all = true;
+    }
+}
+
+/// Whether an agent has more to offer than before.
+fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
+    match (before, now) {
+        (_, None) => false,
+        (None, Some(now)) => now.schedulable,
+        (Some(before), Some(now)) => {
+            now.schedulable && (!before.schedulable || !before.free.contains(&now.free))
+        }
+    }
+}
+
+/// The patches that build the whole view.
+pub fn everything(facts: ViewSources<'_>) -> Vec<Patch> {
+    let mut patches = vec![
+        Patch::Counted(counted_view(facts)),
+        Patch::Promised(promised(facts.state)),
+    ];
+    for role in facts.state.roles() {
+        patches.push(Patch::Role(role.path.clone(), role_view(facts, &role.path)));
+    }
+    for framework in facts.state.frameworks() {
+        let id = framework.id;
+        patches.push(Patch::Framework(id, framework_view(facts, id)));
+        for record in facts.state.claims(id) {
+            let claim = record.claim.id.clone();
+            let value = claim_view(facts, id, &claim);
+            let members = members(facts, id, &claim);
+            if !members.is_empty() {
+                patches.push(Patch::Members(id, claim.clone(), members));
+            }
+            if value.is_some() {
+                patches.push(Patch::Claim(id, claim, value));
+            }
+        }
+    }
+    for agent in facts.state.agents() {
+        let value = agent_view(facts, agent.id);
+        if value.is_some() {
+            patches.push(Patch::Agent(agent.id, value));
+            let site = Site::of(&agent.node_name, &agent.inventory);
+            patches.push(Patch::Site(agent.id, Some(site)));
+        }
+    }
+    let keys: BTreeSet<&Key> = facts.declines.iter().map(|(key, _)| key).collect();
+    for key in keys {
+        let value = refusal_view(facts, key);
+        let (framework, role, agent) = key.clone();
+        patches.push(Patch::Refusal(framework, role, agent, value));
+    }
+    patches
+}
+
+/// The total and offerable amounts of cluster-wide counted resources.
+fn counted_view(facts: ViewSources<'_>) -> CountedView {
+    let total = facts.state.counted_total();
+    if total.is_empty() {
+        return CountedView::default();
+    }
+    let mut free = facts.state.counted_free();
+    free.subtract(&facts.book.counted);
+    for (ticket, mut kept) in facts.state.counted_kept() {
+        for place in &ticket.places {
+            if let Some(offered) = (facts.offered_of_ticket)(ticket.id, place.agent) {
+                kept.subtract(&offered.counted);
+            }
+        }
+        free.subtract(&kept);
+    }
+    CountedView { total, free }
+}
+
+fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
+    let agent = facts.state.agent(id)?;
+    let is_active = match agent.condition {
+        AgentCondition::Ready => agent.takes_new_work(),
+        AgentCondition::Unreachable => false,
+        AgentCondition::Gone => return None,
+    };
+    let mut free = for_offers(facts.state, id, facts.offered_of_ticket);
+    if let Some(offered) = facts.book.offered_of_agent(id) {
+        free.saturating_subtract(offered);
+    }
+    let mut total = agent.inventory.total.clone();
+    let mut overhead = Charge::default();
+    for run in facts.state.overhead_on(id) {
+        // Only what the agent still has: it may have shrunk below its grants.
+        overhead.add(&Charge::of(&total));
+        total.saturating_subtract(&run.resources);
+        overhead.subtract(&Charge::of(&total));
+    }
+    Some(AgentView {
+        total,
+        overhead,
+        free,
+        schedulable: is_active && (facts.agent_is_here)(id),
+        active: is_active,
+    })
+}
+
+/// The agent's free resources less ticket earmarks. Earmarks that are already offered are not
+/// subtracted, because the caller subtracts outstanding offers.
+pub(crate) fn for_offers<'a>(
+    state: &State,
+    agent: AgentId,
+    offered_of_ticket: &dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
+) -> Resources {
+    let mut free = state.free(agent).cloned().unwrap_or_default();
+    for (ticket, mut kept) in state.kept_on(agent) {
+        if let Some(offered) = offered_of_ticket(ticket.id, agent) {
+            kept.saturating_subtract(offered);
+        }
+        free.saturating_subtract(&kept);
+    }
+    free
+}
+
+fn framework_view(facts: ViewSources<'_>, id: FrameworkId) -> Option<FrameworkView> {
+    let framework = facts.state.framework(id)?;
+    let settings = &framework.settings;
+    let mut held: BTreeMap<RolePath, Charge> = facts
+        .state
+        .used_by_framework(id)
+        .map(|(role, charge)| (role.clone(), charge.clone()))
+        .collect();
+    let mut offered = Charge::default();
+    for (role, charge) in facts.book.offered_to(id).into_iter().flatten() {
+        offered.add(charge);
+        held.entry(role.clone()).or_default().add(charge);
+    }
+    let roles = settings.roles.iter();
+    Some(FrameworkView {
+        connected: (facts.framework_is_here)(id),
+        plain_offers: settings.plain_offers,
+        roles: roles
+            .map(|role| (role.clone(), settings.suppressed.contains(role)))
+            .collect(),
+        held,
+        offered,
+        cap_halvings: facts.book.halvings(id),
+        doubts: (facts.penalty_of)(id),
+    })
+}
+
+/// The highest band that a role's claims may use.
+fn highest_band(role: Option<&RoleView>) -> Band {
+    role.map_or_else(Band::default, |role| role.quota.max_band)
+}
+
+fn role_view(facts: ViewSources<'_>, path: &RolePath) -> Option<RoleView> {
+    let role = facts.state.role(path)?;
+    Some(RoleView {
+        quota: role.quota.clone(),
+    })
+}
+
+fn claim_view(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> Option<ClaimView> {
+    let record = facts.state.claim(framework, id)?;
+    let waiting = record.remaining();
+    if waiting == 0 {
+        return None;
+    }
+    // While one bundle of a super-gang is outstanding, a second one could not be launched.
+    let mut sets = facts.state.waiting_sets(record);
+    let is_held = facts.state.missing_sets(record) > 1
+        && sets.any(|set| facts.book.slots_of(framework, &set.claim.id) > 0);
+    let waiting = if is_held { 0 } else { waiting };
+    Some(ClaimView {
+        role: record.claim.role.clone(),
+        shape: record.claim.shape.clone(),
+        remaining: waiting.saturating_sub(facts.book.slots_of(framework, id)),
+        priority: priority_of(facts.state, record),
+        submitted: record.submitted.0,
+        lasts: record.claim.expected_runtime,
+        terms: facts.state.terms_of(&record.claim),
+    })
+}
+
+/// A gang that has lost tasks gets them back before anything else of its role starts.
+fn priority_of(state: &State, record: &ClaimRecord) -> i32 {
+    let (claim, min) = (&record.claim, record.claim.terms.min);
+    let live = || state.members(record.framework, &claim.id);
+    if min > 1 && (1..min).contains(&live()) {
+        i32::MAX
+    } else {
+        claim.priority
+    }
+}
+
+/// A claim's live and offered tasks per agent; empty unless their placement depends on each other.
+fn members(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<AgentId, u32> {
+    let record = facts.state.claim(framework, id);
+    if !record.is_some_and(|record| record.claim.terms.mind_others()) {
+        return BTreeMap::new();
+    }
+    let mut members = facts.book.places_of(framework, id);
+    let live = facts.state.places_of(framework, id);
+    for (agent, tasks) in live.into_iter().flatten() {
+        let sum = members.entry(*agent).or_default();
+        *sum = sum.saturating_add(*tasks);
+    }
+    members
+}
+
+fn refusal_view(facts: ViewSources<'_>, key: &Key) -> Option<RefusalView> {
+    let one = |decline: &Decline| RefusalView {
+        resources: decline.resources.clone(),
+        free: decline.free.clone(),
+        except: decline.except.clone(),
+        others: Vec::new(),
+    };
+    let (last, others) = facts.declines.get(key).split_last()?;
+    Some(RefusalView {
+        others: others.iter().map(one).collect(),
+        ..one(last)
+    })
+}

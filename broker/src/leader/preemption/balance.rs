@@ -1,0 +1,116 @@
+//! Accounts for open tickets against limits and reserves while their victims still run.
+//!
+//! Under a limit, a ticket that needs more than its victims hold counts on the remaining quota, so
+//! no other claim may use that. A ticket that frees more than it needs does so only at its
+//! deadline, so no other plan may count on the surplus.
+
+use std::collections::BTreeMap;
+
+use mete_allocator::Promised;
+use mete_model::quota::Charge;
+use mete_model::{Resources, RolePath};
+use mete_state::{Run, State, Ticket};
+
+/// What a ticket needs, and what its live victims hold, by role.
+#[derive(Debug)]
+pub(super) struct Balance<'a> {
+    role: Option<&'a RolePath>,
+    need: Charge,
+    victims: BTreeMap<&'a RolePath, Charge>,
+}
+
+impl<'a> Balance<'a> {
+    pub(super) fn new<'s>(
+        role: Option<&'a RolePath>,
+        slots: impl Iterator<Item = &'s Resources>,
+        runs: impl Iterator<Item = &'a Run>,
+    ) -> Self {
+        let (mut need, mut victims) = (Charge::default(), BTreeMap::<_, Charge>::new());
+        slots.for_each(|slot| need.add(&Charge::of(slot)));
+        for run in runs {
+            let held = victims.entry(&run.role).or_default();
+            held.add(&Charge::of(&run.resources));
+        }
+        Self {
+            role,
+            need,
+            victims,
+        }
+    }
+
+    pub(super) fn of(ticket: &'a Ticket, state: &'a State) -> Self {
+        let slots = ticket.places.iter().flat_map(|place| &place.slots);
+        let runs = ticket
+            .live()
+            .filter_map(|(_, it)| state.run(it.framework, &it.run));
+        Self::new(ticket.role.as_ref(), slots, runs)
+    }
+
+    /// Need and victims at or below a role; `None` is the cluster.
+    fn under(&self, top: Option<&RolePath>) -> (Charge, Charge) {
+        let is_under = |role: &RolePath| top.is_none_or(|top| role.is_within(top));
+        let mut freed = Charge::default();
+        let victims = self.victims.iter().filter(|(role, _)| is_under(role));
+        victims.for_each(|(_, held)| freed.add(held));
+        let need = self.role.is_some_and(is_under).then(|| self.need.clone());
+        (need.unwrap_or_default(), freed)
+    }
+
+    /// What the victims hold beyond the need, under each of their limits and in the cluster.
+    pub(super) fn surplus(&self, state: &'a State) -> BTreeMap<Option<&'a RolePath>, Charge> {
+        let limited = self
+            .victims
+            .keys()
+            .flat_map(|role| state.limited_roles(role));
+        let surplus = limited.map(Some).chain([None]).map(|top| {
+            let (need, mut freed) = self.under(top);
+            freed.subtract(&need);
+            (top, freed)
+        });
+        surplus.collect()
+    }
+}
+
+/// What open tickets count on under limits, and which reserves they will leave idle or use.
+pub(crate) fn promised(state: &State) -> Promised {
+    let mut promised = Promised::default();
+    for ticket in state.open_tickets() {
+        let balance = Balance::of(ticket, state);
+        for top in ticket
+            .role
+            .iter()
+            .flat_map(|role| state.limited_roles(role))
+        {
+            let (mut need, freed) = balance.under(Some(top));
+            need.subtract(&freed);
+            promised
+                .under_limits
+                .entry(top.clone())
+                .or_default()
+                .add(&need);
+        }
+        for (role, held) in &balance.victims {
+            add_to_reserving(state, &mut promised.leaving, role, held);
+        }
+        if let Some(role) = ticket.role.as_ref().filter(|_| ticket.slots() > 0) {
+            add_to_reserving(state, &mut promised.arriving, role, &balance.need);
+        }
+    }
+    promised
+}
+
+/// Adds an amount for a role and its ancestors, if one of them has a reserve.
+fn add_to_reserving(
+    state: &State,
+    sums: &mut BTreeMap<RolePath, Charge>,
+    role: &RolePath,
+    amount: &Charge,
+) {
+    if (state.roles_above(role)).any(|it| !it.quota.reserve.is_empty()) {
+        // A parent reserves at least what its children do.
+        let path = role
+            .with_ancestors()
+            .filter_map(|it| RolePath::new(it).ok());
+        path.for_each(|it| sums.entry(it).or_default().add(amount));
+    }
+}

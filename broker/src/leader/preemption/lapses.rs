@@ -1,0 +1,153 @@
+//! Backoff for claims and frameworks that preempt and then leave their earmarks unused.
+//!
+//! After one such lapse, a claim waits one grace for its next ticket. After three in ten minutes,
+//! its framework gets no tickets until it launches something.
+
+use std::collections::BTreeMap;
+
+use mete_model::quota::TicketId;
+use mete_model::{FrameworkId, Span, Timestamp};
+use mete_state::{ClaimRecord, Command, State, Ticket, TicketPhase};
+
+use super::super_gangs::are_one;
+
+/// The reason of a ticket whose earmark was declined. It is stored and compared, so it must not
+/// change.
+const DECLINED: &str = "the claim declined what was set aside for it";
+
+const TOO_SMALL: &str = "its gang now needs room for more tasks";
+
+/// The weight never falls below 1/1024.
+const MAX_PENALTY: u32 = 10;
+
+/// Penalties for unused earmarks. Each lapse halves the weight of a framework's waiting demand in
+/// the targets, and each accept doubles it again.
+#[derive(Debug, Default)]
+pub(super) struct Penalties(BTreeMap<FrameworkId, u32>);
+
+impl Penalties {
+    /// How many times the weight is halved.
+    pub(super) fn of(&self, framework: FrameworkId) -> u32 {
+        self.0.get(&framework).copied().unwrap_or(0)
+    }
+
+    pub(super) fn lapsed(&mut self, framework: FrameworkId) {
+        let penalty = self.0.entry(framework).or_default();
+        *penalty = penalty.saturating_add(1).min(MAX_PENALTY);
+    }
+
+    pub(super) fn accepted(&mut self, framework: FrameworkId) {
+        let left = self.of(framework).saturating_sub(1);
+        if left == 0 {
+            self.0.remove(&framework);
+        } else {
+            self.0.insert(framework, left);
+        }
+    }
+
+    /// Forgets frameworks that are gone.
+    pub(super) fn keep(&mut self, is_there: impl Fn(FrameworkId) -> bool) {
+        self.0.retain(|framework, _| is_there(*framework));
+    }
+}
+
+/// How long a lapse is remembered.
+const MEMORY: Span = Span::minutes(10);
+
+/// This many recent lapses without a launch since block a framework's tickets.
+const MAX_LAPSES: usize = 3;
+
+/// The recent lapses of each framework, newest first.
+#[derive(Debug)]
+pub(super) struct RecentLapses<'a> {
+    state: &'a State,
+    now: Timestamp,
+    lapses: BTreeMap<FrameworkId, Vec<&'a Ticket>>,
+    /// For frameworks with too many lapses, whether they have launched something since.
+    redeemed: BTreeMap<FrameworkId, bool>,
+}
+
+impl<'a> RecentLapses<'a> {
+    pub(super) fn of(state: &'a State, now: Timestamp) -> Self {
+        let ended = |ticket: &Ticket| ticket.ended.unwrap_or_default();
+        let recent = state.closed_tickets().rev();
+        let recent = recent.take_while(|ticket| ended(ticket).after(MEMORY) > now);
+        let mut lapses: BTreeMap<FrameworkId, Vec<&Ticket>> = BTreeMap::new();
+        for ticket in recent.filter(|ticket| is_lapse(ticket)) {
+            if let Some(claimant) = &ticket.claimant {
+                lapses.entry(claimant.framework).or_default().push(ticket);
+            }
+        }
+        Self {
+            state,
+            now,
+            lapses,
+            redeemed: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the claim may get a ticket.
+    pub(super) fn may_preempt(&mut self, record: &ClaimRecord, grace: Span) -> bool {
+        let Some(lapses) = self.lapses.get(&record.framework) else {
+            return true;
+        };
+        let is_own = |ticket: &&&Ticket| {
+            let claimant = ticket.claimant.as_ref();
+            claimant.is_some_and(|it| it.claim == record.claim.id)
+        };
+        let ended = |ticket: &Ticket| ticket.ended.unwrap_or_default();
+        let own = lapses.iter().find(is_own);
+        if own.is_some_and(|ticket| ended(ticket).after(grace) > self.now) {
+            return false;
+        }
+        let times = lapses
+            .chunk_by(|one, other| are_one([one, other], self.state))
+            .count();
+        let Some(last) = lapses.first().filter(|_| times >= MAX_LAPSES) else {
+            return true;
+        };
+        let (state, last) = (self.state, ended(last));
+        *self.redeemed.entry(record.framework).or_insert_with(|| {
+            let mut runs = state.runs(record.framework);
+            runs.any(|run| run.launched > last)
+        })
+    }
+}
+
+/// Whether a ticket's gang has lost running members, so that its tickets no longer make room for
+/// its minimum.
+fn is_too_small(ticket: &Ticket, state: &State) -> bool {
+    let claimant = ticket.claimant.as_ref();
+    let record = claimant.and_then(|it| state.claim(it.framework, &it.claim));
+    record.is_some_and(|record| {
+        let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
+        let slots: usize = tickets.map(Ticket::slots).sum();
+        u32::try_from(slots).is_ok_and(|slots| slots < state.start_together(record))
+    })
+}
+
+/// Cancels such tickets. They would preempt in vain, and delay the one that the gang needs.
+pub(super) fn cancel_too_small(state: &State) -> impl Iterator<Item = Command> {
+    let small = state.open_tickets().filter(|it| is_too_small(it, state));
+    small.map(|ticket| Command::CancelTicket {
+        ticket: ticket.id,
+        keep: 0,
+        reason: TOO_SMALL.to_owned(),
+        actor: String::new(),
+    })
+}
+
+/// The reason for cancelling a ticket whose offer was declined. A gang that cannot use the offer is
+/// not penalised.
+pub(super) fn why_declined(ticket: TicketId, state: &State) -> &'static str {
+    match state.ticket(ticket) {
+        Some(ticket) if is_too_small(ticket, state) => TOO_SMALL,
+        Some(_) | None => DECLINED,
+    }
+}
+
+/// Whether a ticket's earmark went unused.
+pub(super) fn is_lapse(ticket: &Ticket) -> bool {
+    let is_declined = ticket.phase == TicketPhase::Cancelled && ticket.reason == DECLINED;
+    ticket.phase == TicketPhase::Expired || is_declined
+}
