@@ -149,7 +149,7 @@ impl History {
             .map(|(by, from)| (by.clone(), from.clone()))
             .collect();
         for (by, from) in thrashing.difference(&self.said) {
-            tracing::warn!(%by, %from, "preemption is thrashing between two roles; pausing fair share between them");
+            tracing::warn!(%by, %from, "preemption is thrashing; fair share is paused");
         }
         self.said = thrashing;
     }
