@@ -1,9 +1,9 @@
-//! The loop: one turn takes everything that waits and gives everything that follows.
+//! The master's event loop: connects the Raft replica with the leader logic.
 //!
-//! A corridor between the replica and the term of leading: it passes values and decides nothing. It
-//! has no clock (a [`Turn`] carries both), no thread and no task; whoever drives it carries out
-//! each output as it is given: it leaves as soon as the disks have what it promises, and before
-//! anything new is flushed. All commands that wait share one propose and one flush.
+//! Each iteration (a [`Turn`]) takes all waiting events, proposes the resulting commands as one
+//! batch with one flush, and passes what has applied to the [`LeaderTerm`]. The loop is synchronous
+//! and has no clock, thread or task. Its driver supplies the time and carries out the outputs, each
+//! of which is released as soon as it is durable and before the next flush.
 
 mod flushes;
 mod health;
@@ -31,50 +31,49 @@ use crate::store::{Fault, LogStore};
 use crate::weight::{Budget, Room};
 pub use flushes::FlushTimes;
 use health::Health;
-use peers::{Patience, Peers, Stopping};
+use peers::{PeerTimeouts, Peers, Stopping};
 
-/// Turns within a turn: commands that follow from what has just applied.
-const MOST_PASSES: usize = 16;
+/// Limit for commands that trigger further commands within one iteration.
+const MAX_PASSES: usize = 16;
 
-/// Calls and streams that wait for a leader at the most.
-const MOST_HELD: usize = 16_384;
+/// The maximum number of calls and subscriptions queued during an election.
+const MAX_HELD: usize = 16_384;
 
-/// Bytes of them at the most.
-const MOST_HELD_BYTES: usize = 256 << 20;
+/// Their maximum total size.
+const MAX_HELD_BYTES: usize = 256 << 20;
 
-/// When to come again while the disk is full.
-const DISK_FULL_AGAIN: Span = Span::seconds(5);
+const DISK_FULL_RETRY: Span = Span::seconds(5);
 
-/// The wall clock is followed at most so much faster than time passes, so that a jump of it can
-/// shorten no deadline unseen.
-const CATCH_UP: u64 = 60;
+/// After a forward jump of the wall clock, timestamps catch up at most this many times faster than
+/// real time, so that no deadline passes unnoticed.
+const MAX_CATCH_UP_RATE: u64 = 60;
 
-/// Told of every applied command, on the loop's thread, in order of the log: the read model.
-pub trait Follower: Send {
+/// Receives every applied command in log order, on the loop's thread.
+pub trait ApplyObserver: Send {
     /// `done` has applied; `state` is the state after the whole batch it belongs to.
     fn applied(&mut self, state: &mete_state::State, done: &Done);
 
-    /// The batch is complete: all commands up to `revision` were told.
+    /// The batch is complete: all commands up to `revision` were delivered.
     fn complete(&mut self, state: &mete_state::State, revision: u64);
 
-    /// The whole state was replaced by a snapshot: everything known before is void.
+    /// A snapshot has replaced the whole state.
     fn restored(&mut self, state: &mete_state::State, revision: u64);
 }
 
 /// Counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Turns of the loop.
+    /// Iterations of the loop.
     pub turns: u64,
     /// Commands applied.
     pub commits: u64,
-    /// Turns that logged something: each is one flush.
+    /// Batches proposed, each with one flush.
     pub flushes: u64,
     /// Commands that were rejected when they applied.
     pub rejected: u64,
     /// Events taken in.
     pub events: u64,
-    /// The most events of one turn.
+    /// The largest number of events in one iteration.
     pub most_events: u64,
 }
 
@@ -90,12 +89,12 @@ pub struct Master {
     /// The highest level this release knows.
     level: u32,
     leader: Option<LeaderTerm>,
-    /// Calls and streams that wait for a leader, each with the moment it is refused.
+    /// Calls and subscriptions that wait for a leader, each with its timeout.
     held: VecDeque<(Monotonic, Event, Room)>,
     held_bytes: Budget,
     clock: Clock,
     outputs: Vec<Output>,
-    followers: Vec<Box<dyn Follower>>,
+    observers: Vec<Box<dyn ApplyObserver>>,
     counters: Counters,
     stopping: Stopping,
 }
@@ -110,7 +109,7 @@ impl std::fmt::Debug for Master {
     }
 }
 
-/// The clock that stamps: goes on from the last stamp, follows the wall clock, never jumps back.
+/// The source of command timestamps. It follows the wall clock but never goes back.
 #[derive(Debug, Default)]
 struct Clock {
     last: Option<(Timestamp, Monotonic)>,
@@ -124,7 +123,7 @@ impl Clock {
                 let passed = monotonic.since(when);
                 let plain = last.0.saturating_add(passed);
                 let ahead = wall.0.saturating_sub(plain);
-                let catch_up = ahead.min(passed.saturating_mul(CATCH_UP));
+                let catch_up = ahead.min(passed.saturating_mul(MAX_CATCH_UP_RATE));
                 Timestamp(plain.saturating_add(catch_up)).max(least)
             }
         };
@@ -159,41 +158,41 @@ impl Master {
             timing: config.timing,
             mint,
             advertised,
-            peers: Peers::new(Box::new(Nobody), Patience::of(config)),
+            peers: Peers::new(Box::new(Nobody), PeerTimeouts::of(config)),
             health: Health::new(checks, config.peer_heartbeat()),
             level: config.level,
             leader: None,
             held: VecDeque::new(),
-            held_bytes: Budget::new(MOST_HELD_BYTES),
+            held_bytes: Budget::new(MAX_HELD_BYTES),
             clock: Clock::default(),
             outputs: Vec::new(),
-            followers: Vec::new(),
+            observers: Vec::new(),
             counters: Counters::default(),
             stopping: Stopping::No,
         })
     }
 
-    /// Adds someone to be told of every applied command, beginning with the state as it is.
-    pub fn follow(&mut self, mut follower: Box<dyn Follower>) {
-        self.read_state(|state| follower.restored(state, self.replica.applied_index()));
-        self.followers.push(follower);
+    /// Adds an observer of applied commands, starting from the current state.
+    pub fn follow(&mut self, mut observer: Box<dyn ApplyObserver>) {
+        self.read_state(|state| observer.restored(state, self.replica.applied_index()));
+        self.observers.push(observer);
     }
 
-    /// The same for one that also wants to know what was in the log when this master started, as
-    /// far back as that goes. Of use once.
-    pub fn follow_with_log(&mut self, mut follower: Box<dyn Follower>) {
+    /// Like [`Self::follow`], but first replays the commands that were in the log at startup. Only
+    /// the first caller gets them.
+    pub fn follow_with_log(&mut self, mut observer: Box<dyn ApplyObserver>) {
         let replayed = self.replica.take_replayed();
         self.read_state(|state| {
-            follower.restored(state, replayed.after);
+            observer.restored(state, replayed.after);
             for (_, done) in &replayed.outcomes {
-                follower.applied(state, done);
+                observer.applied(state, done);
             }
-            follower.complete(state, self.replica.applied_index());
+            observer.complete(state, self.replica.applied_index());
         });
-        self.followers.push(follower);
+        self.observers.push(observer);
     }
 
-    /// Does one turn and gathers its outputs.
+    /// Runs one iteration and collects its outputs.
     ///
     /// # Errors
     /// As [`Master::step_into`].
@@ -203,11 +202,11 @@ impl Master {
         Ok(outputs)
     }
 
-    /// Does one turn. Each output is given to `out` as soon as the disks have what it promises:
-    /// nobody waits for a flush that is somebody else's.
+    /// Runs one iteration. Each output goes to `out` as soon as it is durable, so no caller waits
+    /// for the flush of a later command.
     ///
     /// # Errors
-    /// [`Fault`] when this machine's disk fails. Final: write it down and end the process.
+    /// [`Fault`] if the disk fails. This is fatal: log it and exit.
     pub fn step_into(&mut self, turn: Turn, out: &mut dyn FnMut(Output)) -> Result<(), Fault> {
         let Turn {
             now: wall,
@@ -218,22 +217,22 @@ impl Master {
         self.count_turn(events.len());
         let least = self.read_state(mete_state::State::clock);
         let now = self.clock.now(wall, monotonic, least);
-        self.look_at_standing(self.replica.standing(), now);
+        self.update_leadership(self.replica.standing(), now);
         self.take_events(events, now);
         self.on_time(now);
-        self.tend_masters(now);
+        self.maintain_membership(now);
         if self.leader.is_some() && self.peers.has_messages() {
-            // What a majority has acknowledged applies now, not behind the flush of what is new.
+            // Apply what a majority has acknowledged before flushing new commands.
             self.replicate(Work::default(), std::mem::take(&mut tick), now)?;
         }
-        for _ in 0..MOST_PASSES {
+        for _ in 0..MAX_PASSES {
             let work = self
                 .leader
                 .as_mut()
                 .map(LeaderTerm::take_work)
                 .unwrap_or_default();
             if !work.commands.is_empty() {
-                self.give_out(out);
+                self.emit_outputs(out);
             }
             let more = self.replicate(work, std::mem::take(&mut tick), now)?;
             let offers_more = self.round(now);
@@ -242,27 +241,27 @@ impl Master {
                 break;
             }
         }
-        self.send_on(now);
+        self.redirect_held(now);
         if self.may_stop(now) {
             self.outputs.push(Output::Stopped);
         }
-        self.give_out(out);
+        self.emit_outputs(out);
         Ok(())
     }
 
-    fn give_out(&mut self, out: &mut dyn FnMut(Output)) {
+    fn emit_outputs(&mut self, out: &mut dyn FnMut(Output)) {
         if let Some(leader) = &mut self.leader {
             self.outputs.append(&mut leader.take_outputs());
         }
         self.outputs.drain(..).for_each(out);
     }
 
-    /// Ends gracefully: everything is flushed. The last outputs are to be carried out.
+    /// Shuts down gracefully: flushes the log and returns the last outputs.
     ///
     /// # Errors
-    /// [`Fault`] when the disk refuses.
+    /// [`Fault`] if the disk fails.
     pub fn close(mut self) -> Result<Vec<Output>, Fault> {
-        let detail = "this master is ending";
+        let detail = "this master is shutting down";
         let refusal = Refusal::new(Code::NoLeader, detail);
         if let Some(leader) = self.leader.take() {
             self.outputs.extend(leader.end(Leader {
@@ -286,7 +285,7 @@ impl Master {
     }
 
     fn take_events(&mut self, events: Vec<Event>, now: Now) {
-        // Looks see the loop between two turns: before anything of this one.
+        // Queries see the state between two iterations, so they run first.
         let mut rest = Vec::with_capacity(events.len());
         for event in events {
             match event {
@@ -294,7 +293,7 @@ impl Master {
                 Event::Stop => self.begin_to_stop(now),
                 Event::Peer(peer) => self.take_peer(peer, now),
                 Event::Call { .. } if self.leader.is_some() => {
-                    rest.extend(self.judge_seats(event));
+                    rest.extend(self.intercept_membership_call(event));
                 }
                 Event::Call { .. }
                 | Event::AgentHello { .. }
@@ -330,16 +329,13 @@ impl Master {
             && *until <= now.monotonic
             && let Some((_, event, _)) = self.held.pop_front()
         {
-            let detail = format!(
-                "no master leads; the call was held for {}",
-                self.timing.hold
-            );
+            let detail = format!("no leader was elected within {}", self.timing.hold);
             let refusal = Refusal::new(Code::NoLeader, detail);
             self.outputs.extend(leader::refuse_event(event, &refusal));
         }
     }
 
-    /// Who leads, by node and term; nobody, if that one is not heard, or not known by address.
+    /// The leader's node id and term; `None` if it is silent or its address is unknown.
     #[must_use]
     pub fn led_by(&self) -> Option<(u64, u64)> {
         let standing = self.replica.standing();
@@ -353,7 +349,7 @@ impl Master {
         Some((node, standing.term))
     }
 
-    /// The same for those who ask.
+    /// Where clients find the leader.
     #[must_use]
     pub fn leads(&self) -> Leads {
         let Some((node, term)) = self.led_by() else {
@@ -366,8 +362,8 @@ impl Master {
         }
     }
 
-    /// Where to send whoever asks, while another master leads. One that is not heard may be gone:
-    /// nobody is sent there, they wait for the election.
+    /// A redirect to the leader, if another master leads. A silent leader may be dead, so callers
+    /// wait for the election instead.
     fn led_elsewhere(&self, now: Now) -> Option<Refusal> {
         let standing = self.replica.standing();
         let node = standing.leader?;
@@ -376,8 +372,8 @@ impl Master {
         is_there.then(|| self.not_leader(Some(node), standing.term))
     }
 
-    /// Sends on what was held, as soon as another master leads.
-    fn send_on(&mut self, now: Now) {
+    /// Redirects the queued calls once another master leads.
+    fn redirect_held(&mut self, now: Now) {
         if self.held.is_empty() || self.leader.is_some() {
             return;
         }
@@ -388,25 +384,26 @@ impl Master {
         }
     }
 
-    /// Keeps what waits for an answer until there is a leader, or refuses it with who leads.
+    /// Queues an event until a leader is elected, or redirects it to the leader.
     fn hold(&mut self, event: Event, now: Now) {
         if let Some(refusal) = self.led_elsewhere(now) {
             self.outputs.extend(leader::refuse_event(event, &refusal));
         } else if leader::may_be_held(&event) {
             let room = self.held_bytes.take(event.bytes());
-            match room.filter(|_| self.held.len() < MOST_HELD) {
+            match room.filter(|_| self.held.len() < MAX_HELD) {
                 Some(room) => {
                     let until = now.monotonic.after(self.timing.hold.0);
                     self.held.push_back((until, event, room));
                 }
                 None => {
-                    let detail = "no master leads, and as many calls wait for one as are held";
+                    let detail =
+                        "there is no leader, and the queue of calls waiting for one is full";
                     let refusal = Refusal::new(Code::NoLeader, detail);
                     self.outputs.extend(leader::refuse_event(event, &refusal));
                 }
             }
         } else {
-            let refusal = Refusal::new(Code::NoLeader, "no master leads");
+            let refusal = Refusal::new(Code::NoLeader, "there is no leader");
             self.outputs.extend(leader::refuse_event(event, &refusal));
         }
     }
@@ -416,10 +413,12 @@ impl Master {
         let address = address.unwrap_or_default().to_owned();
         let detail = match leader {
             Some(node) if address.is_empty() => {
-                format!("this master does not lead; master {node} leads term {term}")
+                format!("this master is not the leader; master {node} leads term {term}")
             }
-            Some(_) => format!("this master does not lead; the leader of term {term} is {address}"),
-            None => format!("this master does not lead, and no other is known in term {term}"),
+            Some(_) => {
+                format!("this master is not the leader; the leader of term {term} is {address}")
+            }
+            None => format!("this master is not the leader and knows of none in term {term}"),
         };
         Refusal {
             leader: Some(Leader { address, term }),
@@ -427,7 +426,7 @@ impl Master {
         }
     }
 
-    /// One turn of the replica: what is to be logged in, what was applied out.
+    /// Steps the replica with the leader's proposals and handles what has applied.
     fn replicate(&mut self, work: Work, tick: bool, now: Now) -> Result<bool, Fault> {
         let proposals: Vec<Proposal> = work.commands.iter().map(proposal).collect();
         if !proposals.is_empty() {
@@ -449,26 +448,26 @@ impl Master {
         if let Some(took) = self.replica.take_flush_time() {
             self.health.flushed(took, now);
         }
-        self.digest(progress, now);
+        self.handle_progress(progress, now);
         Ok(more)
     }
 
-    fn digest(&mut self, progress: Progress<Box<Done>>, now: Now) {
+    fn handle_progress(&mut self, progress: Progress<Box<Done>>, now: Now) {
         for refused in &progress.frames_refused {
-            tracing::debug!(%refused, "frame of a peer refused");
+            tracing::debug!(%refused, "refused a frame from a peer");
         }
         if let Some(revision) = progress.restored {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            for follower in &mut self.followers {
-                follower.restored(&state, revision);
+            for observer in &mut self.observers {
+                observer.restored(&state, revision);
             }
         }
-        // A standing that changed changes who may speak: before anything is answered.
+        // Begin or end the term before answering anything.
         if let Some(standing) = progress.standing {
-            self.look_at_standing(standing, now);
+            self.update_leadership(standing, now);
         }
         if progress.members.is_some() {
-            self.look_at_own_seat();
+            self.check_own_membership();
         }
         let mut done: Vec<(Option<Token>, Box<Done>)> = Vec::with_capacity(progress.applied.len());
         let term = self.leader.as_ref().map(LeaderTerm::term);
@@ -482,7 +481,7 @@ impl Master {
                 done.push((token, outcome));
             }
         }
-        self.tell_followers(&done);
+        self.notify_observers(&done);
         let refusals: Vec<(Token, Refusal)> = progress
             .refused
             .iter()
@@ -494,8 +493,8 @@ impl Master {
                     .map(|token| (*token, Refusal::unknown())),
             )
             .chain(progress.reads_dropped.iter().map(|token| {
-                let detail = "no majority of the masters confirmed this leader while the read \
-                              waited; ask again";
+                let detail = "a majority of the masters did not confirm this leader in time; \
+                     retry the call";
                 (*token, Refusal::new(Code::NoLeader, detail))
             }))
             .collect();
@@ -514,16 +513,16 @@ impl Master {
         }
     }
 
-    fn tell_followers(&mut self, done: &[(Option<Token>, Box<Done>)]) {
+    fn notify_observers(&mut self, done: &[(Option<Token>, Box<Done>)]) {
         let Some((_, last)) = done.last() else {
             return;
         };
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        for follower in &mut self.followers {
+        for observer in &mut self.observers {
             for (_, done) in done {
-                follower.applied(&state, done);
+                observer.applied(&state, done);
             }
-            follower.complete(&state, last.revision);
+            observer.complete(&state, last.revision);
         }
     }
 
@@ -531,27 +530,28 @@ impl Master {
         match why {
             replica::NotLogged::NotLeader { leader, term } => self.not_leader(leader, term),
             replica::NotLogged::Busy => {
-                let detail = "more waits for the disks of the masters than is kept; come again";
+                let detail = "too many writes are waiting for the masters' disks; retry later";
                 Refusal::busy(detail, Span::seconds(1))
             }
             replica::NotLogged::SpaceLow => {
                 let detail = "DISK_FULL: the disk of this master's state directory is nearly \
-                              full, so nothing new is logged; free space there";
-                Refusal::busy(detail, DISK_FULL_AGAIN)
+                     full, so the master refuses changes; free space there";
+                Refusal::busy(detail, DISK_FULL_RETRY)
             }
             replica::NotLogged::TooLarge { bytes, limit } => {
-                let fault = format!("{bytes} bytes when stored, at most {limit} are permitted");
+                let fault =
+                    format!("the request takes {bytes} bytes in the log; the limit is {limit}");
                 Refusal::field("", fault)
             }
             replica::NotLogged::ChangePending => {
-                Refusal::busy("a change of the masters is on its way", Span::seconds(1))
+                Refusal::busy("a Raft membership change is in progress", Span::seconds(1))
             }
         }
     }
 
-    /// Begins a term when this master leads and has applied everything before it; ends it when it
-    /// leads no more.
-    fn look_at_standing(&mut self, standing: Standing, now: Now) {
+    /// Begins a term once this master leads and has applied all earlier entries, and ends it on
+    /// step-down.
+    fn update_leadership(&mut self, standing: Standing, now: Now) {
         let leads = standing.ready;
         let is_same = self
             .leader
@@ -561,7 +561,7 @@ impl Master {
             return;
         }
         if let Some(leader) = self.leader.take() {
-            tracing::info!(term = leader.term(), "leads no more");
+            tracing::info!(term = leader.term(), "stepped down as leader");
             let address = standing.leader.and_then(|node| self.peers.address(node));
             self.outputs.extend(leader.end(Leader {
                 address: address.unwrap_or_default().to_owned(),
@@ -571,17 +571,17 @@ impl Master {
         if !leads {
             return;
         }
-        tracing::info!(term = standing.term, "leads");
+        tracing::info!(term = standing.term, "became leader");
         let mut leader = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());
             LeaderTerm::begin(standing.term, self.timing, mint, advertised, &state, now)
         };
-        leader.know_masters(self.peers.addresses());
+        leader.set_masters(self.peers.addresses());
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
-        // Judged as those that come to a leader are. Whoever asked may have gone away, and may have
-        // been told elsewhere that nothing was done.
+        // Handle the queued events. Skip calls whose caller has gone, because it may have been told
+        // elsewhere that nothing was done.
         let is_left =
             |event: &Event| matches!(event, Event::Call { reply, .. } if reply.is_closed());
         let held = std::mem::take(&mut self.held).into_iter();
@@ -598,7 +598,7 @@ impl Master {
         leader.round(&state, now)
     }
 
-    /// Looks at the applied state.
+    /// Reads the applied state.
     pub fn read_state<T>(&self, look: impl FnOnce(&mete_state::State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -615,13 +615,13 @@ impl Master {
         self.leader.as_ref()
     }
 
-    /// The replica: standing, members, identity, snapshot.
+    /// The Raft replica.
     #[must_use]
     pub fn replica(&self) -> &Replica<StateMachine> {
         &self.replica
     }
 
-    /// What clients are told to dial.
+    /// This master's address for clients.
     #[must_use]
     pub fn advertised(&self) -> &str {
         &self.advertised
@@ -639,7 +639,7 @@ impl Master {
         self.counters
     }
 
-    /// What both clocks showed at the last turn.
+    /// Both clocks at the last iteration.
     #[must_use]
     pub fn now(&self) -> Now {
         let (at, monotonic) = self.clock.last.unwrap_or_default();

@@ -1,4 +1,12 @@
-//! Agents' streams: hello, beacons, statuses, and the end of one.
+//! Agent connections (links): registration, heartbeats, status reports and disconnection.
+
+mod fencing;
+pub mod flapping;
+mod kills;
+pub(crate) mod lease;
+pub mod presence;
+pub mod recovering;
+pub mod replacements;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,56 +19,56 @@ use mete_proto::types::v1::RunRef;
 use mete_state::command::AdmitAgent;
 use mete_state::{AgentCondition, Command, Effect, Preview, State};
 
-use super::applied::Waiting;
-use super::assurance::{Assurance, Poll};
-use super::dispatch::{Dispatched, discards};
-use super::fencing::Rivals;
-use super::offer_book::Why;
-use super::{LeaderTerm, Now, preflight};
 use crate::event::LinkId;
+use crate::leader::agents::fencing::Rivals;
+use crate::leader::agents::lease::{LeaseConfirmation, LeaseRound};
+use crate::leader::applied::Waiting;
+use crate::leader::dispatch::{Dispatched, discards};
+use crate::leader::offers::book::RescindReason;
+use crate::leader::preflight;
+use crate::leader::{LeaderTerm, Now};
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
 
-/// The highest number of a status that is taken from an agent: the end that a master may have to
-/// say itself needs one above it.
-const HIGHEST_SEQUENCE: u64 = u64::MAX / 2;
+/// The highest status sequence number accepted from an agent. The master needs higher numbers for
+/// the terminal statuses that it generates itself.
+const MAX_SEQUENCE: u64 = u64::MAX / 2;
 
-/// Statuses of one command; more go into the next one.
-const STATUSES_OF_A_COMMAND: usize = 2_000;
+const MAX_STATUSES_PER_COMMAND: usize = 2_000;
 
-/// Runs to discard that stand in the welcome itself; more follow in messages of their own.
-const DISCARDS_OF_A_WELCOME: usize = 500;
+/// Further runs to discard follow the welcome in separate messages.
+const MAX_DISCARDS_PER_WELCOME: usize = 500;
 
 /// One open stream of an agent.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(crate) struct Link {
     outbox: Arc<AgentOutbox>,
-    /// The last hello, or the inventory that came after it; for a change of inventory.
-    pub(super) hello: AdmitAgent,
-    /// Covers the hello.
-    pub(super) came: Poll,
-    /// The agent behind it, once admitted.
+    /// The agent's registration, with its latest inventory.
+    pub(crate) hello: AdmitAgent,
+    /// The first confirmation round that covers the registration.
+    pub(crate) came: LeaseRound,
+    /// Set once the agent is admitted.
     agent: Option<AgentId>,
-    /// The last of the agent's work loop, and what covers it.
-    progress: (u64, Poll),
-    /// The last that the poll on its way covers, when `progress` is newer than that.
-    polled: (u64, Poll),
-    /// The last that the agent may be told was heard by a leader.
+    /// The agent's latest heartbeat number, and the round that covers it.
+    progress: (u64, LeaseRound),
+    /// The latest heartbeat that the round in flight covers, if `progress` is newer.
+    polled: (u64, LeaseRound),
+    /// The latest heartbeat that the leader may acknowledge.
     assured: u64,
-    /// Statuses that came since the last turn.
+    /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that asked for this agent's identity.
-    pub(super) rivals: Rivals,
+    pub(crate) rivals: Rivals,
 }
 
 impl Link {
     /// Rises with each heartbeat.
-    pub(super) fn progress(&self) -> u64 {
+    pub(crate) fn progress(&self) -> u64 {
         self.progress.0
     }
 
-    /// What is covered by now may be told.
-    fn settle(&mut self, assurance: &Assurance) {
+    /// Advances the acknowledged heartbeat as far as confirmed rounds allow.
+    fn settle(&mut self, assurance: &LeaseConfirmation) {
         for (progress, poll) in [self.polled, self.progress] {
             if assurance.covers(poll) {
                 self.assured = progress;
@@ -68,7 +76,7 @@ impl Link {
         }
     }
 
-    fn progressed(&mut self, progress: u64, assurance: &Assurance) {
+    fn progressed(&mut self, progress: u64, assurance: &LeaseConfirmation) {
         self.settle(assurance);
         if self.progress.1 != assurance.next() {
             self.polled = self.progress;
@@ -76,13 +84,13 @@ impl Link {
         self.progress = (progress, assurance.next());
     }
 
-    pub(super) fn end(&self, why: &Refusal) {
+    pub(crate) fn end(&self, why: &Refusal) {
         end_outbox(&self.outbox, why);
     }
 }
 
 /// Ends an agent's stream with the reason.
-pub(super) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
+pub(crate) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
     let leader = why.leader.as_ref();
     outbox.put(|queue| {
         queue.end(Redirect {
@@ -95,7 +103,7 @@ pub(super) fn end_outbox(outbox: &AgentOutbox, why: &Refusal) {
 }
 
 impl LeaderTerm {
-    pub(super) fn hello(
+    pub(crate) fn hello(
         &mut self,
         link: LinkId,
         mut hello: AdmitAgent,
@@ -107,11 +115,12 @@ impl LeaderTerm {
             return;
         }
         if let Err(again_in) = self.presence.admit(now.monotonic) {
-            let detail = "more agents come back at once than are admitted; come again";
+            let detail = "too many agents are connecting at once; retry later";
             end_outbox(&outbox, &Refusal::busy(detail, Span(again_in)));
             return;
         }
-        // One that was given up for good comes as a new one, and its old runs are discarded.
+        // An agent that was removed for good registers as a new one, and its old runs are
+        // discarded.
         let known = state.agent_of_key(hello.node_key);
         let known = known.filter(|known| known.condition != AgentCondition::Gone);
         let known = known.map(|known| known.id);
@@ -127,25 +136,25 @@ impl LeaderTerm {
             hello: hello.clone(),
             came,
             agent: None,
-            progress: (0, Poll::default()),
-            polled: (0, Poll::default()),
+            progress: (0, LeaseRound::default()),
+            polled: (0, LeaseRound::default()),
             assured: 0,
             statuses: Vec::new(),
             rivals: Rivals::default(),
         };
         self.links.insert(link, entry);
         if known.is_some() {
-            // Nothing is new, mostly. It is judged once, when a poll of the masters covers it.
-            self.welcome_when_assured(link);
+            // A returning agent usually changes nothing, so check it once, after confirmation.
+            self.welcome_when_confirmed(link);
         } else {
             self.admit(link, hello, state, now);
         }
     }
 
-    /// Logs the admission, unless nothing at all is new.
-    pub(super) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
+    /// Proposes the admission, unless it changes nothing.
+    pub(crate) fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
         let known = hello.agent;
-        // A welcome is a leader's word. The log gives it, or else a poll of the masters.
+        // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_assured = self
             .links
             .get(&link)
@@ -153,9 +162,9 @@ impl LeaderTerm {
         let command = Command::AdmitAgent(hello);
         let (command, checked) = self.check(state, command, now);
         match checked {
-            Err(refusal) => self.turn_away(link, &refusal),
+            Err(refusal) => self.reject_link(link, &refusal),
             Ok(Preview::NoChange(_) | Preview::Repeat { .. }) if !is_assured => {
-                self.welcome_when_assured(link);
+                self.welcome_when_confirmed(link);
             }
             Ok(Preview::NoChange(mete_state::Verdict::Admitted { agent, discard })) => {
                 self.welcome(link, agent, &discard, state, now);
@@ -169,20 +178,20 @@ impl LeaderTerm {
         }
     }
 
-    fn turn_away(&mut self, link: LinkId, refusal: &Refusal) {
+    fn reject_link(&mut self, link: LinkId, refusal: &Refusal) {
         if let Some(link) = self.links.remove(&link) {
-            tracing::warn!(node = %link.hello.node_name, %refusal, "agent turned away");
+            tracing::warn!(node = %link.hello.node_name, %refusal, "refused to register an agent");
             link.end(refusal);
         }
     }
 
-    /// The admission was refused at the commit.
-    pub(super) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
-        self.turn_away(link, refusal);
+    /// The admission was rejected when it applied.
+    pub(crate) fn admission_refused(&mut self, link: LinkId, refusal: &Refusal) {
+        self.reject_link(link, refusal);
     }
 
-    /// The agent is admitted: it may begin, and hears at once what it is owed.
-    pub(super) fn welcome(
+    /// Welcomes an admitted agent and sends it everything that it is owed.
+    pub(crate) fn welcome(
         &mut self,
         link: LinkId,
         agent: AgentId,
@@ -200,7 +209,7 @@ impl LeaderTerm {
                 .iter()
                 .map(|(framework, run)| write_run_ref(*framework, run))
                 .collect();
-            let rest = discard.split_off(discard.len().min(DISCARDS_OF_A_WELCOME));
+            let rest = discard.split_off(discard.len().min(MAX_DISCARDS_PER_WELCOME));
             let welcome = Welcome {
                 agent_id: agent.to_string(),
                 term: self.term,
@@ -228,7 +237,7 @@ impl LeaderTerm {
         {
             let refusal = Refusal::new(
                 mete_model::Code::StaleIncarnation,
-                "a newer stream of the same agent has replaced this one",
+                "a newer connection from the same agent replaced this one",
             );
             older.end(&refusal);
             self.flapping.lost(agent, now);
@@ -237,13 +246,13 @@ impl LeaderTerm {
         self.send_owed_to_agent(agent, state);
     }
 
-    /// Frameworks were told that the agent is awaited; that it is back is no command, so nothing
-    /// else tells them.
+    /// Tells frameworks that a recovering agent is ready. Its return logs no command, so no effect
+    /// would tell them.
     fn tell_ready(&mut self, agent: AgentId, state: &State, now: Now) {
         let condition = AgentCondition::Ready;
         let mut frameworks: Vec<FrameworkId> =
             state.names_on(agent).map(|(name, _)| *name).collect();
-        // Runs come by framework, so equal ones stand together.
+        // Runs are sorted by framework, so duplicates are adjacent.
         frameworks.dedup();
         let mut dispatched = Dispatched::default();
         for framework in frameworks {
@@ -259,7 +268,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Sends everything again that is owed to an agent. Harmless when it has it already.
+    /// Resends everything that the agent is owed. Agents ignore duplicates.
     fn send_owed_to_agent(&mut self, agent: AgentId, state: &State) {
         let mut dispatched = Dispatched::default();
         for effect in state.owed_to_agent(agent) {
@@ -268,8 +277,12 @@ impl LeaderTerm {
         self.send_to_agents(dispatched.agents);
     }
 
-    /// Puts messages into agents' outboxes; what finds no room, or no stream, stays owed.
-    pub(super) fn send_to_agents(&mut self, batches: BTreeMap<AgentId, super::dispatch::ToAgent>) {
+    /// Queues messages for agents. Messages for a full outbox or a disconnected agent are dropped
+    /// and recomputed from the state later.
+    pub(crate) fn send_to_agents(
+        &mut self,
+        batches: BTreeMap<AgentId, crate::leader::dispatch::ToAgent>,
+    ) {
         for (agent, batch) in batches {
             let Some(link) = self.presence.link(agent) else {
                 continue;
@@ -289,36 +302,36 @@ impl LeaderTerm {
                 (dropped, is_owed)
             });
             if !is_owed {
-                // The state owes no discard: the agent's next hello brings it about again.
-                let detail =
-                    "this agent does not keep up; what it was to be told follows its return";
+                // Discards cannot be recomputed from the state, only from a new registration.
+                let detail = "the agent reads its messages too slowly; the master resends them \
+                     when it reconnects";
                 link.end(&Refusal::busy(detail, Span::seconds(1)));
             }
             self.counters.outbox_overflows = self.counters.outbox_overflows.saturating_add(dropped);
         }
     }
 
-    pub(super) fn agent_drained(&mut self, link: LinkId, state: &State) {
+    pub(crate) fn agent_drained(&mut self, link: LinkId, state: &State) {
         if let Some(agent) = self.presence.agent(link) {
             self.send_owed_to_agent(agent, state);
         }
     }
 
-    pub(super) fn statuses(
+    pub(crate) fn statuses(
         &mut self,
         link: LinkId,
         mut statuses: Vec<(FrameworkId, Status)>,
         now: Now,
     ) {
         let received = statuses.len();
-        statuses.retain(|(_, status)| status.sequence <= HIGHEST_SEQUENCE);
+        statuses.retain(|(_, status)| status.sequence <= MAX_SEQUENCE);
         if statuses.len() < received {
             tracing::warn!(
                 ?link,
-                "an agent's statuses have impossible numbers; they are passed"
+                "ignored agent statuses with out-of-range sequence numbers"
             );
         }
-        // Of a stream that is not admitted, or replaced: sent again on the next one.
+        // The link is not admitted or was replaced. The agent resends on its next one.
         if self.presence.agent(link).is_none() {
             return;
         }
@@ -333,8 +346,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Logs what came in this turn, one command for each agent.
-    pub(super) fn flush_statuses(&mut self) {
+    /// Proposes the buffered statuses, one command per agent.
+    pub(crate) fn flush_statuses(&mut self) {
         for (link, now) in std::mem::take(&mut self.status_links) {
             let Some(agent) = self.presence.agent(link) else {
                 continue;
@@ -344,7 +357,7 @@ impl LeaderTerm {
             };
             let mut statuses = std::mem::take(&mut entry.statuses);
             while !statuses.is_empty() {
-                let rest = statuses.split_off(statuses.len().min(STATUSES_OF_A_COMMAND));
+                let rest = statuses.split_off(statuses.len().min(MAX_STATUSES_PER_COMMAND));
                 let count = u64::try_from(statuses.len()).unwrap_or(u64::MAX);
                 let command = Command::RecordStatuses { agent, statuses };
                 self.log(command, now, Waiting::Statuses { link, count });
@@ -353,18 +366,18 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn beacon(&mut self, link: LinkId, progress: u64, now: Now) {
+    pub(crate) fn beacon(&mut self, link: LinkId, progress: u64, now: Now) {
         let Some(entry) = self.links.get_mut(&link) else {
             return;
         };
-        // A beacon without progress comes from a network thread, not from the work loop.
+        // A heartbeat without progress comes from the network thread, not the work loop.
         if progress > entry.progress.0 {
             entry.progressed(progress, &self.assurance);
             self.presence.heard(link, now.monotonic);
         }
     }
 
-    pub(super) fn inventory(
+    pub(crate) fn inventory(
         &mut self,
         link: LinkId,
         inventory: Inventory,
@@ -381,9 +394,9 @@ impl LeaderTerm {
         self.admit_again(agent, state, now);
     }
 
-    /// Admits an agent once more that has an open stream: its machine has changed, or it came back
-    /// while it was being declared unreachable.
-    pub(super) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
+    /// Admits a connected agent again, because its inventory changed or it returned while it was
+    /// being marked unreachable.
+    pub(crate) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
         let Some(link) = self.presence.link(agent) else {
             return;
         };
@@ -392,12 +405,12 @@ impl LeaderTerm {
         };
         let mut hello = entry.hello.clone();
         hello.agent = agent;
-        // What it holds is what the state says of it: its tasks are the same as before.
+        // Its tasks have not changed, so the state knows what it holds.
         hello.held = preflight::held_by_state(state, agent);
         self.admit(link, hello, state, now);
     }
 
-    pub(super) fn agent_closed(&mut self, link: LinkId, now: Now) {
+    pub(crate) fn agent_closed(&mut self, link: LinkId, now: Now) {
         let link_was = self.links.remove(&link);
         let ended_here = link_was.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
         if let Some(agent) = self.presence.closed(link) {
@@ -408,23 +421,23 @@ impl LeaderTerm {
         }
     }
 
-    /// The agent has no stream: its open offers are taken back at once.
+    /// Rescinds the open offers of a disconnected agent.
     fn agent_is_away(&mut self, agent: AgentId, now: Now) {
         let open = self.book.open_of_agent(agent);
-        self.rescind(&open, Why::Agent, now);
+        self.rescind(&open, RescindReason::Agent, now);
         self.stale.agent(agent);
     }
 
-    /// Logs as unreachable who has been silent for too long.
-    pub(super) fn declare_unreachable(&mut self, state: &State, now: Now) {
+    /// Marks agents unreachable whose heartbeats have timed out.
+    pub(crate) fn declare_unreachable(&mut self, state: &State, now: Now) {
         for agent in self.presence.overdue(now.monotonic) {
-            if self.losses.is_agent_on_the_way(agent) {
+            if self.losses.is_agent_in_flight(agent) {
                 continue;
             }
             if let Some(link) = self.presence.silent(agent)
                 && let Some(link) = self.links.remove(&link)
             {
-                let detail = "nothing was heard of the agent's work loop for too long";
+                let detail = "the agent's heartbeat timed out";
                 link.end(&Refusal::new(mete_model::Code::Unreachable, detail));
                 self.flapping.lost(agent, now);
             }
@@ -445,11 +458,11 @@ impl LeaderTerm {
     }
 
     /// An operator has removed the agent.
-    pub(super) fn agent_removed(&mut self, agent: AgentId, now: Now) {
+    pub(crate) fn agent_removed(&mut self, agent: AgentId, now: Now) {
         if let Some(link) = self.presence.forget(agent)
             && let Some(link) = self.links.remove(&link)
         {
-            let detail = "an operator said that this node never comes back";
+            let detail = "an operator removed this node permanently";
             link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
         }
         self.declines.forget_agent(agent);
@@ -458,13 +471,13 @@ impl LeaderTerm {
         self.agent_is_away(agent, now);
     }
 
-    pub(super) fn send_beacons(&mut self, now: Now) {
+    pub(crate) fn send_beacons(&mut self, now: Now) {
         let next = now.monotonic.after(self.timing.beacon.0);
         while let Some((due, link)) = self.beacons.front().copied()
             && due <= now.monotonic
         {
             self.beacons.pop_front();
-            // A stream that is over leaves the row.
+            // A closed link leaves the queue.
             if let Some(entry) = self.links.get_mut(&link) {
                 entry.settle(&self.assurance);
                 let beacon = MasterBeacon {

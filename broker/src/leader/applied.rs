@@ -1,4 +1,7 @@
-//! From what was applied to answers, messages and what follows for the offers that are out.
+//! Handles the results of Raft: applied commands, refused proposals and confirmed reads.
+//!
+//! It answers the waiting callers, sends the effects to agents and frameworks, and rescinds offers
+//! that a command has invalidated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,77 +11,78 @@ use mete_proto::convert::write_offer_id;
 use mete_proto::framework::v1::Rescinded;
 use mete_state::{AgentCondition, Caller, Change, Command, Rejection, State, Verdict};
 
-use super::assurance::Poll;
-use super::declines::Place;
-use super::dispatch::Dispatched;
-use super::launches::AcceptOnTheWay;
-use super::offer_book::Why;
-use super::streams::Opening;
-use super::{LeaderTerm, Now, Token, view};
 use crate::event::{LinkId, Monotonic, ReplyTo};
+use crate::leader::agents::lease::LeaseRound;
+use crate::leader::dispatch::Dispatched;
+use crate::leader::frameworks::PendingSubscription;
+use crate::leader::offers::book::RescindReason;
+use crate::leader::offers::declines::CallPosition;
+use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::offers::view;
+use crate::leader::{LeaderTerm, Now, Token};
 use crate::machine::Done;
 use crate::request::{FrameworkAction, Refusal, Refuse, Reply};
 
-/// Who waits for something on its way through the log.
+/// What waits for the result of a command or a read.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(crate) enum Waiting {
     /// A framework's call.
     Call(Box<Call>),
     /// An operator's call.
     Operator { reply: ReplyTo },
-    /// A read that wants a linearizable point, of a framework if there is a caller.
+    /// A linearizable read, by a framework if `caller` is set.
     Read {
         caller: Option<Caller>,
         reply: ReplyTo,
     },
-    /// An answer for which nothing was logged, until a majority has confirmed who gives it.
-    Answer(Box<Unlogged>),
-    /// The same for a framework that may not subscribe.
-    NoStream(Box<(Opening, Refusal)>),
-    /// An agent that said hello.
+    /// An answer that needed no command. It is sent once a quorum confirms this leader.
+    Answer(Box<UnloggedAnswer>),
+    /// A refused subscription, held in the same way.
+    NoStream(Box<(PendingSubscription, Refusal)>),
+    /// An agent's registration.
     Admit { link: LinkId },
-    /// A poll that asks whether this is still the leader, for what agents are told.
-    Assurance(Poll),
+    /// A lease confirmation round.
+    Lease(LeaseRound),
     /// A framework that subscribes.
-    Subscribe(Opening),
+    Subscribe(PendingSubscription),
     /// An agent's statuses.
     Statuses { link: LinkId, count: u64 },
-    /// Something that time made necessary.
+    /// A time-driven command.
     Due,
-    /// Something that the loop itself wants.
+    /// A command on the master's own initiative.
     Own,
-    /// A ticket opened or ended by the leader.
-    Reclaim,
-    /// The loss of an agent.
+    /// A command that opens or cancels a ticket.
+    Preemption,
+    /// The command that marks an agent unreachable.
     Lost(AgentId),
-    /// A framework's time away begins, or is found to be over.
+    /// The command that marks a framework disconnected, or connected again.
     Left(FrameworkId),
 }
 
-/// What was judged by the state alone.
+/// An answer computed from the state without logging a command.
 #[derive(Debug)]
-pub(super) struct Unlogged {
-    /// The framework that asks, if it is one.
-    pub(super) caller: Option<Caller>,
-    pub(super) replies: Vec<ReplyTo>,
-    pub(super) answer: Result<Reply, Refusal>,
+pub(crate) struct UnloggedAnswer {
+    /// Set if the caller is a framework.
+    pub(crate) caller: Option<Caller>,
+    pub(crate) replies: Vec<ReplyTo>,
+    pub(crate) answer: Result<Reply, Refusal>,
 }
 
-/// A framework's call on its way.
+/// A framework's call in flight.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) caller: Caller,
-    pub(super) replies: Vec<ReplyTo>,
-    pub(super) kind: Kind,
+pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    pub(crate) replies: Vec<ReplyTo>,
+    pub(crate) kind: CallKind,
 }
 
-/// What must be done beside the answer.
+/// What a call requires besides its answer once it has applied.
 #[derive(Debug)]
-pub(super) enum Kind {
-    Accept(Box<AcceptOnTheWay>),
-    /// A run grows: these hold the place of what it gains in the book.
+pub(crate) enum CallKind {
+    Accept(Box<PendingLaunch>),
+    /// A resize that grows a run. These book entries hold the additional resources.
     Growth(Vec<mete_model::OfferId>),
-    /// Claims were put or withdrawn.
+    /// Claims were declared or withdrawn.
     Demand,
     /// These roles were revived; empty = all.
     Revive {
@@ -90,8 +94,8 @@ pub(super) enum Kind {
     Other,
 }
 
-impl Kind {
-    pub(super) fn of(action: &FrameworkAction) -> Self {
+impl CallKind {
+    pub(crate) fn of(action: &FrameworkAction) -> Self {
         match action {
             FrameworkAction::UpdateDemand { .. } => Self::Demand,
             FrameworkAction::Suppress {
@@ -120,10 +124,10 @@ impl Kind {
 }
 
 impl LeaderTerm {
-    /// Takes in what was applied, in order of the log.
+    /// Handles applied commands, in log order.
     pub fn applied(&mut self, done: Vec<(Option<Token>, Box<Done>)>, state: &State, now: Now) {
         let mut dispatched = Dispatched::default();
-        let mut openings: Vec<(Opening, Verdict)> = Vec::new();
+        let mut openings: Vec<(PendingSubscription, Verdict)> = Vec::new();
         let mut claims: BTreeSet<(FrameworkId, ClaimId)> = BTreeSet::new();
         let mut left: BTreeSet<FrameworkId> = BTreeSet::new();
         let mut tickets: BTreeSet<TicketId> = BTreeSet::new();
@@ -132,7 +136,7 @@ impl LeaderTerm {
                 for effect in &outcome.effects {
                     dispatched.add(state, done.revision, effect);
                 }
-                // What a framework keeps in its store says nothing of what it is offered.
+                // A framework's key-value store has no influence on its offers.
                 let is_own_record = matches!(done.command, Command::WriteStore { .. });
                 for change in &outcome.changes {
                     if !is_own_record {
@@ -167,35 +171,35 @@ impl LeaderTerm {
         for (framework, events) in dispatched.frameworks {
             self.send_to_framework(framework, events, now);
         }
-        // Last, so that a snapshot holds all that was applied and no event repeats any of it.
+        // Last, so that the snapshot includes the whole batch and no event repeats part of it.
         for (opening, verdict) in openings {
             self.open_stream(opening, &verdict, state, now);
         }
         for framework in left {
-            self.connect_again(framework, state, now);
+            self.log_reconnect(framework, state, now);
         }
         for framework in self.orders.holding() {
             self.advance(framework, state, now);
         }
     }
 
-    /// Nothing of this was logged.
+    /// Handles a command or read that Raft refused or dropped.
     pub fn refused(&mut self, token: Token, refusal: &Refusal, state: &State, now: Now) {
         let Some(waiting) = self.waiting.remove(&token) else {
             return;
         };
         match waiting {
             Waiting::Call(call) => {
-                if let Kind::Growth(held) = &call.kind {
+                if let CallKind::Growth(held) = &call.kind {
                     held.iter().for_each(|offer| self.book.reopen(*offer));
-                } else if let Kind::Accept(accept) = &call.kind {
+                } else if let CallKind::Accept(accept) = &call.kind {
                     for offer in &accept.offers {
                         self.book.reopen(*offer);
                     }
                 }
                 let again = self.orders.done(call.caller);
                 if refusal.code().is_retryable() {
-                    self.orders.comes_again(call.caller);
+                    self.orders.await_retry(call.caller);
                 }
                 self.refuse_all(call.replies.into_iter().chain(again).collect(), refusal);
                 self.advance(call.caller.framework, state, now);
@@ -215,30 +219,30 @@ impl LeaderTerm {
             }
             // The agent keeps them, and sends them again on a new stream.
             Waiting::Statuses { link, .. } => self.admission_refused(link, refusal),
-            Waiting::Due => self.due_on_the_way = self.due_on_the_way.saturating_sub(1),
-            Waiting::Own => self.own_on_the_way = self.own_on_the_way.saturating_sub(1),
-            Waiting::Reclaim => self.reclaim.arrived(),
-            Waiting::Assurance(_) => self.not_assured(now),
-            // Looked for again: both are still so in the state.
+            Waiting::Due => self.due_in_flight = self.due_in_flight.saturating_sub(1),
+            Waiting::Own => self.own_in_flight = self.own_in_flight.saturating_sub(1),
+            Waiting::Preemption => self.reclaim.arrived(),
+            Waiting::Lease(_) => self.lease_round_failed(now),
+            // The next scan finds these losses again.
             Waiting::Lost(agent) => self.losses.refused_agent(agent, now),
             Waiting::Left(framework) => self.losses.refused_framework(framework, now),
         }
     }
 
-    /// A read may be answered from the state as it is now: a majority has confirmed this leader.
+    /// Handles a confirmed read: a quorum has confirmed this leader, and the state is current.
     pub fn read_at(&mut self, token: Token, revision: u64, state: &State, now: Now) {
         match self.waiting.remove(&token) {
             Some(Waiting::Read { reply, .. }) => self.read_of(reply, revision),
             Some(Waiting::Answer(unlogged)) => self.answer_all(unlogged.replies, &unlogged.answer),
             Some(Waiting::NoStream(refused)) => self.refuse_stream(refused.0, refused.1),
-            Some(Waiting::Assurance(poll)) => self.assured(poll, state, now),
+            Some(Waiting::Lease(poll)) => self.assured(poll, state, now),
             Some(other) => drop(self.waiting.insert(token, other)),
             None => {}
         }
     }
 
-    /// The term is over, and nobody can tell what became of this.
-    pub(super) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
+    /// Answers a caller at the end of the term, when the outcome of its command is unknown.
+    pub(crate) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
         match waiting {
             Waiting::Call(call) => {
                 let again = self.orders.done(call.caller);
@@ -248,7 +252,7 @@ impl LeaderTerm {
             Waiting::Operator { reply } => {
                 self.answer_all([reply], &Err(Refusal::unknown()));
             }
-            // A read changes nothing: it may be asked of the next leader.
+            // A read changes nothing, so the caller may repeat it at the next leader.
             Waiting::Read { reply, .. } => self.answer_all([reply], &Err(why.clone())),
             Waiting::Answer(unlogged) => self.answer_all(unlogged.replies, &Err(why.clone())),
             Waiting::NoStream(refused) => self.refuse_stream(refused.0, why.clone()),
@@ -257,8 +261,8 @@ impl LeaderTerm {
             | Waiting::Statuses { .. }
             | Waiting::Due
             | Waiting::Own
-            | Waiting::Reclaim
-            | Waiting::Assurance(_)
+            | Waiting::Preemption
+            | Waiting::Lease(_)
             | Waiting::Lost(_)
             | Waiting::Left(_) => {}
         }
@@ -268,7 +272,7 @@ impl LeaderTerm {
         &mut self,
         waiting: Waiting,
         done: Done,
-        openings: &mut Vec<(Opening, Verdict)>,
+        openings: &mut Vec<(PendingSubscription, Verdict)>,
         state: &State,
         now: Now,
     ) {
@@ -279,7 +283,7 @@ impl LeaderTerm {
             ..
         } = done;
         if let Ok(outcome) = &mut result {
-            self.tell_awaited(&command, &mut outcome.verdict, state);
+            self.annotate_kills(&command, &mut outcome.verdict, state);
         }
         match waiting {
             Waiting::Call(call) => self.answer_call(*call, result, state, now),
@@ -311,16 +315,16 @@ impl LeaderTerm {
             Waiting::Statuses { count, .. } => match result {
                 Ok(_) => self.counters.statuses = self.counters.statuses.saturating_add(count),
                 Err(rejection) => {
-                    tracing::warn!(%rejection, revision, "statuses of an agent were refused");
+                    tracing::warn!(%rejection, revision, "an agent's statuses were rejected");
                 }
             },
             Waiting::Read { reply, .. } => self.read_of(reply, revision),
             Waiting::Answer(unlogged) => self.answer_all(unlogged.replies, &unlogged.answer),
             Waiting::NoStream(refused) => self.refuse_stream(refused.0, refused.1),
-            Waiting::Due => self.due_on_the_way = self.due_on_the_way.saturating_sub(1),
-            Waiting::Own => self.own_on_the_way = self.own_on_the_way.saturating_sub(1),
-            Waiting::Reclaim => self.reclaim.arrived(),
-            Waiting::Assurance(poll) => self.assured(poll, state, now),
+            Waiting::Due => self.due_in_flight = self.due_in_flight.saturating_sub(1),
+            Waiting::Own => self.own_in_flight = self.own_in_flight.saturating_sub(1),
+            Waiting::Preemption => self.reclaim.arrived(),
+            Waiting::Lease(poll) => self.assured(poll, state, now),
             Waiting::Lost(agent) => self.losses.settled_agent(agent),
             Waiting::Left(framework) => self.losses.settled_framework(framework),
         }
@@ -342,16 +346,16 @@ impl LeaderTerm {
             replies,
             kind,
         } = call;
-        if let Kind::Growth(held) = &kind {
-            // It is in the ledger now, or free.
+        if let CallKind::Growth(held) = &kind {
+            // The resources are granted or free by now.
             held.iter().for_each(|offer| self.book.reopen(*offer));
-            self.grants.look_again();
+            self.grants.invalidate_quota();
         }
         let again = self.orders.done(caller);
         let replies: Vec<ReplyTo> = replies.into_iter().chain(again).collect();
         let answer = match result {
             Ok(outcome) => {
-                if matches!(kind, Kind::Demand) {
+                if matches!(kind, CallKind::Demand) {
                     self.demand_changed(caller, &outcome.changes, state);
                 }
                 let verdict = self.follow_call((caller, kind), outcome.verdict, state, now);
@@ -361,8 +365,8 @@ impl LeaderTerm {
                 })
             }
             Err(rejection) => {
-                if let Kind::Accept(accept) = kind {
-                    // The commit said no: nothing of the offers is used, all of it is free.
+                if let CallKind::Accept(accept) = kind {
+                    // The command was rejected, so all the offered resources are free again.
                     self.settle(caller, *accept, Vec::new(), state, now);
                 }
                 self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
@@ -372,31 +376,34 @@ impl LeaderTerm {
         self.answer_all(replies, &answer);
     }
 
-    /// What a call that applied means for offers and refusals; gives the verdict for the caller.
+    /// Updates offers and declines after a call has applied, and returns the caller's verdict.
     fn follow_call(
         &mut self,
-        (caller, kind): (Caller, Kind),
+        (caller, kind): (Caller, CallKind),
         verdict: Verdict,
         state: &State,
         now: Now,
     ) -> Verdict {
         match (kind, verdict) {
-            (Kind::Accept(accept), Verdict::Launched(verdicts)) => {
+            (CallKind::Accept(accept), Verdict::Launched(verdicts)) => {
                 Verdict::Launched(self.settle(caller, *accept, verdicts, state, now))
             }
-            (Kind::Revive { roles }, verdict) => {
+            (CallKind::Revive { roles }, verdict) => {
                 self.revived(caller, &roles);
                 verdict
             }
-            (Kind::Acknowledge { items }, verdict) => {
+            (CallKind::Acknowledge { items }, verdict) => {
                 self.counters.acknowledged = self.counters.acknowledged.saturating_add(items);
                 verdict
             }
-            (Kind::Other | Kind::Demand | Kind::Accept(_) | Kind::Growth(_), verdict) => verdict,
+            (
+                CallKind::Other | CallKind::Demand | CallKind::Accept(_) | CallKind::Growth(_),
+                verdict,
+            ) => verdict,
         }
     }
 
-    /// Claims that are new or have changed are offered what was declined before.
+    /// Lets new or changed claims be offered resources that were declined before.
     fn demand_changed(&mut self, caller: Caller, changes: &[Change], state: &State) {
         let mut by_role: BTreeMap<&RolePath, BTreeSet<Shape>> = BTreeMap::new();
         for change in changes {
@@ -408,14 +415,14 @@ impl LeaderTerm {
             }
         }
         for (role, shapes) in by_role {
-            let by = Place::of(caller);
+            let by = CallPosition::of(caller);
             self.declines
                 .demand_changed(caller.framework, role, &shapes, by);
         }
     }
 
-    pub(super) fn revived(&mut self, caller: Caller, roles: &[RolePath]) {
-        let by = Place::of(caller);
+    pub(crate) fn revived(&mut self, caller: Caller, roles: &[RolePath]) {
+        let by = CallPosition::of(caller);
         if roles.is_empty() {
             self.declines.revived_all(caller.framework, by);
         }
@@ -425,7 +432,7 @@ impl LeaderTerm {
         self.stale.framework(caller.framework);
     }
 
-    /// What a command means for streams and for the offers that are out.
+    /// Updates connections and outstanding offers after a command has applied.
     fn follow(&mut self, command: &Command, state: &State, now: Now) {
         match command {
             Command::AdmitAgent(admit) => {
@@ -472,7 +479,8 @@ impl LeaderTerm {
             } => {
                 self.settings_changed(*framework, state, now);
                 for role in revive {
-                    self.declines.revived(*framework, role, Place::default());
+                    self.declines
+                        .revived(*framework, role, CallPosition::default());
                 }
             }
             Command::Teardown { caller } => self.framework_removed(caller.framework, now),
@@ -510,8 +518,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Offers of an agent that is not ready, made at an older topology, or of more than it still
-    /// has, are taken back.
+    /// Rescinds an agent's offers if it is not ready, its topology has changed, or they exceed its
+    /// free resources.
     fn agent_changed(&mut self, agent: AgentId, state: &State, now: Now) {
         let record = state.agent(agent);
         let epoch = record
@@ -525,7 +533,7 @@ impl LeaderTerm {
         let fits = offered.is_none_or(|offered| free.contains(offered));
         let outdated = |id: &OfferId| {
             let booked = self.book.get(*id);
-            // A ticket's claim keeps what is set aside for it; others have to do without.
+            // Earmarked offers stay; the others give way.
             let is_too_much = !fits && !reclaim.is_earmarked(*id);
             booked.is_some_and(|booked| is_too_much || Some(booked.offer.topology_epoch) != epoch)
         };
@@ -535,10 +543,10 @@ impl LeaderTerm {
             .into_iter()
             .filter(outdated)
             .collect();
-        self.rescind(&outdated, Why::Agent, now);
+        self.rescind(&outdated, RescindReason::Agent, now);
     }
 
-    /// Offers for roles that the framework has left or suppressed are taken back.
+    /// Rescinds offers for roles that the framework has left or suppressed.
     fn settings_changed(&mut self, framework: FrameworkId, state: &State, now: Now) {
         let Some(record) = state.framework(framework) else {
             return;
@@ -548,32 +556,32 @@ impl LeaderTerm {
         let left = self
             .book
             .open_of_framework(framework, |offer| !settings.roles.contains(&offer.role));
-        self.rescind(&left, Why::RoleLeft, now);
+        self.rescind(&left, RescindReason::RoleLeft, now);
         let suppressed = self
             .book
             .open_of_framework(framework, |offer| settings.suppressed.contains(&offer.role));
-        self.rescind(&suppressed, Why::Suppressed, now);
+        self.rescind(&suppressed, RescindReason::Suppressed, now);
         let plain = settings.plain_offers;
         let unwanted = self
             .book
             .open_of_framework(framework, |offer| offer.claim.is_none() && !plain);
-        self.rescind(&unwanted, Why::ClaimWithdrawn, now);
+        self.rescind(&unwanted, RescindReason::ClaimWithdrawn, now);
     }
 
     fn framework_removed(&mut self, framework: FrameworkId, now: Now) {
         let open = self.book.open_of_framework(framework, |_| true);
-        self.rescind(&open, Why::FrameworkAway, now);
+        self.rescind(&open, RescindReason::FrameworkAway, now);
         self.book.forget_framework(framework);
         self.grants.forget(framework);
         self.declines.forget_framework(framework);
         let waiting = self.orders.forget(framework);
-        let detail = "the framework was ended on purpose";
+        let detail = "the framework was torn down or removed";
         if !waiting.is_empty() {
             self.refuse_all(waiting, &Refusal::new(Code::TornDown, detail));
         }
     }
 
-    /// Offers for more tasks than a claim still wants are taken back, the newest first.
+    /// Rescinds offers for more tasks than the claim still wants, newest first.
     fn rescind_surplus(
         &mut self,
         framework: FrameworkId,
@@ -601,14 +609,14 @@ impl LeaderTerm {
             && surplus > 0
         {
             let mut together = self.book.with_bundles(&[id]);
-            // Other sets of a super-gang go with it, and do not count.
+            // The other sets of a super-gang are rescinded with it but do not count.
             together.retain(|id| {
                 self.book
                     .get(*id)
                     .is_some_and(|it| it.offer.claim.as_ref() == Some(claim))
             });
             if together.first() != Some(&id) {
-                // Its bundle is looked at once.
+                // Consider each bundle once.
                 continue;
             }
             let carried = together.iter().filter_map(|id| self.book.get(*id));
@@ -619,11 +627,11 @@ impl LeaderTerm {
                 taken.push(id);
             }
         }
-        self.rescind(&taken, Why::ClaimWithdrawn, now);
+        self.rescind(&taken, RescindReason::ClaimWithdrawn, now);
     }
 
-    /// Takes open offers back and tells their frameworks.
-    pub(super) fn rescind(&mut self, ids: &[OfferId], why: Why, now: Now) {
+    /// Rescinds open offers and notifies their frameworks.
+    pub(crate) fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         let taken = self.book.rescind(ids, why, now.at);
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in taken {
@@ -637,19 +645,19 @@ impl LeaderTerm {
         }
     }
 
-    /// Takes open offers back that their framework has never seen, or has no stream to hear of.
-    pub(super) fn rescind_quietly(&mut self, ids: &[OfferId], why: Why, now: Now) {
+    /// Rescinds open offers without notice: the framework never saw them or has no stream.
+    pub(crate) fn rescind_quietly(&mut self, ids: &[OfferId], why: RescindReason, now: Now) {
         self.book.rescind(ids, why, now.at);
     }
 
-    pub(super) fn expire_offers(&mut self, state: &State, now: Now) {
+    pub(crate) fn expire_offers(&mut self, state: &State, now: Now) {
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         for offer in self.book.expire(now.at, now.monotonic) {
-            // Whoever lets an offer lapse is passed over there for as long, or a silent framework
-            // would be offered the same again and again while others wait.
+            // An expiry counts as a decline for one offer lifetime. Otherwise a hung framework
+            // would be offered the same resources forever while others wait.
             let key = (offer.framework, offer.role.clone(), offer.agent);
             let mut hidden = offer.resources.clone();
-            // With what it has declined there already: together they may be as much as a task.
+            // Include its earlier declines there: together they may fit a task.
             let mut before = Resources::default();
             for decline in self.declines.get(&key) {
                 let mut more = decline.resources.clone();
@@ -661,9 +669,9 @@ impl LeaderTerm {
             let reason = "an offer expired without an answer";
             let made = now.monotonic.0.saturating_sub(self.timing.offer_lifetime.0);
             let made = (Monotonic(made), None);
-            let given_back = self.given_back(state, offer.agent, hidden, made);
+            let declined_resources = self.declined_resources(state, offer.agent, hidden, made);
             self.declines
-                .note(key, given_back, refuse, reason, now.monotonic);
+                .note(key, declined_resources, refuse, reason, now.monotonic);
             by_framework
                 .entry(offer.framework)
                 .or_default()

@@ -1,35 +1,38 @@
-//! Calls of frameworks and operators: in order, through preflight, into the log or straight back.
+//! Handles the calls of frameworks and operators.
+//!
+//! A framework's calls are first put in numbered order. Each call is then checked against the state
+//! and either proposed as a command or answered without one.
 
 use std::collections::BTreeMap;
 
 use mete_model::{AgentId, Code, FrameworkId, OfferId, Resources};
 use mete_state::{Caller, Command, ItemVerdict, Preview, State, Verdict};
 
-use super::accept::{self, Judged, OFFERS_OF_AN_ACCEPT};
-use super::applied::{Call, Kind, Unlogged, Waiting};
-use super::declines::{GivenBack, Place};
-use super::grants::Basis;
-use super::launches::AcceptOnTheWay;
-use super::offer_book::Why;
-use super::order::{Arrived, WINDOW};
-use super::preflight::{framework_command, operator_command};
-use super::{LeaderTerm, Now};
 use crate::event::{Monotonic, ReplyTo};
+use crate::leader::applied::{Call, CallKind, UnloggedAnswer, Waiting};
+use crate::leader::frameworks::call_order::{Arrived, WINDOW};
+use crate::leader::offers::accept::{self, MAX_OFFERS_PER_ACCEPT, Validated};
+use crate::leader::offers::book::RescindReason;
+use crate::leader::offers::declines::{CallPosition, DeclinedResources};
+use crate::leader::offers::grants::LaunchCall;
+use crate::leader::offers::launches::PendingLaunch;
+use crate::leader::preflight::{framework_command, operator_command};
+use crate::leader::{LeaderTerm, Now};
 use crate::output::Output;
 use crate::request::{
     Accept, AcceptLaunch, FrameworkAction, OperatorAction, Refusal, Refuse, Reply, Request,
 };
 
-/// What became of a call that was judged.
-pub(super) enum Done {
-    /// It is answered or on its way.
+/// Whether a call could be evaluated.
+pub(crate) enum Handled {
+    /// It was answered or proposed.
     Yes,
-    /// It cannot be judged before those ahead of it have applied.
+    /// It must wait until the calls before it have applied.
     NotYet(FrameworkAction, Vec<ReplyTo>),
 }
 
 impl LeaderTerm {
-    pub(super) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
+    pub(crate) fn call(&mut self, request: Request, reply: ReplyTo, state: &State, now: Now) {
         self.counters.calls = self.counters.calls.saturating_add(1);
         match request {
             Request::Framework { caller, action } => {
@@ -56,8 +59,9 @@ impl LeaderTerm {
             .framework(caller.framework)
             .map(|record| record.incarnation);
         if caller.call == 0 || present != Some(caller.incarnation) {
-            // Without order, or to be refused by the fence.
-            if let Done::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now) {
+            // The call is unnumbered, or its incarnation is stale and it will be refused.
+            if let Handled::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now)
+            {
                 self.refuse_all(replies, &Refusal::unknown());
             }
             return;
@@ -75,16 +79,16 @@ impl LeaderTerm {
             }
             Arrived::WindowFull(reply) => {
                 let detail = format!(
-                    "call {} is more than {WINDOW} above the last answered one ({}); wait for \
+                    "call {} is more than {WINDOW} above the last answered call ({}); wait for \
                      answers",
                     caller.call, caller.answered
                 );
                 self.refuse_all(vec![reply], &Refusal::new(Code::Busy, detail));
             }
-            Arrived::TooMuch(reply) => {
+            Arrived::BufferFull(reply) => {
                 let detail = format!(
-                    "call {} would wait for those before it, and more bytes wait so already than \
-                     are kept; send the missing calls first",
+                    "call {} arrived out of order and the reorder buffer is full; send the \
+                     missing calls first",
                     caller.call
                 );
                 self.refuse_all(vec![reply], &Refusal::new(Code::Busy, detail));
@@ -92,8 +96,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Does every call of a framework whose turn has come.
-    pub(super) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
+    /// Handles the framework's buffered calls that are next in order.
+    pub(crate) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
         while let Some((incarnation, call, held)) = self.orders.take_next(framework) {
             let caller = Caller {
                 framework,
@@ -115,7 +119,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Judges the next call of an order; false if it had to be put back.
+    /// Handles the next call in order; false if it had to be put back.
     fn judge_in_order(
         &mut self,
         caller: Caller,
@@ -124,7 +128,8 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> bool {
-        let Done::NotYet(action, replies) = self.judge(caller, action, replies, state, now) else {
+        let Handled::NotYet(action, replies) = self.judge(caller, action, replies, state, now)
+        else {
             return true;
         };
         let order = self.orders.of(caller);
@@ -141,7 +146,7 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         match action {
             FrameworkAction::Accept(accept) => self.accept(caller, accept, replies, state, now),
             FrameworkAction::Grant(grant) => self.grant(caller, grant, replies, state, now),
@@ -155,11 +160,11 @@ impl LeaderTerm {
                     Reply::Offers { verdicts }
                 });
                 match answer {
-                    // Declined is what this leader had on offer, and nothing else.
+                    // A decline touches only this leader's offers, so it needs no confirmation.
                     Ok(_) => self.answer_all(replies, &answer),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
-                Done::Yes
+                Handled::Yes
             }
             FrameworkAction::Read => {
                 match fence_of(state, caller) {
@@ -170,7 +175,7 @@ impl LeaderTerm {
                     }
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
-                Done::Yes
+                Handled::Yes
             }
             FrameworkAction::UpdateDemand { .. }
             | FrameworkAction::Suppress { .. }
@@ -185,7 +190,7 @@ impl LeaderTerm {
         }
     }
 
-    /// A call that is one command.
+    /// Handles a call that maps to one command.
     fn plain(
         &mut self,
         caller: Caller,
@@ -193,12 +198,12 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
-        let kind = Kind::of(&action);
-        let is_busy = caller.call != 0 && self.orders.is_busy(caller);
+    ) -> Handled {
+        let kind = CallKind::of(&action);
+        let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
         let kept = is_busy.then(|| action.clone());
         let Some(command) = framework_command(caller, action) else {
-            return Done::Yes;
+            return Handled::Yes;
         };
         let (command, mut checked) = self.check(state, command, now);
         if is_remembered(&command) && matches!(checked, Ok(Preview::Change | Preview::NoChange(_)))
@@ -206,9 +211,9 @@ impl LeaderTerm {
             checked = self.orders.check_not_overtaken(caller, state).and(checked);
         }
         match checked {
-            // What is ahead of it and not applied yet may be what it lacks.
+            // An earlier call that has not applied yet may supply what this one lacks.
             Err(refusal) => match kept {
-                Some(action) => return Done::NotYet(action, replies),
+                Some(action) => return Handled::NotYet(action, replies),
                 None => self.refuse_confirmed(Some(caller), replies, refusal),
             },
             Ok(Preview::Repeat { revision, verdict }) => {
@@ -218,8 +223,8 @@ impl LeaderTerm {
                     Ok(Reply::Applied { revision, verdict }),
                 );
             }
-            // A numbered call is logged though nothing changes: a copy of it that arrives late must
-            // find this verdict, and not a world in which it would do something.
+            // A numbered call is logged even if it changes nothing. A late duplicate must find this
+            // verdict instead of taking effect on a later state.
             Ok(Preview::NoChange(verdict)) if !is_busy && !is_remembered(&command) => {
                 let revision = state.revision();
                 self.nothing_changed(caller, &kind);
@@ -235,19 +240,19 @@ impl LeaderTerm {
                         caller,
                         command,
                         replies,
-                        held.map_or(kind, Kind::Growth),
+                        held.map_or(kind, CallKind::Growth),
                         now,
                     ),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
                 }
             }
         }
-        Done::Yes
+        Handled::Yes
     }
 
     /// A revive that finds nothing suppressed still lifts declines.
-    fn nothing_changed(&mut self, caller: Caller, kind: &Kind) {
-        if let Kind::Revive { roles } = kind {
+    fn nothing_changed(&mut self, caller: Caller, kind: &CallKind) {
+        if let CallKind::Revive { roles } = kind {
             self.revived(caller, roles);
         }
     }
@@ -257,7 +262,7 @@ impl LeaderTerm {
         caller: Caller,
         command: Command,
         replies: Vec<ReplyTo>,
-        kind: Kind,
+        kind: CallKind,
         now: Now,
     ) {
         if caller.call != 0 {
@@ -278,29 +283,35 @@ impl LeaderTerm {
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
-        let Some(replies) = self.if_new(caller, &accept.launches, replies, state) else {
-            return Done::Yes;
+    ) -> Handled {
+        let Some(replies) = self.filter_repeat(caller, &accept.launches, replies, state) else {
+            return Handled::Yes;
         };
-        if accept.offers.is_empty() || accept.offers.len() > OFFERS_OF_AN_ACCEPT {
+        if accept.offers.is_empty() || accept.offers.len() > MAX_OFFERS_PER_ACCEPT {
             let fault = format!(
-                "{} offers are not within 1 to {OFFERS_OF_AN_ACCEPT}",
+                "an accept must name 1 to {MAX_OFFERS_PER_ACCEPT} offers, not {}",
                 accept.offers.len()
             );
             self.refuse_all(replies, &Refusal::field("offers", fault));
-            return Done::Yes;
+            return Handled::Yes;
         }
-        // Whoever names one offer of a bundle means all of it.
+        // Naming one offer of a bundle accepts the whole bundle.
         accept.offers = self.book.with_bundles(&accept.offers);
         let presence = &self.presence;
-        let is_here = |agent| presence.link(agent).is_some();
-        let judged = accept::judge(&self.book, caller.framework, &accept, &is_here);
-        self.launch_judged(caller, (Basis::Offers(accept), judged), replies, state, now)
+        let is_connected = |agent| presence.link(agent).is_some();
+        let judged = accept::judge(&self.book, caller.framework, &accept, &is_connected);
+        self.launch_judged(
+            caller,
+            (LaunchCall::Offers(accept), judged),
+            replies,
+            state,
+            now,
+        )
     }
 
-    /// Answers launches that were answered before, or that an older process asks for. Gives the
-    /// replies back if they are new.
-    pub(super) fn if_new(
+    /// Answers a repeated launch call, or one from a stale incarnation. Returns the replies if the
+    /// call is new.
+    pub(crate) fn filter_repeat(
         &mut self,
         caller: Caller,
         launches: &[AcceptLaunch],
@@ -330,59 +341,59 @@ impl LeaderTerm {
         None
     }
 
-    pub(super) fn launch_judged(
+    pub(crate) fn launch_judged(
         &mut self,
         caller: Caller,
-        (basis, judged): (Basis, Judged),
+        (basis, judged): (LaunchCall, Validated),
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         match judged {
-            Judged::Refused(verdicts) => {
+            Validated::Refused(verdicts) => {
                 self.count_launches(caller.framework, basis.is_direct(), &verdicts, state);
                 let reply = Reply::Applied {
                     revision: state.revision(),
                     verdict: Verdict::Launched(verdicts),
                 };
                 self.answer_confirmed(Some(caller), replies, Ok(reply));
-                Done::Yes
+                Handled::Yes
             }
-            Judged::Passed(passed) => self.launch(caller, (basis, passed), replies, state, now),
+            Validated::Passed(passed) => self.launch(caller, (basis, passed), replies, state, now),
         }
     }
 
     fn launch(
         &mut self,
         caller: Caller,
-        (basis, mut passed): (Basis, accept::Passed),
+        (basis, mut passed): (LaunchCall, accept::ValidLaunches),
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
-    ) -> Done {
+    ) -> Handled {
         let asked = passed.asked();
         let command = passed.command(caller, basis.each_alone());
-        let mut on_the_way = AcceptOnTheWay::new(&basis, passed, asked);
+        let mut on_the_way = PendingLaunch::new(&basis, passed, asked);
         let Some(command) = command else {
-            // Nothing to launch: the offers are given back.
+            // Nothing to launch: the offers are declined.
             let verdicts = self.settle(caller, on_the_way, Vec::new(), state, now);
             let reply = Reply::Applied {
                 revision: state.revision(),
                 verdict: Verdict::Launched(verdicts),
             };
             self.answer_confirmed(Some(caller), replies, Ok(reply));
-            return Done::Yes;
+            return Handled::Yes;
         };
-        let is_busy = caller.call != 0 && self.orders.is_busy(caller);
+        let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
         let (command, mut checked) = self.check(state, command, now);
         if is_busy || matches!(checked, Ok(Preview::Change)) {
             checked = self.orders.check_not_overtaken(caller, state).and(checked);
         }
         match checked {
-            Err(_) if is_busy => return Done::NotYet(basis.into_action(), replies),
+            Err(_) if is_busy => return Handled::NotYet(basis.into_action(), replies),
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
-                // Every launch is refused by the ledger: nothing to log, the offers go back.
+                // The state refuses every launch: log nothing and release the offers.
                 let verdicts = self.settle(caller, on_the_way, verdicts, state, now);
                 let reply = Reply::Applied {
                     revision: state.revision(),
@@ -392,24 +403,24 @@ impl LeaderTerm {
             }
             Ok(Preview::NoChange(_) | Preview::Change | Preview::Repeat { .. }) => {
                 match &basis {
-                    Basis::Offers(accept) => {
+                    LaunchCall::Offers(accept) => {
                         for offer in &accept.offers {
                             self.book.accept(*offer);
                         }
                     }
-                    Basis::Grant(grant) => {
+                    LaunchCall::Grant(grant) => {
                         let refused = &on_the_way.refused;
                         on_the_way.offers = self.hold(caller, grant, refused, state, now);
                     }
                 }
-                let kind = Kind::Accept(Box::new(on_the_way));
+                let kind = CallKind::Accept(Box::new(on_the_way));
                 self.send_call(caller, command, replies, kind, now);
             }
         }
-        Done::Yes
+        Handled::Yes
     }
 
-    /// Gives offers back and notes what is refused with them.
+    /// Declines offers and records the decline.
     fn decline(
         &mut self,
         caller: Caller,
@@ -418,10 +429,11 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> Vec<ItemVerdict> {
-        let mut given_back: BTreeMap<super::declines::Key, Resources> = BTreeMap::new();
-        let made = (self.book.last_made(offers), Some(Place::of(caller)));
+        let mut declined_resources: BTreeMap<crate::leader::offers::declines::Key, Resources> =
+            BTreeMap::new();
+        let made = (self.book.last_made(offers), Some(CallPosition::of(caller)));
         let mut verdicts = Vec::with_capacity(offers.len());
-        // Whoever gives one offer of a bundle back gives all of it back.
+        // Declining one offer of a bundle declines the whole bundle.
         let bundled = self.book.with_bundles(offers);
         let bundled = bundled.into_iter().filter(|id| !offers.contains(id));
         let bundled: Vec<OfferId> = bundled.collect();
@@ -438,7 +450,10 @@ impl LeaderTerm {
             let (code, detail) = match declined {
                 Some(offer) => {
                     let key = (offer.framework, offer.role, offer.agent);
-                    given_back.entry(key).or_default().add(&offer.resources);
+                    declined_resources
+                        .entry(key)
+                        .or_default()
+                        .add(&offer.resources);
                     (Code::Ok, String::new())
                 }
                 None => self.why_not_declined(caller, *id),
@@ -446,27 +461,27 @@ impl LeaderTerm {
             verdicts.push(ItemVerdict { code, detail });
         }
         verdicts.truncate(offers.len());
-        for (key, resources) in given_back {
-            let given_back = self.given_back(state, key.2, resources, made);
+        for (key, resources) in declined_resources {
+            let declined_resources = self.declined_resources(state, key.2, resources, made);
             self.declines
-                .note(key, given_back, refuse, reason, now.monotonic);
+                .note(key, declined_resources, refuse, reason, now.monotonic);
         }
         verdicts
     }
 
-    /// What was given back on an agent, with all that is free there now that it is back.
-    pub(super) fn given_back(
+    /// Describes declined resources, together with everything now free on their agent.
+    pub(crate) fn declined_resources(
         &self,
         state: &State,
         agent: AgentId,
         resources: Resources,
-        (made, place): (Monotonic, Option<Place>),
-    ) -> GivenBack {
+        (made, place): (Monotonic, Option<CallPosition>),
+    ) -> DeclinedResources {
         let mut free = state.free(agent).cloned().unwrap_or_default();
         if let Some(offered) = self.book.offered_of_agent(agent) {
             free.saturating_subtract(offered);
         }
-        GivenBack {
+        DeclinedResources {
             resources,
             free,
             made,
@@ -475,10 +490,11 @@ impl LeaderTerm {
     }
 
     fn why_not_declined(&self, caller: Caller, id: OfferId) -> (Code, String) {
-        use super::offer_book::How;
+        use crate::leader::offers::book::OfferOutcome;
         let ended = self.book.ended(id);
         let declined_before = ended.is_some_and(|ended| {
-            ended.offer.framework == caller.framework && matches!(ended.how, How::Declined(_))
+            ended.offer.framework == caller.framework
+                && matches!(ended.how, OfferOutcome::Declined(_))
         });
         if declined_before {
             return (Code::Ok, String::new());
@@ -486,13 +502,13 @@ impl LeaderTerm {
         match self.book.get(id) {
             Some(booked) if booked.offer.framework == caller.framework => (
                 Code::OfferRescinded,
-                format!("offer {id} is used by an accept before this one"),
+                format!("offer {id} is already used by an earlier accept"),
             ),
             Some(_) => (
                 Code::NotFound,
                 format!("offer {id} was made to another framework"),
             ),
-            // To decline, it does not matter that an agent is away.
+            // A disconnected agent makes no difference to a decline.
             None => accept::why_gone(&self.book, id, caller.framework, &|_| true),
         }
     }
@@ -514,7 +530,7 @@ impl LeaderTerm {
         let command = match operator_command(state, actor, action) {
             Ok(Some(command)) => command,
             Ok(None) => {
-                let detail = "this call is answered before it comes here";
+                let detail = "internal error: the leader has no command for this call";
                 let refusal = Refusal::new(mete_model::Code::Internal, detail);
                 return self.refuse_all(vec![reply], &refusal);
             }
@@ -548,7 +564,7 @@ impl LeaderTerm {
             .map(|id| match self.book.get(*id) {
                 Some(booked) if booked.accepted => ItemVerdict {
                     code: Code::OfferRescinded,
-                    detail: format!("offer {id} is accepted; it cannot be taken back"),
+                    detail: format!("offer {id} is already accepted and cannot be rescinded"),
                 },
                 Some(_) => ItemVerdict {
                     code: Code::Ok,
@@ -556,12 +572,12 @@ impl LeaderTerm {
                 },
                 None => ItemVerdict {
                     code: Code::NotFound,
-                    detail: format!("no offer {id} is out"),
+                    detail: format!("offer {id} is not outstanding"),
                 },
             })
             .collect();
         if !dry_run {
-            self.rescind(offers, Why::Operator, now);
+            self.rescind(offers, RescindReason::Operator, now);
         }
         verdicts
     }
@@ -572,8 +588,8 @@ impl LeaderTerm {
         self.work.reads.push(token);
     }
 
-    /// Refuses the calls whose gap was waited for long enough.
-    pub(super) fn refuse_gaps(&mut self, state: &State, now: Now) {
+    /// Refuses buffered calls whose predecessors did not arrive in time.
+    pub(crate) fn refuse_gaps(&mut self, state: &State, now: Now) {
         let holding: Vec<FrameworkId> = self.orders.holding.iter().copied().collect();
         for framework in holding {
             self.advance(framework, state, now);
@@ -584,15 +600,16 @@ impl LeaderTerm {
             let missing = order.next();
             for (call, held) in order.take_overdue(now.monotonic) {
                 let detail = format!(
-                    "call {missing} has not arrived, so call {call} was not done; send both again"
+                    "call {call} was not applied because call {missing} has not arrived; send \
+                     both again"
                 );
                 self.refuse_all(held.replies, &Refusal::new(Code::CallGap, detail));
             }
         }
     }
 
-    /// An older incarnation is over, and so are its calls.
-    pub(super) fn end_order(&mut self, framework: FrameworkId, present: u64) {
+    /// Refuses the buffered calls of an incarnation older than `present`.
+    pub(crate) fn end_order(&mut self, framework: FrameworkId, present: u64) {
         let is_older = self
             .orders
             .by_framework
@@ -605,28 +622,27 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn end_orders(&mut self) {
+    pub(crate) fn end_orders(&mut self) {
         for (_, (_, order)) in std::mem::take(&mut self.orders.by_framework) {
             self.refuse_all(order.into_replies().collect(), &Refusal::unknown());
         }
     }
 
-    /// Answers what was judged by the state alone, once a majority has confirmed that this is still
-    /// the leader: one that was deposed and does not know it has an old state, and what it finds
-    /// wrong, or done already, may be right, or undone, by now.
+    /// Sends an answer that needed no command, once a quorum has confirmed this leader. A deposed
+    /// leader has a stale state, so its refusal or its "already done" could be wrong.
     pub(crate) fn answer_confirmed(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
         answer: Result<Reply, Refusal>,
     ) {
-        // Whoever is to come again loses nothing.
+        // A retryable refusal is harmless even from a deposed leader.
         if matches!(&answer, Err(refusal) if refusal.code().is_retryable()) {
             self.keep_place(caller);
             return self.answer_all(replies, &answer);
         }
         let token = self.next_token();
-        let unlogged = Box::new(Unlogged {
+        let unlogged = Box::new(UnloggedAnswer {
             caller,
             replies,
             answer,
@@ -635,7 +651,7 @@ impl LeaderTerm {
         self.work.reads.push(token);
     }
 
-    pub(super) fn refuse_confirmed(
+    pub(crate) fn refuse_confirmed(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -645,8 +661,8 @@ impl LeaderTerm {
         self.answer_confirmed(caller, replies, Err(refusal));
     }
 
-    /// Nobody has confirmed that what was judged by the state alone may be said.
-    pub(super) fn refuse_unlogged(
+    /// Refuses a call whose answer could not be confirmed.
+    pub(crate) fn refuse_unlogged(
         &mut self,
         caller: Option<Caller>,
         replies: Vec<ReplyTo>,
@@ -658,14 +674,14 @@ impl LeaderTerm {
         self.refuse_all(replies, refusal);
     }
 
-    /// The call is to come again, and keeps its place in the order of its framework's.
+    /// Keeps the call's place in its framework's order until it is retried.
     fn keep_place(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
-            self.orders.comes_again(caller);
+            self.orders.await_retry(caller);
         }
     }
 
-    pub(super) fn answer_all(
+    pub(crate) fn answer_all(
         &mut self,
         replies: impl IntoIterator<Item = ReplyTo>,
         answer: &Result<Reply, Refusal>,
@@ -676,19 +692,18 @@ impl LeaderTerm {
         }
     }
 
-    pub(super) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
+    pub(crate) fn refuse_all(&mut self, replies: Vec<ReplyTo>, refusal: &Refusal) {
         self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
         self.answer_all(replies, &Err(refusal.clone()));
     }
 }
 
-/// Compares the fence of a call that has no command of its own, and finds its first answer if it
-/// was answered before.
+/// Checks the caller's incarnation, and returns the first answer if the call is a repeat.
 fn fence_of(state: &State, caller: Caller) -> Result<Option<(u64, Verdict)>, Refusal> {
     state.answered(&caller).map_err(Refusal::from)
 }
 
-/// The verdict of this call is kept until its framework says that it has it.
+/// Whether the state keeps this call's verdict until the framework confirms receipt.
 fn is_remembered(command: &Command) -> bool {
     let is_numbered = command.caller().is_some_and(|caller| caller.call != 0);
     is_numbered && !matches!(command, Command::Acknowledge { .. })

@@ -1,80 +1,79 @@
-//! Agents and frameworks that are lost, until the record says so.
+//! Tracks in-flight commands that mark an agent unreachable or a framework disconnected.
 //!
-//! A loss is no call that somebody repeats: if its command is refused, on a disk that is nearly
-//! full or behind too many others, nobody asks again. So nothing is remembered of a loss but that
-//! it is on its way, and who is lost is worked out again from the record and from who is here.
+//! No client retries these commands if they are refused, for example on a full disk. The leader
+//! therefore remembers only which are in flight, and periodically compares the state with its
+//! connections to find the losses again.
 
 use std::collections::BTreeSet;
 
 use mete_model::{AgentId, FrameworkId};
 use mete_state::{AgentCondition, State};
 
-use super::{LeaderTerm, Now};
 use crate::event::Monotonic;
+use crate::leader::{LeaderTerm, Now};
 
-/// Between two comparisons of the record with who is here, in milliseconds; and how long nothing is
-/// tried again after a refusal.
-const TURN: u64 = 1000;
+/// Milliseconds between two scans, and the backoff after a refusal.
+const SCAN_INTERVAL: u64 = 1000;
 
-/// What is on its way.
+/// Losses whose commands are in flight.
 #[derive(Debug)]
-pub(super) struct Losses {
+pub(crate) struct Losses {
     agents: BTreeSet<AgentId>,
     frameworks: BTreeSet<FrameworkId>,
-    /// When the record is compared again.
+    /// The time of the next scan.
     again: Monotonic,
-    /// Before this nothing is logged: it was refused.
+    /// No loss is proposed before this time, because the last one was refused.
     refused_until: Monotonic,
 }
 
 impl Losses {
-    pub(super) fn begin(now: Now) -> Self {
+    pub(crate) fn begin(now: Now) -> Self {
         Self {
             agents: BTreeSet::new(),
             frameworks: BTreeSet::new(),
-            again: now.monotonic.after(TURN),
+            again: now.monotonic.after(SCAN_INTERVAL),
             refused_until: now.monotonic,
         }
     }
 
-    pub(super) fn is_agent_on_the_way(&self, agent: AgentId) -> bool {
+    pub(crate) fn is_agent_in_flight(&self, agent: AgentId) -> bool {
         self.agents.contains(&agent)
     }
 
-    /// The agent's loss goes into the log.
-    pub(super) fn log_agent(&mut self, agent: AgentId) {
+    /// Notes that the agent's loss is in flight.
+    pub(crate) fn log_agent(&mut self, agent: AgentId) {
         self.agents.insert(agent);
     }
 
-    /// The framework's loss goes into the log; false if it is on its way there.
-    pub(super) fn log_framework(&mut self, framework: FrameworkId) -> bool {
+    /// Notes that a command about the framework is in flight; false if one already was.
+    pub(crate) fn log_framework(&mut self, framework: FrameworkId) -> bool {
         self.frameworks.insert(framework)
     }
 
-    pub(super) fn settled_agent(&mut self, agent: AgentId) {
+    pub(crate) fn settled_agent(&mut self, agent: AgentId) {
         self.agents.remove(&agent);
     }
 
-    pub(super) fn settled_framework(&mut self, framework: FrameworkId) {
+    pub(crate) fn settled_framework(&mut self, framework: FrameworkId) {
         self.frameworks.remove(&framework);
     }
 
-    pub(super) fn refused_agent(&mut self, agent: AgentId, now: Now) {
+    pub(crate) fn refused_agent(&mut self, agent: AgentId, now: Now) {
         self.settled_agent(agent);
-        self.refused_until = now.monotonic.after(TURN);
+        self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
 
-    pub(super) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
+    pub(crate) fn refused_framework(&mut self, framework: FrameworkId, now: Now) {
         self.settled_framework(framework);
-        self.refused_until = now.monotonic.after(TURN);
+        self.refused_until = now.monotonic.after(SCAN_INTERVAL);
     }
 }
 
 impl LeaderTerm {
-    /// Logs who is lost by now.
-    pub(super) fn find_losses(&mut self, state: &State, now: Now) {
+    /// Proposes the losses that the state does not record yet.
+    pub(crate) fn find_losses(&mut self, state: &State, now: Now) {
         if now.monotonic >= self.losses.again {
-            self.losses.again = now.monotonic.after(TURN);
+            self.losses.again = now.monotonic.after(SCAN_INTERVAL);
             let ready = state
                 .agents()
                 .filter(|agent| agent.condition == AgentCondition::Ready);
@@ -84,7 +83,7 @@ impl LeaderTerm {
                 self.disconnect_missing(state, now);
                 let away = state.frameworks().filter(|record| record.away.is_some());
                 for framework in away.map(|record| record.id).collect::<Vec<_>>() {
-                    self.connect_again(framework, state, now);
+                    self.log_reconnect(framework, state, now);
                 }
             }
         }

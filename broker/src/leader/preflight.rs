@@ -1,21 +1,20 @@
-//! From a request to a command: the dry run, and what a refusal looks like before the log.
+//! Converts requests to commands, and checks each command before it is proposed.
 //!
-//! A command enters the log only after `State::check` said that it passes here and now. The dry run
-//! is guarded: an input that makes it panic is refused and reported, and never logged, since a
-//! panic at the commit would end every master, again and again.
+//! The check runs `State::check` under a panic guard. A command that panics is refused and never
+//! logged, because a panic on apply would stop every master on every restart.
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{AgentId, Code, RolePath};
 use mete_state::command::{AddMaster, HeldRun, SetMaster};
 use mete_state::{Caller, Command, Preview, Seat, Stamped, State};
 
-use super::{LeaderTerm, Now};
 use crate::guard;
+use crate::leader::{LeaderTerm, Now};
 use crate::request::{FrameworkAction, OperatorAction, Refusal};
 
 impl LeaderTerm {
-    /// Says what the command would do; changes nothing, and gives the command back.
-    pub(super) fn check(
+    /// Checks the command against the state without applying it, and returns it with the result.
+    pub(crate) fn check(
         &mut self,
         state: &State,
         command: Command,
@@ -27,21 +26,20 @@ impl LeaderTerm {
         };
         let mut checked = self.check_stamped(state, &stamped);
         if let Ok(Preview::NoChange(verdict) | Preview::Repeat { verdict, .. }) = &mut checked {
-            self.tell_awaited(&stamped.command, verdict, state);
+            self.annotate_kills(&stamped.command, verdict, state);
         }
         (stamped.command, checked)
     }
 
-    /// The same for a command that is stamped already.
     fn check_stamped(&mut self, state: &State, stamped: &Stamped) -> Result<Preview, Refusal> {
         match guard::run_guarded_here(|| state.check(stamped)) {
             Ok(checked) => checked.map_err(Refusal::from),
             Err(panic) => {
                 self.counters.quarantined = self.counters.quarantined.saturating_add(1);
-                tracing::error!(%panic, ?stamped, "a command made its check panic; not logged");
+                tracing::error!(%panic, ?stamped, "refused a command whose check panicked");
                 let detail = format!(
-                    "a defect of mete: checking this call failed ({panic}); nothing was done, \
-                     please report it with the call"
+                    "internal error: checking this call panicked ({panic}); nothing was changed; \
+                     please report this bug together with the call"
                 );
                 Err(Refusal::new(Code::Internal, detail))
             }
@@ -49,8 +47,8 @@ impl LeaderTerm {
     }
 }
 
-/// The command of a framework's action; `None` for those that have none of their own.
-pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Option<Command> {
+/// The command for a framework's action; `None` for actions that are handled separately.
+pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Option<Command> {
     Some(match action {
         FrameworkAction::UpdateDemand {
             version,
@@ -110,7 +108,7 @@ pub(super) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
     })
 }
 
-/// The role and its weight, if a change is about nothing else.
+/// The role and its weight, if the change sets nothing else.
 fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32>)> {
     let (path, patch) = change.roles.first_key_value()?;
     let patch = patch.as_ref()?;
@@ -126,11 +124,11 @@ fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u3
     is_alone.then(|| (path.clone(), patch.weight_milli))
 }
 
-/// The command of an operator's action; `None` for those that change no replicated thing.
+/// The command for an operator's action; `None` if the action changes no replicated state.
 ///
 /// # Errors
-/// `NOT_FOUND` for a master that is not named.
-pub(super) fn operator_command(
+/// `NOT_FOUND` for an unknown master.
+pub(crate) fn operator_command(
     state: &State,
     actor: String,
     action: OperatorAction,
@@ -155,7 +153,7 @@ pub(super) fn operator_command(
                 actor,
             };
             match weight_alone(&change) {
-                // Masters of an earlier release know this much, and may still be among them.
+                // At level 0, masters of an earlier release may be members; they know only this.
                 Some((path, weight_milli)) if state.level() == 0 => Command::SetRole {
                     path,
                     weight_milli,
@@ -225,7 +223,7 @@ pub(super) fn operator_command(
         }),
         OperatorAction::PromoteMaster { node } => reseated(state, node, Seat::Voter, actor)?,
         OperatorAction::RemoveMaster { node } => reseated(state, node, Seat::Leaving, actor)?,
-        // Judged by the loop, which knows the members.
+        // These need no command.
         OperatorAction::TransferLeadership { .. } | OperatorAction::RescindOffers { .. } => {
             return Ok(None);
         }
@@ -239,7 +237,7 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
         let known = known.join(", ");
         return Err(Refusal::new(
             Code::NotFound,
-            format!("no master {node} is known; known are {known}"),
+            format!("master {node} does not exist; the masters are {known}"),
         ));
     }
     Ok(Command::SetMaster(SetMaster {
@@ -252,8 +250,8 @@ fn reseated(state: &State, node: u64, seat: Seat, actor: String) -> Result<Comma
     }))
 }
 
-/// What the state says that an agent holds.
-pub(super) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
+/// The runs that the state records on an agent.
+pub(crate) fn held_by_state(state: &State, agent: AgentId) -> Vec<HeldRun> {
     let held = state.runs_on(agent).map(|run| HeldRun {
         framework: run.framework,
         run: run.id.clone(),

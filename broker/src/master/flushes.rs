@@ -1,9 +1,8 @@
-//! How long this master's disk needs to make things durable, and when that is too long.
+//! Detects a slow disk from the median latency of recent log flushes, with hysteresis.
 //!
-//! The loop stands still while a turn is flushed: its time is a part of every commit, and
-//! heartbeats wait for it too. One slow flush says nothing. A disk is slow when the median of the
-//! recent flushes is, and stays so for a while; it is well again by the same measure, at half the
-//! time. No clock: both the times of the flushes and the moments are given.
+//! The event loop blocks during a flush, which delays commits and heartbeats. The disk counts as
+//! slow once the median has stayed above a threshold for five seconds, and as healthy again once it
+//! has stayed below half of that. The caller supplies latencies and the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,90 +11,89 @@ use mete_model::Span;
 
 use crate::event::Monotonic;
 
-/// Flushes that count: the newest ones.
-const RECENT: usize = 64;
+const MAX_SAMPLES: usize = 64;
 
-/// Older ones say nothing of how the disk is, in milliseconds.
-const RECENT_FOR: u64 = 60_000;
+/// Older samples are dropped, in milliseconds.
+const MAX_SAMPLE_AGE: u64 = 60_000;
 
-/// Fewer say nothing.
-const FEWEST: usize = 8;
+/// With fewer samples the disk does not count as slow.
+const MIN_SAMPLES: usize = 8;
 
-/// How long the median has to say the same before it is believed, in milliseconds.
-const LASTS: u64 = 5_000;
+/// How long the median must disagree with the verdict to change it, in milliseconds.
+const HOLD_TIME: u64 = 5_000;
 
-/// Between two looks, in milliseconds.
-const LOOK_EVERY: u64 = 1_000;
+/// Milliseconds between two evaluations.
+const CHECK_INTERVAL: u64 = 1_000;
 
-/// The recent flushes in numbers; all zero where there were none.
+/// Statistics of the recent flushes; all zero if there were none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlushTimes {
-    /// How many.
+    /// The number of samples.
     pub count: usize,
-    /// Half of them took at least so many microseconds.
+    /// The median latency in microseconds.
     pub median: u32,
-    /// The slowest one took so many.
+    /// The highest latency in microseconds.
     pub longest: u32,
     /// The disk has been slow for a while.
     pub slow: bool,
 }
 
-/// See the module.
+/// Recent flush latencies and the verdict on the disk.
 #[derive(Debug)]
 pub(super) struct Flushes {
-    /// From so many microseconds on a flush is slow: half of the time between two heartbeats of a
-    /// leader.
+    /// The threshold in microseconds: half the Raft heartbeat interval.
     limit: u32,
     recent: VecDeque<(Monotonic, u32)>,
-    look_again: Monotonic,
+    next_check: Monotonic,
     times: FlushTimes,
-    /// Since when the median speaks against what is believed.
+    /// Since when the median has disagreed with the verdict.
     otherwise: Option<Monotonic>,
 }
 
 impl Flushes {
-    /// Of a master whose leader sends heartbeats so often.
+    /// `heartbeat` is the Raft heartbeat interval.
     pub(super) fn new(heartbeat: Span) -> Self {
         let limit = heartbeat.0.saturating_mul(1_000) / 2;
         Self {
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
             recent: VecDeque::new(),
-            look_again: Monotonic::default(),
+            next_check: Monotonic::default(),
             times: FlushTimes::default(),
             otherwise: None,
         }
     }
 
-    /// A flush has taken so long.
+    /// Records a flush.
     pub(super) fn note(&mut self, took: Duration, now: Monotonic) {
-        if self.recent.len() >= RECENT {
+        if self.recent.len() >= MAX_SAMPLES {
             self.recent.pop_front();
         }
         let took = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        // Zero stands for "nobody knows".
+        // Zero means unknown.
         self.recent.push_back((now, took.max(1)));
     }
 
-    /// What was seen at the last look.
+    /// The result of the last evaluation.
     pub(super) fn times(&self) -> FlushTimes {
         self.times
     }
 
-    /// Looks at the recent ones, at most once a second.
+    /// Evaluates the recent flushes, at most once a second.
     pub(super) fn look(&mut self, now: Monotonic) -> FlushTimes {
-        if now < self.look_again {
+        if now < self.next_check {
             return self.times;
         }
-        self.look_again = now.after(LOOK_EVERY);
-        self.recent.retain(|(at, _)| now.since(*at) < RECENT_FOR);
+        self.next_check = now.after(CHECK_INTERVAL);
+        self.recent
+            .retain(|(at, _)| now.since(*at) < MAX_SAMPLE_AGE);
         let mut took: Vec<u32> = self.recent.iter().map(|(_, took)| *took).collect();
         took.sort_unstable();
         let median = took.get(took.len() / 2).copied().unwrap_or(0);
         let believed = self.times.slow;
         let limit = if believed { self.limit / 2 } else { self.limit };
-        let seems = took.len() >= FEWEST && median >= limit;
+        let seems = took.len() >= MIN_SAMPLES && median >= limit;
         let since = *self.otherwise.get_or_insert(now);
-        let changes = seems != believed && now.since(since) >= LASTS;
+        let changes = seems != believed && now.since(since) >= HOLD_TIME;
         if changes || seems == believed {
             self.otherwise = None;
         }
@@ -136,7 +134,7 @@ mod tests {
         let slow = write(&mut flushes, &mut at, 10, 120);
         assert_eq!(
             (slow.slow, slow.count, slow.median),
-            (true, RECENT, 120_000)
+            (true, MAX_SAMPLES, 120_000)
         );
 
         // Better, but not well.

@@ -1,5 +1,7 @@
-//! How this master is: looked at now and then, told to the others, and a reason to let another one
-//! lead.
+//! Monitors this master's disk and replicated state, and reports the result to its peers.
+//!
+//! An unhealthy leader transfers leadership to a healthier voter. If the state violates an
+//! invariant or diverges without a majority, the leader stops making offers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,16 +16,16 @@ use crate::event::PeerHealth;
 use crate::format;
 use crate::leader::Now;
 
-/// A leader whose disk is slow stays for so long all the same: two whose disks are slow in turn
-/// must not pass the leadership to and fro. In milliseconds.
-const LEAST_TERM: u64 = 60_000;
+/// A leader with a slow disk leads for at least this many milliseconds, so that two slow masters do
+/// not pass leadership back and forth.
+const MIN_TERM: u64 = 60_000;
 
-/// What is known of this master's own health beside what its replica says.
+/// Health information that the replica does not track.
 #[derive(Debug)]
 pub(super) struct Health {
     flushes: Flushes,
     checks: Checks,
-    /// Of each other master that answers the last place in the log that both have looked at.
+    /// For each responsive peer, the latest comparison of state digests.
     compared: BTreeMap<u64, Compared>,
     stops_offers: bool,
 }
@@ -38,28 +40,27 @@ impl Health {
         }
     }
 
-    /// The state is in doubt: a leader makes no new offers.
+    /// Whether a leader must stop offers because the state may be corrupt.
     pub(super) fn stops_offers(&self) -> bool {
         self.stops_offers
     }
 
-    /// The turn's slowest flush has taken so long.
+    /// Records the slowest flush of an iteration.
     pub(super) fn flushed(&mut self, took: Duration, now: Now) {
         self.flushes.note(took, now.monotonic);
     }
 }
 
 impl Master {
-    /// How fast this master's disk has been lately.
+    /// Recent flush latencies of this master's disk.
     #[must_use]
     pub fn flush_times(&self) -> FlushTimes {
         self.health.flushes.times()
     }
 
-    /// Tells the others how this master is. One that leads with a state that a majority does not
-    /// share, with one that breaks its rules here only, on a disk without room, or on a slow one,
-    /// hands over to one that is better off.
-    pub(super) fn look_at_own_health(&mut self, now: Now) {
+    /// Reports this master's health to its peers. A leader transfers leadership if its state is
+    /// outvoted or alone violates an invariant, or if its disk is full or slow.
+    pub(super) fn check_health(&mut self, now: Now) {
         let flushes = self.health.flushes.look(now.monotonic);
         let health = PeerHealth {
             space_low: self.replica.space_low(),
@@ -72,24 +73,27 @@ impl Master {
         };
         let before = self.peers.tell_health(health);
         if health.facts() != before.facts() {
-            say(health, flushes);
+            log_health(health, flushes);
         }
         self.compare_states();
-        self.doubt_the_state();
+        self.update_offer_stop();
         let Some(leader) = &self.leader else { return };
         let (transferee, why) = if self.weigh_states(|looks| looks.outvoted().is_some()) {
             let transferee = self.read_seats(|facts| facts.sound_transferee());
-            (transferee, "a majority has another state")
+            (
+                transferee,
+                "this master's state differs from the majority's",
+            )
         } else if health.state_broken {
             let transferee = self.read_seats(|facts| facts.sounder_transferee());
-            (transferee, "its state breaks no rule")
+            (transferee, "this master's state violates an invariant")
         } else if health.space_low {
-            // What this one must refuse, the other one can log.
+            // The other master can log what this one must refuse.
             let transferee = self.read_seats(|facts| facts.roomy_transferee());
-            (transferee, "there is room on its disk")
-        } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= LEAST_TERM {
+            (transferee, "this master's disk is nearly full")
+        } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= MIN_TERM {
             let transferee = self.read_seats(|facts| facts.quicker_transferee(health.flush_us));
-            (transferee, "its disk is much faster")
+            (transferee, "this master's disk is slow")
         } else {
             return;
         };
@@ -98,7 +102,7 @@ impl Master {
         }
     }
 
-    /// Compares what this master and the others had at the same places in the log.
+    /// Compares this master's state digests with its peers' at the same log index.
     fn compare_states(&mut self) {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
@@ -114,7 +118,7 @@ impl Master {
             let Some(ours) = self.health.checks.digest_at(index) else {
                 continue;
             };
-            // Another release may work it out in another form.
+            // Another release may compute digests differently.
             if !format::knows_form(theirs.digest) {
                 continue;
             }
@@ -133,13 +137,13 @@ impl Master {
                     index,
                     ours,
                     theirs,
-                    "two masters hold other states"
+                    "state digests of two masters differ"
                 );
             }
         }
     }
 
-    /// Judges all states by what is known of them here.
+    /// Evaluates the digest comparisons and invariant reports of all masters.
     fn weigh_states<T>(&self, judge: impl FnOnce(&Looks<'_>) -> T) -> T {
         let (own, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
@@ -168,8 +172,8 @@ impl Master {
         last.is_some_and(|last| self.weigh_states(|looks| looks.is_sounder(node, last.index)))
     }
 
-    /// Stops new offers while the state that all have may be wrong.
-    fn doubt_the_state(&mut self) {
+    /// Stops new offers while the replicated state may be corrupt.
+    fn update_offer_stop(&mut self) {
         let (undecided, broken) =
             self.weigh_states(|looks| (looks.is_undecided(), looks.is_broken()));
         let stops = undecided || broken;
@@ -179,24 +183,31 @@ impl Master {
         if let Some(leader) = &mut self.leader {
             leader.stop_offers(stops);
             if stops {
-                tracing::error!(broken, undecided, "the state is in doubt: no new offers");
+                tracing::error!(
+                    broken,
+                    undecided,
+                    "the replicated state may be corrupt; stopped making offers"
+                );
             } else {
-                tracing::info!("the state is in doubt no more: offers are made again");
+                tracing::info!("the replicated state is trusted again; resumed making offers");
             }
         }
     }
 
-    /// Why the state may be wrong, in sentences.
+    /// Warnings about invariant violations and divergence between masters.
     #[must_use]
     pub fn doubts(&self) -> Vec<String> {
         let own = self.replica.identity().node;
         let wrong = self.health.checks.wrong();
         let wrong =
-            wrong.map(|wrong| format!("the state of master {own} breaks its rules, {wrong}"));
+            wrong.map(|wrong| format!("the state of master {own} violates an invariant, {wrong}"));
         let voters = self.replica.members().voters.iter();
         let others = voters.filter(|node| **node != own && self.health_of(**node).state_broken);
         let others = others.map(|node| {
-            format!("master {node} says that its state breaks its rules; its log has the details")
+            format!(
+                "master {node} reports that its state violates an invariant; its log has the \
+                 details"
+            )
         });
         let apart = self.health.compared.iter();
         let apart = apart.filter(|(_, compared)| !compared.same);
@@ -205,9 +216,9 @@ impl Master {
         });
         let code = Code::StateBroken;
         let offers = if self.health.stops_offers {
-            "no new offers are made, running tasks go on"
+            "the leader makes no new offers, and running tasks continue"
         } else {
-            "what this master has is sound, so offers go on"
+            "this master's state is sound, so offers continue"
         };
         let doubts = wrong.into_iter().chain(others).chain(apart);
         doubts
@@ -216,9 +227,9 @@ impl Master {
     }
 }
 
-fn say(health: PeerHealth, flushes: FlushTimes) {
+fn log_health(health: PeerHealth, flushes: FlushTimes) {
     if health.is_well() {
-        tracing::info!("all is well here again");
+        tracing::info!("this master is healthy again");
         return;
     }
     let PeerHealth {
@@ -238,6 +249,6 @@ fn say(health: PeerHealth, flushes: FlushTimes) {
         flush_us,
         state_broken,
         longest_flush_us = flushes.longest,
-        "not all is well here"
+        "this master is unhealthy"
     );
 }

@@ -1,20 +1,20 @@
-//! Transfers of leadership: one attempt at a time, and seldom again.
+//! Rate-limits Raft leadership transfers: one attempt at a time, with a backoff after a failure.
 //!
-//! While one goes on nothing new is logged, and to name another transferee breaks it off. The
-//! replica gives it up when it has taken as long as votes are held back.
+//! Nothing new is logged during a transfer, and naming another transferee aborts it. The replica
+//! abandons an attempt after one election timeout.
 
 use crate::event::Monotonic;
 
-/// After an attempt that has not come off, in milliseconds.
-const PAUSE: u64 = 5_000;
+/// Milliseconds to wait after a failed attempt.
+const BACKOFF: u64 = 5_000;
 
-/// A reason that did not show for so long is news again, in milliseconds.
-const NEWS_AFTER: u64 = 60_000;
+/// A reason is logged as a warning again after this many milliseconds without an attempt.
+const WARN_AGAIN_AFTER: u64 = 60_000;
 
-/// Who is to lead in place of this master.
+/// The requested transfer and the last attempt.
 #[derive(Debug)]
 pub(super) struct LeaderTransfer {
-    /// For the replica's next turn.
+    /// To be passed to the replica's next step.
     transferee: Option<u64>,
     last: Option<Attempt>,
     /// The replica gives an attempt up after so many milliseconds.
@@ -36,30 +36,30 @@ impl LeaderTransfer {
         }
     }
 
-    /// This one is to lead now: somebody has asked for it.
+    /// Starts a transfer at once, for an operator or a shutdown.
     pub(super) fn demand(&mut self, transferee: u64, now: Monotonic) {
         self.transferee = Some(transferee);
-        let why = "it was asked for";
+        let why = "the transfer was requested";
         self.last = Some(Attempt { at: now, why });
     }
 
-    /// This one is better off, unless an attempt goes on or has failed a moment ago.
+    /// Starts a transfer, unless one is in progress or has just failed.
     pub(super) fn attempt(&mut self, transferee: u64, why: &'static str, now: Monotonic) {
-        let wait = self.lasts.saturating_add(PAUSE);
+        let wait = self.lasts.saturating_add(BACKOFF);
         if self.last.is_some_and(|last| now.since(last.at) < wait) {
             return;
         }
-        let known = |last: Attempt| last.why == why && now.since(last.at) < wait + NEWS_AFTER;
+        let known = |last: Attempt| last.why == why && now.since(last.at) < wait + WARN_AGAIN_AFTER;
         if self.last.is_some_and(known) {
-            tracing::debug!(transferee, why, "is to lead: once more");
+            tracing::debug!(transferee, why, "retrying the leadership transfer");
         } else {
-            tracing::warn!(transferee, why, "is to lead in place of this master");
+            tracing::warn!(transferee, why, "transferring leadership");
         }
         self.transferee = Some(transferee);
         self.last = Some(Attempt { at: now, why });
     }
 
-    /// This master does not lead.
+    /// Clears the backoff, because this master is not the leader.
     pub(super) fn is_done(&mut self) {
         self.last = None;
     }

@@ -1,4 +1,4 @@
-//! A framework with many runs: the loop hands over what it is told, and writes none of it.
+//! The event loop does not serialize the runs of a large framework itself.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use mete_state::{Effect, State};
 use super::world::*;
 use crate::event::Event;
 use crate::leader::dispatch::{Dispatched, ToFramework};
-use crate::leader::opening::LOOKED_AT;
-use crate::leader::opening::tests::take_shown;
+use crate::leader::frameworks::snapshot::ITEMS_PER_STEP;
+use crate::leader::frameworks::snapshot::tests::take_shown;
 use crate::session::OUTBOX_BYTES;
 use crate::session::framework::FrameworkQueue;
 use crate::session::outbox::{Popped, Queue};
@@ -61,7 +61,7 @@ fn the_turn_that_opens_a_stream_shows_no_run_and_the_reader_a_few_at_a_time() {
     let mut heard = Vec::new();
     loop {
         let popped = again.outbox.put(Queue::pop);
-        assert!(take_shown() <= LOOKED_AT);
+        assert!(take_shown() <= ITEMS_PER_STEP);
         match popped {
             Popped::Item(Ok(event)) => heard.push(event),
             Popped::Soon => {}

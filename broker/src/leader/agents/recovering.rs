@@ -1,0 +1,63 @@
+//! The agents that have yet to reconnect after a failover, and the revision at which the others
+//! did. Snapshots and resends read this outside the event loop, so it is shared behind a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use mete_model::AgentId;
+
+#[derive(Debug, Default)]
+struct Inner {
+    awaited: BTreeSet<AgentId>,
+    returned: BTreeMap<AgentId, u64>,
+}
+
+/// A shared handle. Only the event loop writes.
+#[derive(Clone, Debug, Default)]
+pub struct RecoveringAgents(Arc<RwLock<Inner>>);
+
+impl RecoveringAgents {
+    /// At the start of a term: all of `known` are awaited.
+    #[must_use]
+    pub fn begin(known: impl Iterator<Item = AgentId>) -> Self {
+        Self(Arc::new(RwLock::new(Inner {
+            awaited: known.collect(),
+            returned: BTreeMap::new(),
+        })))
+    }
+
+    /// Records that an awaited agent reconnected at this revision.
+    pub fn back(&self, agent: AgentId, revision: u64) {
+        let mut inside = self.write();
+        if inside.awaited.remove(&agent) {
+            inside.returned.insert(agent, revision);
+        }
+    }
+
+    /// Forgets an agent that is unreachable or removed.
+    pub fn lost(&self, agent: AgentId) {
+        let mut inside = self.write();
+        inside.awaited.remove(&agent);
+        inside.returned.remove(&agent);
+    }
+
+    /// Whether the agent has yet to connect to this leader.
+    #[must_use]
+    pub fn is_awaited(&self, agent: AgentId) -> bool {
+        self.read().awaited.contains(&agent)
+    }
+
+    /// The state's revision when an awaited agent came back.
+    #[must_use]
+    pub fn returned(&self, agent: AgentId) -> Option<u64> {
+        self.read().returned.get(&agent).copied()
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Inner> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Inner> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,187 @@
+//! Rate limits for fair-share preemption and moves.
+//!
+//! Fair share is not a promise and many tasks end by themselves, so it is damped. A role must stay
+//! below its target for several rounds first, and any minute preempts at most 2% of the cluster, or
+//! what one task or gang needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_allocator::reclaim::Pace;
+use mete_allocator::{Bound, Targets, Waiting};
+use mete_model::quota::{Cause, Charge};
+use mete_model::{Code, RolePath, Span, Timestamp};
+use mete_state::{State, Ticket};
+
+/// Rounds for which a role must have been below its target.
+const SETTLE_ROUNDS: u64 = 3;
+
+/// Fair share is planned only every fifth round, because it examines the whole cluster. Guarantees
+/// are planned in every round.
+const ROUND_INTERVAL: u64 = 5;
+
+/// Rounds between two fair-share plans for the same claim.
+const CLAIM_INTERVAL: u64 = 30;
+
+/// The sliding window of the fair-share budget, counted from each ticket's end.
+const WINDOW: Span = Span::minutes(1);
+
+/// The sliding window of the move budget.
+const MOVE_WINDOW: Span = Span::minutes(60);
+
+/// How long a claim waits before other tasks are moved for it.
+pub(super) const MOVE_AFTER: Span = Span::minutes(1);
+
+/// Each budget is the cluster's capacity divided by this.
+const BUDGET_DIVISOR: u64 = 50;
+
+/// Roles that wait below their targets, and since which round.
+#[derive(Debug, Default)]
+pub(super) struct BelowTarget {
+    since: BTreeMap<RolePath, u64>,
+    is_left_out: bool,
+}
+
+impl BelowTarget {
+    /// Records the roles that are below their targets in this round. Each keeps the first round of
+    /// its unbroken streak.
+    pub(super) fn note(&mut self, roles: BTreeSet<RolePath>, round: u64) {
+        if self.is_left_out {
+            return;
+        }
+        let before = std::mem::take(&mut self.since);
+        let since = |role: &RolePath| before.get(role).copied().unwrap_or(round);
+        self.since = roles
+            .into_iter()
+            .map(|role| (role.clone(), since(&role)))
+            .collect();
+    }
+
+    /// Disables fair-share preemption.
+    pub(super) fn leave_out(&mut self) {
+        *self = Self {
+            is_left_out: true,
+            ..Self::default()
+        };
+    }
+
+    /// Whether the role has been below its target for long enough.
+    pub(super) fn is_settled(&self, role: &RolePath, round: u64) -> bool {
+        let since = self.since.get(role);
+        since.is_some_and(|since| round.saturating_sub(*since) >= SETTLE_ROUNDS)
+    }
+}
+
+/// Whether fair share is planned in this round for a claim last planned in `looked_at`; 0 = never.
+pub(super) fn is_due(looked_at: u64, round: u64) -> bool {
+    let is_new = looked_at == 0 || round.saturating_sub(looked_at) >= CLAIM_INTERVAL;
+    is_new && round.is_multiple_of(ROUND_INTERVAL)
+}
+
+/// Whether the budget allows preempting for one such task.
+pub(super) fn is_within(pace: &Pace, task: &Charge) -> bool {
+    let fits = |(kind, amount): (&_, u64)| amount <= pace.left.get(kind);
+    pace.is_rested || task.iter().all(fits)
+}
+
+/// The remaining fair-share budget.
+pub(super) fn pace(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
+    left(state, capacity, (now, WINDOW), Cause::is_fair)
+}
+
+/// The remaining move budget.
+pub(super) fn moves(state: &State, capacity: &Charge, now: Timestamp) -> Pace {
+    left(state, capacity, (now, MOVE_WINDOW), |cause| {
+        cause == Cause::Move
+    })
+}
+
+/// The budget less the open and recent tickets whose cause `counts`.
+fn left(
+    state: &State,
+    capacity: &Charge,
+    (now, window): (Timestamp, Span),
+    counts: fn(Cause) -> bool,
+) -> Pace {
+    let is_recent = |ticket: &&Ticket| ticket.ended.unwrap_or_default().after(window) > now;
+    let recent = state.closed_tickets().rev().take_while(is_recent);
+    let mut taken = Charge::default();
+    for ticket in state.open_tickets().chain(recent) {
+        if counts(ticket.cause) {
+            taken.add(&taken_by(ticket, state));
+        }
+    }
+    let left = capacity.iter().map(|(kind, amount)| {
+        let part = amount.checked_div(BUDGET_DIVISOR).unwrap_or(0);
+        (kind.clone(), part.saturating_sub(taken.get(kind)))
+    });
+    Pace {
+        left: left.collect(),
+        is_rested: taken.is_zero(),
+    }
+}
+
+/// What a ticket has freed, plus what its remaining victims hold.
+fn taken_by(ticket: &Ticket, state: &State) -> Charge {
+    let mut taken = Charge::default();
+    for place in &ticket.places {
+        taken.add(&Charge::of(&place.freed));
+        let live = place.live();
+        let live = live.filter_map(|victim| state.run(victim.framework, &victim.run));
+        live.for_each(|run| taken.add(&Charge::of(&run.resources)));
+    }
+    taken
+}
+
+/// The bound to report for a claim that is within its role's target and waits only because other
+/// roles exceed their share. The allocator reports this itself for kinds with a guarantee or limit.
+pub(super) fn fair_wait(
+    waiting: &Waiting,
+    state: &State,
+    (targets, free): (&Targets, &Charge),
+) -> Option<Bound> {
+    if !matches!(waiting.reason, Code::NoCapacity | Code::NoShape) {
+        return None;
+    }
+    let record = state.claim(waiting.framework, &waiting.claim)?;
+    let claim = &record.claim;
+    let tasks = u64::from(state.start_together(record).max(1));
+    let task = Charge::of_shape(&claim.shape);
+    let wanted = task
+        .iter()
+        .map(|(kind, amount)| (kind.clone(), amount.saturating_mul(tasks)));
+    let wanted: Charge = wanted.collect();
+    let (kind, want) = wanted
+        .iter()
+        .find(|(kind, want)| free.get(kind) < *want)
+        .filter(|_| targets.is_due(&claim.role, &wanted))?;
+    let role = targets.of_work(&claim.role)?;
+    Some(Bound {
+        role: claim.role.clone(),
+        kind: kind.clone(),
+        held: role.held.get(kind),
+        want,
+        most: role.owned.get(kind),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_counts_from_the_first_of_the_rounds_without_a_break() {
+        let role = RolePath::new("a").expect("a role");
+        let mut lacking = BelowTarget::default();
+        for round in [1, 2, 3] {
+            assert!(!lacking.is_settled(&role, round), "round {round}");
+            lacking.note(BTreeSet::from([role.clone()]), round);
+        }
+        assert!(lacking.is_settled(&role, 4));
+
+        lacking.note(BTreeSet::new(), 5);
+        lacking.note(BTreeSet::from([role.clone()]), 6);
+
+        assert!(!lacking.is_settled(&role, 8));
+        assert!(lacking.is_settled(&role, 9));
+    }
+}
