@@ -1,10 +1,10 @@
-//! Compiles the local APIs of other programs that an agent speaks, without protoc.
+//! Compiles the kubelet, CRI and containerd protobuf definitions, without protoc.
 
 use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    // Only a real node speaks them.
+    // Only the `node` feature uses them.
     if std::env::var_os("CARGO_FEATURE_NODE").is_none() {
         return Ok(());
     }

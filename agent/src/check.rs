@@ -1,8 +1,8 @@
-//! `mete agent check`: what this host lets an agent do, one row for each thing that matters.
+//! `mete agent check`: preflight checks of what this host lets an agent do.
 //!
-//! Each row is found by trying it, not by reading version numbers, and what was made for the trial
-//! is removed again. What a start refuses is found by the start's own steps. It changes nothing and
-//! may run beside a working agent.
+//! Each check tries the feature instead of reading version numbers, and removes what it created.
+//! Startup failures are found by running the startup code itself. The checks change nothing and are
+//! safe while an agent is running.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -17,27 +17,27 @@ use crate::isolate::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::runtime::{spawn, view};
 use crate::shell::{StartError, binding, home, inventory, place};
 
-/// Whether a row is as it should be.
+/// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// The agent works, with less than it could promise.
+    /// The agent works, with weaker guarantees.
     Warn,
     /// The agent does not start.
     Fail,
 }
 
-/// One thing that was tried.
+/// One check and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
     /// Short name: "cpu", "state directory".
     pub name: String,
-    /// How it is.
+    /// The result.
     pub outcome: Outcome,
     /// What was found.
     pub fact: String,
-    /// What to do; empty when nothing is to be done.
+    /// How to fix it; empty if there is nothing to do.
     pub fix: String,
 }
 
@@ -52,18 +52,18 @@ impl Row {
     }
 }
 
-/// What was found.
+/// The results of all checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checked {
-    /// Row by row.
+    /// One row per check.
     pub rows: Vec<Row>,
-    /// The name under which the node would register, if it has a possible one.
+    /// The name under which the node would register, if it is valid.
     pub node: Option<String>,
-    /// What a master called this agent when it was registered, if it ever was.
+    /// The id that a master assigned to this agent, if it ever registered.
     pub registered: Option<String>,
 }
 
-/// Tries everything that an agent of this configuration would need here.
+/// Runs every check for this configuration.
 #[must_use]
 pub fn run(config: &Config) -> Checked {
     let mut checked = Checked {
@@ -76,7 +76,7 @@ pub fn run(config: &Config) -> Checked {
         Some(_) => None,
         None => DirectoryLock::look(home).err(),
     };
-    // Asked about the nearest directory that is there: the agent makes the rest.
+    // Use the nearest existing directory; the agent creates the rest.
     let there = home.ancestors().find(|path| path.is_dir());
     match discover(&config.roots, there.unwrap_or(Path::new("/"))) {
         Ok(machine) => {
@@ -86,7 +86,8 @@ pub fn run(config: &Config) -> Checked {
             let refusal = refusal.map(|error| refused("reserved", &error));
             checked.rows.extend(refusal);
             match place::name_on(config, &machine) {
-                // The part of an agent that runs in this directory is this one's.
+                // A running agent in this directory holds the same share, which would show as a
+                // conflict.
                 Ok(name) if held.is_none() => {
                     checked.rows.push(part(config, &name, &machine));
                     checked.node = Some(name);
@@ -114,7 +115,7 @@ pub fn run(config: &Config) -> Checked {
     checked
 }
 
-/// What the configuration asks for and tasks will not have.
+/// Warnings about configured devices and ulimits that tasks will not get.
 pub(crate) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
     let devices = lacking.map(|(id, path)| {
@@ -166,7 +167,7 @@ fn containers(config: &Config) -> Row {
     }
 }
 
-/// What a start would be refused with, by its code.
+/// The row for an error that would stop the agent from starting.
 fn refused(name: &str, error: &StartError) -> Row {
     let text = error.to_string();
     let (fact, fix) = text.split_once("; ").unwrap_or((&text, "mete help CODE"));
@@ -174,7 +175,7 @@ fn refused(name: &str, error: &StartError) -> Row {
     Row::new(name, Outcome::Fail, fact, fix)
 }
 
-/// Whether the other agents of this machine leave it what it is given.
+/// Checks that this agent's share of the machine conflicts with no other agent's.
 fn part(config: &Config, agent: &str, machine: &Inventory) -> Row {
     let shared = place::shared_directory(config);
     let has_tasks = |agent: &str| place::has_tasks(config, agent);
@@ -229,7 +230,7 @@ fn described(found: &Inventory) -> Vec<Row> {
     rows
 }
 
-/// Why what is there already can be no agent's state, if so: a start refuses the same.
+/// Why the agent would refuse this existing path as its state directory, if it would.
 fn not_ours(path: &Path) -> Option<String> {
     if !path.exists() {
         return None;
@@ -355,7 +356,7 @@ fn cgroups(config: &Config) -> Vec<Row> {
                 EnforcementLevel::Enforced => Outcome::Ok,
                 EnforcementLevel::AffinityOnly | EnforcementLevel::AccountedOnly => Outcome::Warn,
             };
-            // Where nothing would make it better there is nothing to warn about.
+            // Do not warn about what the user cannot fix.
             let outcome = if row.fix.is_empty() {
                 Outcome::Ok
             } else {
@@ -367,18 +368,18 @@ fn cgroups(config: &Config) -> Vec<Row> {
     if let Some(shims) = isolation.shims() {
         rows.push(born_inside(&shims));
     }
-    // What is left belongs to nobody and hurts nobody.
+    // Leftover empty cgroups are harmless.
     let _gone = isolation.remove_top();
     rows
 }
 
-/// The lowest of the directories on a path that is there already.
+/// The nearest existing ancestor of `path`, or `path` itself.
 fn existing(path: &Path) -> &Path {
     let mut above = path.ancestors();
     above.find(|at| at.is_dir()).unwrap_or(Path::new("/"))
 }
 
-/// Whether a process can be born in a cgroup, which is what makes starts fast.
+/// Checks for `CLONE_INTO_CGROUP`, which makes starts fast.
 fn born_inside(directory: &Path) -> Row {
     let name = "start into cgroup";
     match File::open(directory).and_then(|directory| spawn::can_be_born_in(&directory)) {

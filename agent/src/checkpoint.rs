@@ -1,15 +1,13 @@
-//! The agent's only durable file: plain records, no database.
+//! The agent's checkpoint: an append-only log of checksummed records, with compaction.
 //!
-//! The shell opens it before anything else, folds what it [`Recovered`], and appends one batch for
-//! each turn of its loop: before anything is done for a grant, before a status is sent, and before
-//! an end is told. A batch is one write and one fsync and is there whole or not at all. Space is
-//! allocated ahead, for the file and for its next compaction, so that a full disk stops nothing
-//! that already runs.
+//! The host layer replays it at startup and appends one batch per loop iteration, before it acts on
+//! a grant or sends a status. A batch is one write and one fsync, and is atomic. Space is
+//! preallocated for the file and for its next compaction, so a full disk does not stop running
+//! tasks.
 //!
-//! It promises that an agent always starts: a torn tail is dropped and never the prefix, a file
-//! that cannot be read gives way to the one before it, and what was damaged is told and kept. It
-//! does not know what a record means; [`Entry`] is only their spelling. Process ids are never in
-//! it.
+//! Promises: damage never prevents a start. A torn tail is dropped, an unreadable file falls back
+//! to its predecessor, and damage is reported and the file kept. The log treats records as opaque
+//! bytes ([`Entry`] decodes them) and never holds process ids.
 //!
 //! ```text
 //! checkpoint            header, records, zeros up to the allocated end
@@ -37,14 +35,14 @@ use self::format::{Header, RECORD_HEAD};
 const CURRENT: &str = "checkpoint";
 const PREVIOUS: &str = "checkpoint.previous";
 const NEXT: &str = "checkpoint.next";
-/// What could not be read, kept for people.
+/// An unreadable checkpoint, kept for inspection.
 const DAMAGED: &str = "checkpoint.damaged";
 
-/// Allocated at a time.
+/// The unit of preallocation.
 const CHUNK: u64 = 1 << 20;
 /// A file smaller than this is not worth compacting.
 const SMALL: u64 = 256 << 10;
-/// No checkpoint is larger: bounds what a damaged length can make us read.
+/// The maximum file size, which bounds what a damaged length can make the agent read.
 const MOST_BYTES: u64 = 4 << 30;
 
 /// What a checkpoint held when it was opened.
@@ -52,17 +50,16 @@ const MOST_BYTES: u64 = 4 << 30;
 pub struct Recovered {
     /// The agent's identity: the recovered one, or the fresh one given to [`Checkpoint::open`].
     pub agent_id: Uuid,
-    /// The topology's epoch in this life of the agent, above those of all before: what was changed
-    /// while no agent ran, nobody saw. 1 for a new file.
+    /// The topology epoch for this agent process. It exceeds all earlier ones, because the machine
+    /// may have changed while no agent ran. 1 for a new file.
     pub topology_epoch: u64,
     /// All records, oldest first.
     pub records: Vec<Record>,
-    /// The machine was booted since: every run is over and no process id means anything.
+    /// The machine has rebooted since the last write, so every run is over.
     pub rebooted: bool,
-    /// There was a readable file. When there was none and `damage` is not empty, what ran must be
-    /// found by adoption.
+    /// A readable file existed. If not, and `damage` is not empty, adoption must find the runs.
     pub found: bool,
-    /// What was wrong, one sentence each; for the log.
+    /// One log message per problem found.
     pub damage: Vec<String>,
 }
 
@@ -80,7 +77,7 @@ pub struct Checkpoint {
     allocated: u64,
     /// Size right after the last compaction.
     live: u64,
-    /// The name of the file is durable: before that nothing in it is.
+    /// The directory entry has been synced. Until then nothing in the file is durable.
     is_named: bool,
 }
 
@@ -130,7 +127,7 @@ impl Checkpoint {
                 .push("the last write was cut off and is dropped".to_owned());
         }
         recovered.agent_id = best.header.agent_id;
-        // Files of earlier releases say 0, and their agents said 1.
+        // Earlier releases stored epoch 0 and reported 1.
         let epoch = best.header.epoch.max(epoch_in(&best.records));
         recovered.topology_epoch = epoch.max(1).saturating_add(1);
         recovered.rebooted = best.header.boot_id != boot_id;
@@ -142,8 +139,8 @@ impl Checkpoint {
         };
         match Self::begin(directory, header, &recovered.records) {
             Ok(checkpoint) => Ok((checkpoint, recovered)),
-            // No room to rewrite it: go on in the old file, whose space is allocated, unless its
-            // header belongs to another boot.
+            // No space to rewrite it: continue in the old, preallocated file, unless its header is
+            // from another boot.
             Err(error) if !recovered.rebooted && directory.join(CURRENT).exists() => {
                 recovered
                     .damage
@@ -191,7 +188,7 @@ impl Checkpoint {
                 Err(what) => {
                     damage.push(format!("{name}: {what}"));
                     if name == CURRENT {
-                        // Kept for people; the next compaction would replace it.
+                        // Keep it for inspection; the next compaction would replace it.
                         let kept = directory.join(DAMAGED);
                         let _best_effort = std::fs::rename(directory.join(name), kept);
                     }
@@ -221,13 +218,13 @@ impl Checkpoint {
     /// Appends `records` as one batch: one write, one fsync.
     ///
     /// # Errors
-    /// Nothing of the batch counts. With `StorageFull` nothing was written and the file is as
-    /// before; after any other error the same batch may be tried again.
+    /// None of the batch is stored. After `StorageFull` the file is unchanged; after any other
+    /// error the batch may be retried.
     pub fn append(&mut self, records: &[Record]) -> io::Result<()> {
         if records.is_empty() {
             return Ok(());
         }
-        // Also if there is no room for them: then the next compaction writes it.
+        // Set even if the append fails, so that the next compaction writes it.
         self.header.epoch = self.header.epoch.max(epoch_in(records));
         let (mut bytes, chain) = format::encode_batch(records, self.chain)?;
         let used = length(&bytes);
@@ -259,8 +256,8 @@ impl Checkpoint {
         };
         let directory = &self.directory;
         let (file, end, chain, allocated) = match write_next(directory, &header, live) {
-            // No space was left to keep for this. The previous file is there in case the present
-            // one cannot be read; on a full disk its room is worth more.
+            // No space was reserved. On a full disk the previous file's space is worth more than
+            // its use as a fallback.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 std::fs::rename(directory.join(PREVIOUS), directory.join(NEXT))
                     .map_err(|_none| error)?;
@@ -277,10 +274,10 @@ impl Checkpoint {
         self.allocated = allocated;
         self.live = end;
         if let Err(error) = self.name() {
-            // What is in the file with the old name is the same, until something is added.
+            // Until the next append, the file under the old name has the same content.
             tracing::warn!(%error, "the next write tries to name the checkpoint again");
         }
-        // Space for the next time, taken now, while the file before the previous one is just gone.
+        // Reserve space for the next compaction while the oldest file's space is free.
         if let Err(error) = spare(&self.directory, allocated) {
             tracing::warn!(%error, "no space kept for the next compaction of the checkpoint");
         }
@@ -317,7 +314,7 @@ impl Checkpoint {
     }
 }
 
-/// The highest epoch of the topology that these records tell of.
+/// The highest topology epoch in these records.
 fn epoch_in(records: &[Record]) -> u64 {
     records
         .iter()
@@ -326,7 +323,7 @@ fn epoch_in(records: &[Record]) -> u64 {
         .unwrap_or(0)
 }
 
-/// Writes the new file, complete and durable, beside the others.
+/// Writes and syncs `checkpoint.next`.
 fn write_next(
     directory: &Path,
     header: &Header,
@@ -362,7 +359,7 @@ fn write_next(
     Ok((file, end, chain, allocated.max(present)))
 }
 
-/// Where the last byte that is not zero can be. A spare file is all zeros and costs nothing here.
+/// An upper bound on the end of nonzero data. It is 0 for a spare file.
 fn file_end_of_data(file: &File, size: u64) -> io::Result<u64> {
     let mut head = [0_u8; 64];
     let read = file.read_at(&mut head, 0)?;
@@ -389,7 +386,7 @@ fn swap(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the file that the next compaction will be written into.
+/// Preallocates the file for the next compaction.
 fn spare(directory: &Path, size: u64) -> io::Result<()> {
     let path = directory.join(NEXT);
     let file = OpenOptions::new()
@@ -399,13 +396,13 @@ fn spare(directory: &Path, size: u64) -> io::Result<()> {
         .open(&path)?;
     let made = allocate(&file, 0, size);
     if made.is_err() {
-        // Half a reserve would only take the space from somebody else.
+        // A partial reservation would only waste space.
         std::fs::remove_file(&path)?;
     }
     made
 }
 
-/// Takes space for real; on a file system that cannot, by writing zeros.
+/// Calls `fallocate`, or writes zeros where the file system does not support it.
 fn allocate(file: &File, from: u64, to: u64) -> io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
     use rustix::io::Errno;

@@ -1,4 +1,4 @@
-//! One typed configuration of a real agent, checked once.
+//! The configuration of a Linux agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use crate::discover::Roots;
 use crate::discover::part::Part;
 use crate::runtime::view::View;
 
-/// What each number may be, for whoever reads them from people.
+/// The valid ranges of numeric settings.
 pub mod permitted {
     use std::ops::RangeInclusive;
 
@@ -27,7 +27,7 @@ pub mod permitted {
     pub const LOG_FILE_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 40;
     /// [`super::Config::log_files`].
     pub const LOG_FILES: RangeInclusive<u32> = 1..=100;
-    /// [`super::Config::pids_limit`]: no kernel has more.
+    /// [`super::Config::pids_limit`], up to the kernel's maximum.
     pub const PIDS_LIMIT: RangeInclusive<u32> = 0..=1 << 22;
     /// [`super::Config::rest_grace`].
     pub const REST_GRACE: RangeInclusive<Span> = Span(1)..=Span::minutes(10);
@@ -36,36 +36,37 @@ pub mod permitted {
 /// Everything an agent needs to know before it starts.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where masters may be, `host:port` each, tried in turn.
+    /// The masters' addresses as `host:port`, tried in order.
     pub masters: Vec<String>,
-    /// How to reach them.
+    /// Opens connections to the masters.
     pub dial: SharedDial,
     /// Unique among the nodes of a cluster; `None` = the host's name.
     pub node_name: Option<String>,
     /// Checkpoint, task directories and logs. Made when absent.
     pub state_directory: PathBuf,
-    /// Records of runs; must not outlive a boot. `None` = below the user's runtime directory.
+    /// Holds run records, which must not survive a reboot. `None` = below the user's runtime
+    /// directory.
     pub run_directory: Option<PathBuf>,
-    /// What of the machine is this agent's.
+    /// This agent's share of the machine.
     pub part: Part,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
-    /// Devices that are simply there, beside what plugins will tell.
+    /// Statically configured devices, in addition to those of plugins.
     pub devices: Vec<Device>,
-    /// What tasks get with them, and where plugins are served.
+    /// Device classes, what tasks get with devices, and the plugin directory.
     pub device_settings: device::Settings,
-    /// Where the kernel's files are.
+    /// The mount points of sysfs and procfs.
     pub roots: Roots,
-    /// A path inside every cgroup hierarchy; `None` = found out.
+    /// A path inside every cgroup hierarchy; `None` = detected.
     pub cgroup_root: Option<String>,
     /// The program that shims are started from, and its first arguments; `None` = this very
     /// program as `mete __shim`.
     pub shim: Option<(PathBuf, Vec<OsString>)>,
-    /// Where the node API is reached from outside, `host:port`; empty = there is none.
+    /// The advertised `host:port` of the node API; empty if there is none.
     pub node_address: String,
-    /// Between beacons.
+    /// The heartbeat interval.
     pub beacon: Duration,
-    /// Task directories older than this, of runs that are forgotten, are removed.
+    /// How long the directories of finished tasks are kept.
     pub keep_tasks: Span,
     /// CPUs of a whole machine that are never offered; `None` = the first core, unless there are
     /// at most two CPUs.
@@ -74,28 +75,27 @@ pub struct Config {
     pub reserved_memory: Option<u64>,
     /// Huge pages by size that are never offered: programs of the host use them.
     pub reserved_pages: Pages,
-    /// Size at which a task's log begins a new file, if its spec does not say.
+    /// The size at which a task's log rotates, unless its spec sets one.
     pub log_file_bytes: u64,
-    /// Log files of a task that are kept, if its spec does not say.
+    /// The number of log files kept per task, unless its spec sets one.
     pub log_files: u32,
-    /// Most processes and threads of one task; 0 = half of what the kernel can have.
+    /// The maximum processes and threads per task; 0 = half of the kernel's limit.
     pub pids_limit: u32,
-    /// SIGTERM to SIGKILL for what is left of a task when its command has ended.
+    /// The time from SIGTERM to SIGKILL for processes left after a task's command exits.
     pub rest_grace: Span,
-    /// Resource limits of tasks that are processes, in place of the usual ones of their names.
+    /// Overrides of the default resource limits of process tasks.
     pub ulimits: Vec<crate::runtime::ResourceLimit>,
-    /// What tasks see of the machine.
+    /// Whether tasks get their own namespaces.
     pub view: View,
-    /// Interrupts of devices keep off cores that tasks have for themselves.
+    /// Whether device interrupts are moved off exclusive cores.
     pub quiet_cores: bool,
-    /// What every task finds in its environment, unless its spec says otherwise.
+    /// Default environment variables of every task.
     pub variables: BTreeMap<String, String>,
-    /// What runs tasks that are containers.
+    /// The container runtime's socket.
     pub containers: cri::Socket,
 }
 
-/// Checks the name of a node before anything is started under it: the rule of the masters, and that
-/// it is the name of one file, for an agent's files bear it.
+/// Checks that a node name passes the masters' rule and is also usable as a file name.
 ///
 /// # Errors
 /// The name and the rule that it broke.
@@ -108,7 +108,7 @@ pub fn check_node_name(name: &str) -> Result<(), BadText> {
 }
 
 impl Config {
-    /// The usual settings for masters, a way to reach them, and a state directory.
+    /// The default configuration.
     #[must_use]
     pub fn new(masters: Vec<String>, dial: SharedDial, state_directory: PathBuf) -> Self {
         Self {

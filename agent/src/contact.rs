@@ -1,41 +1,40 @@
-//! When this agent last had a leader's word. Pure: the times are given.
+//! Tracks the agent's side of the `stop_if_silent` lease: when it last had contact with a leader.
 //!
-//! A word counts from when the agent sent what it answers, not from when it arrived: a beacon of
-//! the leader says which beacon of the agent it has heard. So whatever a network holds back, and
-//! for however long, a leader that has counted a silence from the last beacon it heard knows that
-//! the agent has counted at least as much.
+//! Contact counts from when the agent sent a heartbeat, not from when the acknowledgement arrived.
+//! However long the network delays messages, the agent has therefore counted at least as much
+//! silence as the leader. The caller supplies the time.
 
 use std::collections::VecDeque;
 
 use mete_model::Span;
 
-/// Milliseconds since the machine was started, its sleep included; no clock that somebody sets.
+/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootTime(pub u64);
 
 impl BootTime {
-    /// How long ago `earlier` was; nothing if it is later.
+    /// The time since `earlier`, or zero if that is in the future.
     #[must_use]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Beacons that are on their way at the most; older ones are of no use.
+/// The number of unacknowledged heartbeats that are remembered.
 const MOST_UNHEARD: usize = 64;
 
-/// See the module.
+/// The time of the last contact, and the messages whose acknowledgement would advance it.
 #[derive(Debug)]
 pub struct Contact {
     /// When the hello of the present stream was written.
     hello: Option<BootTime>,
-    /// Beacons of the present stream that the leader has not named yet: progress, and when.
+    /// Unacknowledged heartbeats of the current stream: progress counter and send time.
     beacons: VecDeque<(u64, BootTime)>,
     last: BootTime,
 }
 
 impl Contact {
-    /// `last`: what an earlier process of this agent has left, or the present when it left nothing.
+    /// `last` is the time that an earlier agent process recorded, or else the current time.
     #[must_use]
     pub fn new(last: BootTime) -> Self {
         Self {
@@ -45,13 +44,13 @@ impl Contact {
         }
     }
 
-    /// A stream is being opened, its hello written.
+    /// Records that the hello of a new stream was sent.
     pub fn hello_sent(&mut self, now: BootTime) {
         self.hello = Some(now);
         self.beacons.clear();
     }
 
-    /// A beacon goes out.
+    /// Records that a heartbeat was sent.
     pub fn beacon_sent(&mut self, progress: u64, now: BootTime) {
         if self.beacons.len() >= MOST_UNHEARD {
             self.beacons.pop_front();
@@ -59,14 +58,14 @@ impl Contact {
         self.beacons.push_back((progress, now));
     }
 
-    /// A leader has answered the hello. Gives the new time, if it is newer.
+    /// Records the leader's answer to the hello. Returns the contact time if it advanced.
     pub fn welcomed(&mut self) -> Option<BootTime> {
         let hello = self.hello?;
         self.word(hello)
     }
 
-    /// A leader's beacon names the last one it heard; `None` = it does not say, being older than
-    /// that rule. Gives the new time, if it is newer.
+    /// Records that the leader acknowledged the heartbeat `progress`; older leaders send `None`.
+    /// Returns the contact time if it advanced.
     pub fn heard(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
         let Some(progress) = progress else {
             return self.word(now);
@@ -78,7 +77,7 @@ impl Contact {
         self.word(sent?)
     }
 
-    /// How long there has been no word.
+    /// The time since the last contact.
     #[must_use]
     pub fn silence(&self, now: BootTime) -> Span {
         now.since(self.last)
@@ -106,7 +105,7 @@ mod tests {
         contact.beacon_sent(2, BootTime(400));
         contact.beacon_sent(3, BootTime(500));
 
-        // Held back on its way for long: it says no more than that the first beacon was heard.
+        // Held back on its way for long: it says no more than that the first heartbeat was heard.
         assert_eq!(contact.heard(Some(1), BootTime(9000)), Some(BootTime(300)));
         assert_eq!(contact.heard(Some(1), BootTime(9001)), None);
         assert_eq!(contact.heard(Some(3), BootTime(9002)), Some(BootTime(500)));

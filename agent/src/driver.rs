@@ -1,8 +1,9 @@
-//! The loop of one agent: events in, core, records, then everything else.
+//! The agent's event loop: feeds events to the core, checkpoints its records, then carries out its
+//! other actions.
 //!
-//! One loop serves the real machine and the simulated one; what differs is the [`Host`]. A turn
-//! takes everything that is waiting, up to a bound, so that a burst of launches costs one write.
-//! The beacon is made here and carries the count of turns: an agent whose loop hangs is not heard.
+//! The same loop drives the Linux [`Host`] and the simulated one. Each iteration takes all pending
+//! events, up to a limit, so a burst of launches costs one write. The loop itself sends the
+//! heartbeat, so a hung agent stops sending them.
 
 use std::future::Future;
 use std::io;
@@ -16,21 +17,20 @@ use crate::contact::{BootTime, Contact};
 use crate::core::{Action, AgentCore, Event, HeldRun, Record, ResizeTask, RunKey, StartTask};
 use crate::link::{FromLink, ToLink};
 
-/// Events taken in one turn from link and host each; one message of the link is never cut.
+/// The maximum events per iteration from each of link and host. A link message is never split.
 const MOST_EVENTS: usize = 1024;
 
-/// Statuses in one message: far below what a master takes at a time, in number and in bytes.
+/// Statuses per message, well below a master's limits on count and size.
 const MOST_STATUSES: usize = 1000;
 
-/// How often time is looked at.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Where runs really happen, and where records are really kept.
+/// The machine that runs tasks and stores records.
 pub trait Host: Send {
-    /// Makes the records of one turn durable, all or none.
+    /// Makes the records of one iteration durable, atomically.
     ///
     /// # Errors
-    /// They are not durable: the agent must stop rather than act on what it would forget.
+    /// The write failed. The agent must stop rather than act on what it would forget.
     fn record(&mut self, records: Vec<Record>) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Makes the run ready and, unless it is held, starts it.
@@ -39,7 +39,7 @@ pub trait Host: Send {
     /// Starts a run that is held; harmless when repeated.
     fn open(&mut self, key: &RunKey);
 
-    /// Gives the run another size, with which it is as `start` says; [`Event::Resized`] follows.
+    /// Resizes the run to match `start`; [`Event::Resized`] follows.
     fn resize(&mut self, resize: ResizeTask, start: &StartTask);
 
     /// Ends the run.
@@ -51,27 +51,26 @@ pub trait Host: Send {
     /// Removes what is kept of an ended run.
     fn release(&mut self, key: &RunKey);
 
-    /// Waits for something to happen; may be dropped and called again without loss.
+    /// Waits for the next event. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Event> + Send;
 
-    /// What has happened already, if anything has; never waits. With it a turn takes all that
-    /// waits, so that a hundred runs that began at once cost one durable write.
+    /// Returns a pending event without waiting, so that the loop can batch events into one write.
     fn ready(&mut self) -> Option<Event>;
 
     /// The clock.
     fn now(&self) -> Timestamp;
 
-    /// The clock that nobody sets and that goes on while the machine sleeps.
+    /// The monotonic clock that includes suspend.
     fn boot_time(&self) -> BootTime;
 
-    /// When a leader was last heard, as far as this machine remembers.
+    /// The last contact with a leader that this machine has recorded.
     fn last_word(&self) -> Option<BootTime>;
 
-    /// A leader's word, as of then: runs that end without one go on.
+    /// Records contact with a leader at `at`, which extends the `stop_if_silent` leases.
     fn word(&mut self, at: BootTime);
 }
 
-/// What others may see of a running agent.
+/// The published state of a running agent.
 #[derive(Clone, Debug, Default)]
 pub struct AgentState {
     /// The id a leader gave.
@@ -82,12 +81,12 @@ pub struct AgentState {
     pub live_runs: usize,
 }
 
-/// A question for the loop.
+/// A query that the loop answers from the core's state.
 #[derive(Debug)]
 pub enum Question {
     /// The ledger, the inventory and what is free.
     Ledger(oneshot::Sender<Answer>),
-    /// Where one run is; `None` = it is not here.
+    /// The phase of one run; `None` if the run is unknown.
     Phase(RunKey, oneshot::Sender<Option<TaskPhase>>),
 }
 
@@ -104,24 +103,24 @@ pub(crate) async fn ledger(asker: &mpsc::Sender<Question>) -> Option<Answer> {
 pub struct Answer {
     /// The id a leader gave.
     pub agent: Option<mete_model::AgentId>,
-    /// Who holds what.
+    /// The runs and their grants.
     pub rows: Vec<crate::core::LedgerRow>,
     /// What the machine has.
     pub inventory: mete_model::Inventory,
-    /// What nobody holds.
+    /// The free resources.
     pub free: mete_model::Resources,
 }
 
-/// The ends that the loop holds.
+/// The loop's channels.
 #[derive(Debug)]
 pub struct Wiring {
-    /// What the link brings.
+    /// Messages from the leader.
     pub from_link: mpsc::Receiver<FromLink>,
-    /// What the link carries.
+    /// Messages to the leader.
     pub to_link: mpsc::Sender<ToLink>,
-    /// Told on every change.
+    /// Updated on every change.
     pub state: watch::Sender<AgentState>,
-    /// Asked by the node API.
+    /// Queries from the node API.
     pub questions: mpsc::Receiver<Question>,
 }
 
@@ -150,8 +149,8 @@ pub async fn drive<H: Host>(
         tokio::select! {
             biased;
             () = &mut shutdown => return Ok(()),
-            // Time before whatever can come without end: else a busy asker would make this agent
-            // silent.
+            // Timers come before the unbounded sources, so a busy client cannot starve the
+            // heartbeat.
             _ = ticks.tick(), if core.waits_on_time() => {
                 events.push(Event::Silent(contact.silence(host.boot_time())));
                 events.push(Event::Tick);
@@ -230,7 +229,7 @@ fn take<H: Host>(
             if let Some(at) = contact.welcomed() {
                 host.word(at);
             }
-            // The masters know after which silence they give an agent up.
+            // The masters set the interval, since they know the heartbeat timeout.
             if !beacon.is_zero() && beacon != beacons.period() {
                 *beacons = every(beacon);
             }
@@ -329,7 +328,7 @@ async fn carry_out<H: Host>(
     Ok(())
 }
 
-/// Waits for room; the link always makes some, also while it has no stream.
+/// Waits for space in the queue. The link drains it even while disconnected.
 async fn send(core: &AgentCore, wiring: &Wiring, message: ToLink) {
     if core.is_linked() && wiring.to_link.send(message).await.is_err() {
         tracing::debug!("the link has ended; the next one will be told");

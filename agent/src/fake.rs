@@ -1,9 +1,8 @@
-//! A whole agent without Linux: the real core, loop and link over a host that only pretends.
+//! A simulated agent: the real core, driver and link over a host that runs no processes.
 //!
-//! Used by `mete dev --fake`, the benches and the test broker. Resources and devices are what the
-//! configuration says; tasks run for as long as their spec's `fake` part says and end as it says.
-//! Nothing is durable: a fake agent that stops has lost everything, like a wiped node, unless its
-//! owner keeps it.
+//! `mete dev --fake`, the benchmarks and the test broker use it. The inventory is configured, and
+//! each task's duration and exit code come from the `fake` field of its spec. Nothing is durable,
+//! so a stopped fake agent loses everything, like a wiped node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -24,22 +23,22 @@ use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, 
 use crate::driver::{AgentState, Host, Wiring, drive};
 use crate::link::{Identity, LinkSettings, link};
 
-/// What a fake agent is.
+/// The configuration of a simulated agent.
 #[derive(Clone, Debug)]
 pub struct FakeAgent {
     /// Its identity.
     pub node_key: NodeKey,
     /// Its name.
     pub node_name: String,
-    /// What it pretends to have.
+    /// The simulated inventory.
     pub inventory: Inventory,
-    /// Where masters may be, `host:port` each.
+    /// The masters' addresses as `host:port`.
     pub masters: Vec<String>,
     /// How to reach them.
     pub dial: SharedDial,
     /// From start to running.
     pub start_delay: Duration,
-    /// Between beacons.
+    /// The heartbeat interval.
     pub beacon: Duration,
     /// The clock: milliseconds since the epoch. Virtual in tests.
     pub clock: fn() -> Timestamp,
@@ -55,8 +54,8 @@ impl FakeAgent {
         self.run_playing(FakeTask::default(), state, shutdown).await;
     }
 
-    /// As [`FakeAgent::run`]; plays tasks whose spec does not say how they run as `unsaid` does, so
-    /// that frameworks that know nothing of fakes see their tasks end. `sleep 30` takes 30 s.
+    /// Like [`FakeAgent::run`], but tasks without a `fake` field behave like `unsaid`, so that the
+    /// tasks of ordinary frameworks end too. `sleep 30` takes 30 s.
     pub async fn run_playing(
         self,
         unsaid: FakeTask,
@@ -89,7 +88,7 @@ impl FakeAgent {
         let identity = Identity {
             node_key: self.node_key,
             node_name: self.node_name,
-            // It keeps nothing, and nobody watches its end: it keeps on asking.
+            // Keep retrying after a rejection, since no caller would see the error.
             registered: true,
         };
         let settings = LinkSettings::new(self.masters, self.dial);
@@ -121,7 +120,7 @@ pub fn wall_clock() -> Timestamp {
     }))
 }
 
-/// What happens to a pretended run next.
+/// A scheduled step of a simulated run.
 #[derive(Debug)]
 enum Step {
     Resized(RunKey, u64),
@@ -133,12 +132,11 @@ enum Step {
     Silence(RunKey, Span),
 }
 
-/// A host that pretends.
 #[derive(Debug)]
 struct FakeHost {
     start_delay: Duration,
     clock: fn() -> Timestamp,
-    /// How a task is played whose spec does not say.
+    /// The behaviour of tasks whose spec has no `fake` field.
     unsaid: FakeTask,
     steps: BTreeMap<(Instant, u64), Step>,
     counter: u64,
@@ -146,7 +144,7 @@ struct FakeHost {
     live: BTreeMap<RunKey, Timestamp>,
     /// Ready, and waiting for their gates.
     held: BTreeMap<RunKey, StartTask>,
-    /// Told to stop: their own end is void.
+    /// Runs that were stopped, whose scheduled exit is ignored.
     stopped: BTreeSet<RunKey>,
     began: Instant,
     /// When a leader was last heard.
@@ -244,7 +242,7 @@ fn slept(command: &[String]) -> Option<FakeTask> {
     })
 }
 
-/// When and how the task ends by itself: its pretended run, or its time limit before that.
+/// When and how the task ends unless it is stopped: at its simulated duration or its time limit.
 fn own_end(spec: &TaskSpec, unsaid: FakeTask) -> Option<(Duration, RunEnd)> {
     let is_said = spec.fake != FakeTask::default();
     let is_played = unsaid != FakeTask::default();
@@ -350,10 +348,10 @@ impl Host for FakeHost {
 /// Streams of fake agents on one connection.
 const STREAMS: u32 = 250;
 
-/// A dial that many fake agents share: a few connections to each address, many streams on each.
+/// A connection pool for many fake agents: a few connections per address, with many streams each.
 ///
-/// Ten thousand agents with a connection each would measure the kernel, not the broker; all on one
-/// would wait for each other, and a connection takes only so many streams.
+/// A connection per agent would benchmark the kernel rather than the broker. A single connection
+/// would serialize the agents and hit the stream limit.
 #[derive(Debug)]
 pub struct PooledDial {
     inner: SharedDial,
@@ -380,7 +378,7 @@ impl PooledDial {
         }
     }
 
-    /// The next connection to an address: one after the other.
+    /// The next connection to an address, round-robin.
     fn next(&self, address: &str) -> Arc<OnceCell<Channel>> {
         let mut pools = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let pool = pools.entry(address.to_owned()).or_insert_with(|| Pool {

@@ -1,4 +1,5 @@
-//! The kubelet's published local APIs, so that what was built for a kubelet works beside an agent.
+//! The kubelet's local gRPC APIs, which the agent serves so that plugins and monitoring tools work
+//! unchanged.
 
 /// Generated from `proto/kubelet/*.proto`.
 #[allow(

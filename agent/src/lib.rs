@@ -1,9 +1,8 @@
-//! One node: what it has, what runs on it, and what the broker must hear.
+//! The node agent: reports a machine's resources, runs its tasks and sends their statuses.
 //!
-//! [`core`] is a pure value that decides; [`driver`] is the loop around it; [`link`] is the one
-//! stream to the leader. A [`driver::Host`] makes it real: the Linux rooms behind the feature
-//! `node` ([`shell`]), or [`fake`], which needs no Linux. The crate knows no quota, no offers and
-//! no Raft.
+//! [`core`] is a pure state machine, [`driver`] is its event loop, and [`link`] is the stream to
+//! the leader. A [`driver::Host`] carries out the actions: [`shell`] on Linux, behind the `node`
+//! feature, or [`fake`] on any platform. The crate knows nothing of quota, offers or Raft.
 
 pub mod contact;
 pub mod core;

@@ -1,9 +1,9 @@
-//! One stream to the leader: opened, kept, and opened again.
+//! Maintains the agent's gRPC stream to the leader.
 //!
-//! It tries the masters in turn, follows a redirect at once, and waits with full jitter between
-//! failures. It owns no truth: everything it loses is sent again by the core at the next welcome,
-//! or by the leader. While there is no stream it throws away what the loop wants to send, so the
-//! loop never waits for a network.
+//! It tries the masters in turn, follows redirects at once, and backs off with full jitter after
+//! failures. Messages may be lost, because the core and the leader resend them after the next
+//! welcome. While disconnected it discards outgoing messages, so the loop never waits for the
+//! network.
 
 mod refusals;
 pub mod wire;
@@ -32,22 +32,21 @@ use self::refusals::Refusals;
 use crate::core::Event;
 use crate::driver::Hello;
 
-/// Messages on their way to the master at the most.
 const MOST_UNSENT: usize = 64;
 
 /// Shortest and longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 
-/// However soon a master wants to be asked again.
+/// The lower bound on a retry delay that a master requests.
 const SHORTEST: Duration = Duration::from_millis(10);
 
-/// Silence after which a stream is dead. The master's beacon comes every 3 s.
+/// A stream without a message for this long is dead. The leader sends a heartbeat every 3 s.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Longest wait for room on a stream: a master that takes nothing for so long is given up.
+/// The stream is closed if the master accepts no message for this long.
 const ROOM: Duration = Duration::from_secs(2);
 
-/// Longest wait for the answer to the first message: a master holds it up to 2 s.
+/// The timeout for the answer to the hello, which a master may delay by up to 2 s.
 const WELCOME: Duration = Duration::from_secs(10);
 
 /// Largest message in either direction.
@@ -60,7 +59,7 @@ pub struct Identity {
     pub node_key: NodeKey,
     /// Unique among the nodes of a cluster.
     pub node_name: String,
-    /// A master has welcomed it in an earlier life.
+    /// Whether an earlier agent process has registered with this identity.
     pub registered: bool,
 }
 
@@ -79,27 +78,27 @@ impl LinkSettings {
     }
 }
 
-/// What the link brings to the loop.
+/// A message from the link to the loop.
 #[derive(Debug)]
 pub enum FromLink {
-    /// A stream is being opened: what is the first message?
+    /// Requests the hello for a new stream.
     HelloWanted(oneshot::Sender<Hello>),
-    /// A master takes this agent, and says how long to wait between beacons.
+    /// The leader has admitted this agent and set its heartbeat interval.
     Welcomed(Vec<Event>, Duration),
     /// Things that happened, in order.
     Events(Vec<Event>),
-    /// The leader's beacon: which beacon of ours it has heard, if it says so.
+    /// The leader's heartbeat, with the last agent heartbeat that it acknowledges, if any.
     Heard(Option<u64>),
 }
 
-/// What the loop gives to the link.
+/// A message from the loop to the link.
 #[derive(Debug)]
 pub enum ToLink {
     /// Statuses, in order per run.
     Statuses(Vec<(FrameworkId, Status)>),
     /// The machine has changed.
     Inventory(Box<Inventory>),
-    /// The loop turns.
+    /// A heartbeat, with the loop's iteration count.
     Beacon(u64),
 }
 
@@ -109,13 +108,13 @@ enum End {
     Redirect(String),
     /// Try again, not before this.
     Later(Option<Duration>),
-    /// The master's last word.
+    /// The master rejected this agent.
     Refused(TurnedAway),
     /// The loop is gone.
     Closed,
 }
 
-/// How a stream went, from dialling to its end.
+/// The outcome of one stream.
 struct Went {
     end: End,
     /// A master took this agent on it.
@@ -131,10 +130,10 @@ impl Went {
     }
 }
 
-/// Keeps a stream open until the loop drops its ends.
+/// Keeps a stream open until the loop closes its channels.
 ///
 /// # Errors
-/// [`TurnedAway`] when this agent is a clone, or was never registered and cannot be.
+/// [`TurnedAway`] if this agent is a clone, or has never registered and cannot.
 pub async fn link(
     identity: Identity,
     settings: LinkSettings,
@@ -181,7 +180,7 @@ pub async fn link(
                 redirects = 0;
                 None
             }
-            // One that says when to come again is there.
+            // A master that sends a retry delay is alive.
             End::Later(Some(wait)) => Some(wait),
             End::Later(None) => {
                 masters.doubt(&address);
@@ -201,21 +200,21 @@ pub async fn link(
     }
 }
 
-/// When the next attempt comes, and whether it goes to the same master.
+/// The reconnect backoff.
 #[derive(Debug, Default)]
 struct Pace {
     failures: u32,
-    /// Attempts in a row that went to the master that had told when to come.
+    /// Consecutive attempts at a master that sent a retry delay.
     returns: u32,
 }
 
 impl Pace {
-    /// After a stream that was not welcomed, or has ended; `told` is when the master wants to be
-    /// asked again.
+    /// Returns the delay before the next attempt, and whether to try the same master. `told` is the
+    /// retry delay that the master sent.
     ///
-    /// That is a place among all that come back, given once: whoever comes later takes another's,
-    /// and who asks elsewhere is only sent here again. Now and then the others are asked all the
-    /// same, in case that this master knows nothing of them.
+    /// That delay is a slot in the master's reconnect schedule, so it gets no jitter, and other
+    /// masters would only redirect back. Every fourth attempt still goes elsewhere, in case this
+    /// master is partitioned.
     fn after(&mut self, told: Option<Duration>) -> (Duration, bool) {
         let Some(told) = told else {
             self.failures = self.failures.saturating_add(1);
@@ -249,7 +248,7 @@ async fn discarding<T>(
     }
 }
 
-/// Where a stream is opened, and the masters that it may name.
+/// The master to connect to, and the list that its welcome may update.
 struct Place<'a> {
     settings: &'a LinkSettings,
     address: &'a str,
@@ -301,7 +300,7 @@ async fn exchange(
         address, masters, ..
     } = place;
     let mut welcomed = false;
-    // Only the master's own words move it: what this side sends says nothing of the other.
+    // Only received messages extend the deadline.
     let mut silent_at = Instant::now() + WELCOME;
     let end = loop {
         tokio::select! {
@@ -330,7 +329,7 @@ async fn exchange(
             }
             message = from_driver.recv() => {
                 let Some(message) = message else { break End::Closed };
-                // The loop waits behind this one.
+                // The loop blocks while this waits, hence the timeout.
                 let sending = sender.send_timeout(wire::outgoing(message), ROOM);
                 if sending.await.is_err() {
                     break End::Later(None);
@@ -358,13 +357,13 @@ fn end_of(status: &tonic::Status, identity: &Identity, address: &str) -> End {
 /// How handing over ended.
 enum Forwarded {
     Done,
-    /// The master takes nothing: the stream is given up, the next welcome repeats what is lost.
+    /// The master accepts no messages. The stream is closed, and the next welcome resends them.
     Stalled,
     Closed,
 }
 
-/// Hands events to the loop without ever stopping to take what the loop sends: both queues are
-/// bounded, and each waiting for the other would be the end of both.
+/// Passes events to the loop while still draining its output. Both queues are bounded, so waiting
+/// on only one could deadlock.
 async fn forward(
     batch: FromLink,
     to_driver: &mpsc::Sender<FromLink>,
@@ -382,7 +381,7 @@ async fn forward(
             },
             message = from_driver.recv() => {
                 let Some(message) = message else { return Forwarded::Closed };
-                // After one gap nothing more goes out: a later number would pass over it.
+                // Send nothing after a dropped message, or a later sequence number would skip it.
                 stalled = stalled || sender.try_send(wire::outgoing(message)).is_err();
             }
         }
@@ -455,14 +454,14 @@ fn receive(
             })
         }
         Some(master_message::Message::Redirect(redirect)) => {
-            // Sent elsewhere, or told to come later, is how things go; anything else is for people.
+            // Redirects and retry delays are routine; anything else needs an operator's attention.
             let final_word = redirect.leader_address.is_empty() && redirect.retry_after_ms == 0;
             let (node, code, detail) = (&identity.node_name, &redirect.code, &redirect.detail);
             let refused = refusals::read(node, address, code, detail);
             if let Some(refused) = refused.filter(|_| final_word) {
                 return Received::End(End::Refused(refused));
             }
-            // A master that ends, or lost its leadership, has nothing more to say.
+            // A master that stops or loses leadership is routine too.
             let is_for_people = !["NOT_LEADER", "NO_LEADER"].contains(&&*redirect.code);
             if final_word && is_for_people {
                 tracing::warn!(
@@ -504,7 +503,7 @@ mod tests {
     use std::sync::Arc;
 
     /// Exchanges with a master that says `words`, one every three seconds, and then nothing, while
-    /// the loop beacons all the time; gives how long that went.
+    /// the loop heartbeats all the time; gives how long that went.
     async fn exchanged_for(words: u64, read: bool) -> Duration {
         let began = Instant::now();
         let identity = Identity {

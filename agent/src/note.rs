@@ -1,12 +1,13 @@
-//! A few lines that a later process of this agent reads if the machine was not started anew since:
-//! what the kernel does not tell a second time. They lie beside the records of runs.
+//! Small text files that survive an agent restart but not a reboot.
+//!
+//! They hold state that the kernel cannot report again, and are stored with the run records.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::discover::part::private_directory;
 
-/// One note.
+/// A list of lines, stored with the boot id.
 #[derive(Debug)]
 pub(crate) struct Note {
     path: PathBuf,
@@ -15,8 +16,7 @@ pub(crate) struct Note {
 }
 
 impl Note {
-    /// The note of this name among the records of runs. One that is missing or of another boot says
-    /// nothing.
+    /// Reads the file `name` in `runs`. It is empty if it is missing or from another boot.
     pub(crate) fn read(runs: &Path, name: &str, boot_id: &str) -> Self {
         let path = runs.join(name);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -29,13 +29,11 @@ impl Note {
         }
     }
 
-    /// What it says.
     pub(crate) fn lines(&self) -> &[String] {
         &self.lines
     }
 
-    /// Has it say something else. What cannot be written is tried again with the next change, and
-    /// said: a later process would have to guess.
+    /// Replaces the content. A failed write is logged and retried by the next call.
     pub(crate) fn say(&mut self, lines: Vec<String>) {
         if lines == self.lines {
             return;

@@ -1,4 +1,4 @@
-//! The core's records in the checkpoint's words, and back.
+//! Converts the core's records to checkpoint entries, and replays entries into the live state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use mete_proto::types::v1::RunRef;
 use crate::checkpoint::{self, Entry};
 use crate::core::{Record, RecordedRun, RunKey, StartTask};
 
-/// A record as it is stored.
+/// Converts a record to its stored form.
 #[must_use]
 pub fn to_entry(record: &Record) -> Entry {
     match record {
@@ -59,7 +59,7 @@ pub fn to_entry(record: &Record) -> Entry {
     }
 }
 
-/// What plugins gave for the devices of a run, as it is stored.
+/// The entry for the plugins' `Allocate` replies for a run.
 #[must_use]
 pub fn given_devices(key: &RunKey, allocations: Vec<stored::DeviceAllocation>) -> Entry {
     Entry::Allocations(stored::CheckpointAllocations {
@@ -68,8 +68,8 @@ pub fn given_devices(key: &RunKey, allocations: Vec<stored::DeviceAllocation>) -
     })
 }
 
-/// A run as it was asked for: in the checkpoint, and beside the run itself, so that a run whose
-/// checkpoint is lost still says what it is.
+/// Describes a run for the checkpoint. The runtime stores a copy, so the run can be identified even
+/// if the checkpoint is lost.
 #[must_use]
 pub fn describe(start: &StartTask) -> stored::CheckpointRun {
     stored::CheckpointRun {
@@ -106,7 +106,7 @@ pub fn read_description(run: stored::CheckpointRun) -> Result<StartTask, Faults>
     })?;
     Ok(StartTask {
         key,
-        // A grant's number is for people here; a run without one is still a run.
+        // The grant id is only informational here, so tolerate a missing one.
         grant: GrantId(run.grant_id.parse().unwrap_or_default()),
         resources,
         spec: Arc::new(spec),
@@ -129,13 +129,13 @@ fn read_key(run: Option<RunRef>) -> Result<RunKey, Faults> {
     })
 }
 
-/// All records of a checkpoint, folded to what is live.
+/// The live state that results from replaying a checkpoint.
 #[derive(Debug, Default)]
 pub struct Folded {
     runs: BTreeMap<RunKey, RecordedRun>,
-    /// What plugins gave for devices of runs that are not over.
+    /// The `Allocate` replies of live runs.
     allocations: BTreeMap<RunKey, Vec<stored::DeviceAllocation>>,
-    /// What plugins told of last.
+    /// The plugins' last device lists.
     devices: Option<stored::CheckpointDevices>,
     /// Of kinds a newer release wrote: carried along.
     unknown: Vec<checkpoint::Record>,
@@ -144,7 +144,7 @@ pub struct Folded {
 }
 
 impl Folded {
-    /// Folds records, oldest first.
+    /// Replays records, oldest first.
     #[must_use]
     pub fn of(records: &[checkpoint::Record]) -> Self {
         let mut folded = Self::default();
@@ -154,7 +154,7 @@ impl Folded {
         folded
     }
 
-    /// Takes one more record in.
+    /// Applies one record.
     pub fn add(&mut self, record: &checkpoint::Record) {
         let result = match Entry::from_record(record) {
             Entry::Run(run) => self.add_run(*run),
@@ -275,19 +275,19 @@ impl Folded {
         sum
     }
 
-    /// What plugins gave for the devices of a run.
+    /// The plugins' `Allocate` replies for a run.
     #[must_use]
     pub fn allocations(&self, key: &RunKey) -> Vec<stored::DeviceAllocation> {
         self.allocations.get(key).cloned().unwrap_or_default()
     }
 
-    /// What plugins told of last.
+    /// The plugins' last device lists.
     #[must_use]
     pub fn devices(&self) -> stored::CheckpointDevices {
         self.devices.clone().unwrap_or_default()
     }
 
-    /// The fewest records that say the same, for a compaction.
+    /// The minimal records that reproduce this state, for a compaction.
     #[must_use]
     pub fn live_records(&self) -> Vec<checkpoint::Record> {
         let mut records = Vec::new();

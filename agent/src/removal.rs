@@ -1,9 +1,8 @@
-//! Removes a directory with all that is in it, however deep a task has made it.
+//! Removes a directory tree of any depth without following symlinks.
 //!
-//! A descriptor for each level would take all that a process may have, and a path for each would
-//! become longer than the kernel takes. So whatever is not empty comes up to the top first, and at
-//! most two directories are open at one time. Links are removed and never followed. It knows
-//! nothing of tasks.
+//! A task can nest directories beyond the limits on open files and path length. Non-empty
+//! subdirectories are therefore renamed to the top level first, so at most two directories are open
+//! at once.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -14,7 +13,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, chmodat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-/// Passes over one directory. Each removes something, unless somebody goes on filling it.
+/// Bounds the passes over a directory that another process keeps filling.
 const MOST_PASSES: u32 = 100_000_000;
 
 /// Removes `path` and everything below it.
@@ -33,21 +32,21 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
     std::fs::remove_dir(path)
 }
 
-/// Names for what comes up.
+/// A counter for naming the directories that are moved to the top level.
 struct Names(u64);
 
 fn open(at: BorrowedFd<'_>, name: impl rustix::path::Arg + Copy) -> rustix::io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(at, name, flags, Mode::empty()) {
-        // Somebody who is not root may have forbidden it to himself.
+        // A non-root owner may have removed its own permissions.
         Err(Errno::ACCESS) if permit(at, name) => openat(at, name, flags, Mode::empty()),
         other => other,
     }
     .map(File::from)
 }
 
-/// Permits everything in a directory to its owner, for those whom permissions hold up: never as
-/// root, for whom the name might by now lead elsewhere.
+/// Gives the owner full access to a directory. Never as root, which does not need it and could be
+/// tricked into following a symlink.
 fn permit(at: BorrowedFd<'_>, name: impl rustix::path::Arg) -> bool {
     !rustix::process::geteuid().is_root() && chmodat(at, name, Mode::RWXU, AtFlags::empty()).is_ok()
 }
@@ -74,7 +73,7 @@ fn for_each_entry(
     Err(io::Error::other("somebody goes on filling it"))
 }
 
-/// Removes a file, a link or an empty directory; says whether it is gone.
+/// Removes a file, a link or an empty directory; returns whether it is gone.
 fn remove_simple(at: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
     match unlinkat(at, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => return Ok(true),
@@ -88,7 +87,7 @@ fn remove_simple(at: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
     }
 }
 
-/// Removes an entry of the top. What is not empty in it comes up beside it, to be removed later.
+/// Removes a top-level entry, after moving its non-empty subdirectories to the top level.
 fn remove(top: BorrowedFd<'_>, name: &CStr, names: &mut Names) -> io::Result<()> {
     if remove_simple(top, name)? {
         return Ok(());
@@ -99,7 +98,7 @@ fn remove(top: BorrowedFd<'_>, name: &CStr, names: &mut Names) -> io::Result<()>
         if remove_simple(inside.as_fd(), below)? {
             return Ok(());
         }
-        // Its own way up is a part of it.
+        // Moving a directory rewrites its `..` entry, which needs write permission.
         permit(inside.as_fd(), below);
         bring_up(inside.as_fd(), below, top, names)
     })?;

@@ -1,7 +1,7 @@
-//! The real machine as the loop's host: checkpoint, runtime, disk.
+//! The host layer on Linux: implements [`Host`] with the checkpoint, the runtimes and devices.
 //!
-//! It carries out what the core decided and turns what the runtime tells into the core's words. By
-//! itself it watches only the free disk space and the faults that the isolation finds.
+//! It carries out the core's actions and translates runtime events into core events. It also
+//! watches free disk space, hardware changes and grants that cannot be enforced.
 
 pub(crate) mod binding;
 mod ending;
@@ -60,22 +60,21 @@ const LEAST_FREE: u64 = 64 << 20;
 /// How often the disk is looked at.
 const DISK_CHECK: Duration = Duration::from_secs(2);
 
-/// Between two tries to write on a disk that is full, and how many: what runs is left alone, and so
-/// is what asks for more.
+/// The interval and number of checkpoint write retries on a full disk. Tasks keep running
+/// meanwhile, and new requests wait.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 const FULL_DISK_TRIES: u32 = 300;
 
 /// Name of the file in a task's directory that says how its run ended.
 pub(crate) const END_FILE: &str = "end";
 
-/// A machine.
 #[derive(Debug)]
 struct NodeHost {
     memory: SharedMemory,
     /// Devices of runs.
     equipment: Equipment,
     runtime: Runtimes,
-    /// The container runtime, as it has answered.
+    /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<Answering>>,
     events: Events,
     /// Events that did not come from the runtime.
@@ -88,9 +87,9 @@ struct NodeHost {
     isolation: Arc<Isolation>,
     /// The last [`Event::BindingsWidened`].
     widened: BTreeMap<RunKey, String>,
-    /// What of a launch is the node's.
+    /// The node's launch defaults.
     usual: launch::Usual,
-    /// By which the shims know when a leader was heard.
+    /// Tells the shims when a leader was last heard.
     contact: ContactFile,
 }
 
@@ -156,7 +155,7 @@ impl NodeHost {
         }
     }
 
-    /// Leaves the way a run ended beside its logs, for readers that come when it is forgotten.
+    /// Writes how a run ended next to its logs, for readers that come after the run is forgotten.
     fn write_end(&self, run: &RunName, end: &RunEnd, dropped_bytes: u64) {
         let (reason, exit) = match &end.ending {
             crate::core::Ending::Code(code) => {
@@ -195,7 +194,7 @@ impl NodeHost {
     fn launch(&mut self, start: StartTask, edits: Edits) {
         match launch::launch(&self.state_directory, &start, &self.usual, edits) {
             Ok(launch) => {
-                // Of an earlier run of this name, whose end is not this one's.
+                // Remove the end file of an earlier run with this name.
                 let end = task_directory(&self.state_directory, &launch.run).join(END_FILE);
                 let _none = std::fs::remove_file(end);
                 self.runtime.prepare(launch);
@@ -209,7 +208,7 @@ impl NodeHost {
         }
     }
 
-    /// What came of devices, as far as the core has to know.
+    /// Handles an event from device allocation.
     fn read_word(&mut self, word: Word) {
         match word {
             Word::Equipped(start, Ok(edits)) => self.launch(*start, edits),
@@ -225,7 +224,7 @@ impl NodeHost {
         }
     }
 
-    /// Tells the broker that containers can run here, once that is so.
+    /// Labels the node once its container runtime is usable.
     fn label_containers(&mut self) {
         let Some(answering) = self.answering.borrow_and_update().clone() else {
             return;

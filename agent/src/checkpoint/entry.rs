@@ -1,4 +1,4 @@
-//! The spelling of records: which kind is which message.
+//! Maps checkpoint record kinds to protobuf messages.
 
 use mete_proto::internal::v1::{
     CheckpointAcknowledged, CheckpointAgent, CheckpointAllocations, CheckpointDevices,
@@ -8,31 +8,31 @@ use prost::Message;
 
 use super::Record;
 
-/// A record as the message it holds.
+/// A decoded record.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Entry {
     /// Kind 1: a run and its phase; replaces an earlier one of the same run.
     Run(Box<CheckpointRun>),
-    /// Kind 2: a status the broker does not have yet.
+    /// Kind 2: a status that the masters have not acknowledged.
     Update(Box<CheckpointUpdate>),
-    /// Kind 3: all statuses up to a number are the broker's.
+    /// Kind 3: the masters have acknowledged all statuses up to a sequence number.
     Acknowledged(CheckpointAcknowledged),
-    /// Kind 4: a kill asked for and not yet done.
+    /// Kind 4: a pending kill.
     Kill(CheckpointKill),
-    /// Kind 5: nothing of a run is kept any more.
+    /// Kind 5: deletes everything about a run.
     Forget(CheckpointForget),
-    /// Kind 6: facts of the agent itself.
+    /// Kind 6: the agent's own state.
     Agent(CheckpointAgent),
-    /// Kind 7: what plugins gave for the devices of a run.
+    /// Kind 7: the plugins' `Allocate` replies for a run's devices.
     Allocations(CheckpointAllocations),
-    /// Kind 8: the devices that plugins told of.
+    /// Kind 8: the devices that plugins reported.
     Devices(CheckpointDevices),
-    /// Of a kind or form this version does not know: carried along as it is.
+    /// A record that this version cannot decode. It is preserved unchanged.
     Unknown(Record),
 }
 
 impl Entry {
-    /// As it is stored.
+    /// Encodes the entry.
     #[must_use]
     pub fn to_record(&self) -> Record {
         let (kind, payload) = match self {
@@ -49,7 +49,7 @@ impl Entry {
         Record { kind, payload }
     }
 
-    /// What a stored record says. Never fails: what is not understood is [`Entry::Unknown`].
+    /// Decodes a record. One that cannot be decoded becomes [`Entry::Unknown`].
     #[must_use]
     pub fn from_record(record: &Record) -> Self {
         let bytes = record.payload.as_slice();
@@ -67,7 +67,7 @@ impl Entry {
         entry.unwrap_or_else(|_| Self::Unknown(record.clone()))
     }
 
-    /// The topology's epoch, if the record tells of the agent itself.
+    /// The topology epoch, if this is an agent record.
     pub(super) fn epoch_of(record: &Record) -> Option<u64> {
         let is_agent = record.kind == 6;
         let agent = is_agent.then(|| CheckpointAgent::decode(record.payload.as_slice()));

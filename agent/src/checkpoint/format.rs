@@ -1,6 +1,6 @@
-//! The bytes: a header, then records, each with a checksum that also covers all before it.
+//! The checkpoint's file format: a header, then records with chained CRC32C checksums.
 //!
-//! All numbers little-endian.
+//! All numbers are little-endian.
 //!
 //! ```text
 //! header   magic 8 | version 4 | length of the header 4 | counter 8 | agent id 16 | boot id 16
@@ -8,9 +8,9 @@
 //! record   payload length 4 | kind 2 | flags 2 | CRC32C 4 | payload
 //! ```
 //!
-//! The checksum of a record continues that of the record before it (the first one's continues the
-//! header's), so bytes left over from an earlier use of the space can never be read as records. The
-//! last record of a batch carries a flag; records after the last such flag are not read.
+//! Each record's checksum continues the previous one, starting from the header's, so stale bytes in
+//! reused space never parse as records. A flag marks the last record of a batch; records after the
+//! last flag are ignored.
 
 use std::io;
 
@@ -21,12 +21,11 @@ const VERSION: u32 = 1;
 const HEADER: usize = 68;
 /// Bytes before a record's payload.
 pub(super) const RECORD_HEAD: usize = 12;
-/// No record is larger.
 const MOST_PAYLOAD: usize = 16 << 20;
-/// The last of its batch.
+/// Flag of the last record in a batch.
 const LAST: u16 = 1;
 
-/// One record: what it is about and its protobuf payload. Kind 0 does not exist.
+/// A record kind and its protobuf payload. Kind 0 is invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// See [`super::Entry`].
@@ -35,7 +34,6 @@ pub struct Record {
     pub payload: Vec<u8>,
 }
 
-/// What identifies a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     /// Raised with each compaction.
@@ -101,15 +99,15 @@ impl Header {
     }
 }
 
-/// What the first record's checksum continues.
+/// The seed of the first record's checksum.
 pub(super) fn header_chain(header: &[u8]) -> u32 {
     crc32c::crc32c(header)
 }
 
-/// The bytes of a batch and the checksum it ends with.
+/// Encodes a batch, and returns its bytes and final checksum.
 ///
 /// # Errors
-/// A record is larger than any may be, or of kind 0.
+/// A record is too large or has kind 0.
 pub(super) fn encode_batch(records: &[Record], mut chain: u32) -> io::Result<(Vec<u8>, u32)> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidInput, text);
     let mut bytes = Vec::new();
@@ -136,13 +134,13 @@ pub(super) fn encode_batch(records: &[Record], mut chain: u32) -> io::Result<(Ve
     Ok((bytes, chain))
 }
 
-/// What could be read.
+/// The readable prefix of a file.
 pub(super) struct Read {
     pub(super) records: Vec<Record>,
-    /// Behind the last whole batch.
+    /// The offset after the last complete batch.
     pub(super) end: usize,
     pub(super) chain: u32,
-    /// Something followed that is not a whole batch.
+    /// An incomplete batch follows.
     pub(super) torn: bool,
 }
 

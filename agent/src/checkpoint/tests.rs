@@ -1,4 +1,4 @@
-//! Crashes at every byte and every step, damage, another boot, and a disk without room.
+//! Tests recovery from crashes at every byte and step, from damage, reboots and a full disk.
 
 use std::fs;
 use std::path::Path;

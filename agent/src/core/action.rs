@@ -1,93 +1,94 @@
-//! Everything the core may ask for.
+//! The outputs of the agent's state machine.
 
 use mete_model::{Code, FrameworkId, Inventory, Span, Status, TaskPhase};
 
 use super::RunKey;
 use super::event::StartTask;
 
-/// One thing to do. Records of a turn are written, together, before anything else of that turn.
+/// An effect for the driver to carry out. The driver writes all records of a loop iteration before
+/// it does anything else.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// To be durable before what follows.
+    /// Write this to the checkpoint.
     Record(Record),
-    /// Make the run ready and, unless it is held, start it.
+    /// Prepare the run and start it, unless it is held at a gang barrier.
     Prepare(Box<StartTask>),
     /// Let a held run begin.
     Open(RunKey),
-    /// Give the run another size, and go on trying until it has it.
+    /// Resize the run, retrying until that succeeds.
     Resize {
-        /// As it was asked for.
+        /// The request.
         resize: Box<super::ResizeTask>,
-        /// The run as it is with that size.
+        /// The run's description with the new size.
         start: Box<StartTask>,
     },
     /// End the run.
     Stop {
-        /// Which.
+        /// The run.
         key: RunKey,
-        /// SIGTERM to SIGKILL.
+        /// The time from SIGTERM to SIGKILL.
         grace: Span,
     },
     /// Watch a run that an earlier agent process started.
     Adopt(RunKey),
-    /// Remove what the runtime keeps of an ended run.
+    /// Delete the runtime's records of an ended run.
     Release(RunKey),
-    /// Statuses for the broker, in order per run.
+    /// Send statuses to the leader, in order per run.
     Send(Vec<(FrameworkId, Status)>),
-    /// The machine has changed: tell the broker.
+    /// Send the changed inventory to the leader.
     SendInventory(Box<Inventory>),
 }
 
-/// One durable fact.
+/// A change to the agent's durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The agent is responsible for this run.
     Run {
-        /// As it was asked for.
+        /// The run's description.
         start: Box<StartTask>,
-        /// Where it is.
+        /// Its phase.
         phase: TaskPhase,
         /// The number its next status gets.
         next_sequence: u64,
     },
-    /// A status that the broker does not have yet.
+    /// A status that the masters have not acknowledged.
     Update {
-        /// Whose.
+        /// The framework.
         framework: FrameworkId,
         /// The status.
         status: Box<Status>,
     },
-    /// The broker has the statuses up to here.
+    /// The masters have acknowledged a run's statuses up to `sequence`.
     Confirmed {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// Covers 1 … sequence.
+        /// The highest acknowledged sequence number.
         sequence: u64,
     },
-    /// A kill asked for and not yet done.
+    /// A pending kill.
     Kill {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// SIGTERM to SIGKILL.
+        /// The time from SIGTERM to SIGKILL.
         grace: Span,
-        /// Reason of the status to come.
+        /// The reason code of the final status.
         reason: Code,
         /// The run is to be forgotten without a status.
         discard: bool,
     },
-    /// Nothing of the run is kept any more.
+    /// Deletes everything about the run.
     Forget(RunKey),
-    /// The topology has this epoch now: never again a lower one.
+    /// The new topology epoch, which never decreases.
     Epoch(u64),
 }
 
-/// A run as the agent tells a leader that it has it.
+/// A run as the agent lists it in its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldRun {
-    /// Which.
+    /// The run.
     pub key: RunKey,
-    /// Where it is.
+    /// Its phase.
     pub phase: TaskPhase,
-    /// The last status numbered.
+    /// The sequence number of its latest status.
     pub last_sequence: u64,
 }

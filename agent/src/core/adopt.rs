@@ -1,7 +1,7 @@
-//! After a restart: what the checkpoint says, what really runs, and what the master wants.
+//! Recovery after a restart: reconciles the checkpoint with the runs found on the machine.
 //!
-//! Nothing is killed on a guess. A run that the checkpoint does not know but that lives is kept,
-//! told to the leader, and ended only if the leader does not want it.
+//! Nothing is killed on a guess. A live run that is missing from the checkpoint is kept and
+//! reported to the leader, and ends only if the leader discards it.
 
 use std::collections::BTreeMap;
 
@@ -14,45 +14,45 @@ use super::task::{Kill, Task};
 use super::updates::Updates;
 use super::{AgentCore, RunKey};
 
-/// A run as the checkpoint has it, all its records folded.
+/// A run's state after the checkpoint is replayed.
 #[derive(Clone, Debug)]
 pub struct RecordedRun {
-    /// As it was asked for.
+    /// The run's description.
     pub start: StartTask,
     /// The phase of the last status, or of the run record.
     pub phase: TaskPhase,
     /// The number its next status gets.
     pub next_sequence: u64,
-    /// What the broker has not confirmed, in order.
+    /// The statuses that the masters have not acknowledged, in order.
     pub unconfirmed: Vec<Status>,
-    /// A kill that was asked for: the record of it.
+    /// The record of a pending kill.
     pub kill: Option<Record>,
 }
 
-/// A run that left traces on this machine.
+/// A run whose runtime records exist on this machine.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Which; runs whose traces do not say are not listed here.
+    /// The run. Runs that cannot be identified are not listed.
     pub key: RunKey,
-    /// As its description says, for a run that the checkpoint has lost.
+    /// The description from the runtime's records, used if the checkpoint has lost the run.
     pub start: Option<StartTask>,
-    /// What it is now.
+    /// Its state.
     pub state: FoundState,
 }
 
-/// What a found run is now.
+/// The state of a found run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundState {
-    /// Lives, or its end will be told once it is adopted.
+    /// It is alive, or adoption will report how it ended.
     Adoptable,
     /// Nothing of it ever ran and nothing will; it may be prepared again.
     NeverStarted,
 }
 
 impl AgentCore {
-    /// Brings what was recorded and what was found together. Call it once, before any event.
+    /// Reconciles the recorded runs with the found ones. Call it once, before any event.
     ///
-    /// `rebooted`: the machine was started anew, so no process of ours can be alive.
+    /// `rebooted` means that no process of an earlier run can be alive.
     pub fn restore(
         &mut self,
         recorded: Vec<RecordedRun>,
@@ -72,7 +72,8 @@ impl AgentCore {
         for (key, orphan) in found {
             self.keep_orphan(key, orphan, now, &mut actions);
         }
-        // Only now is known who holds what: a start that waited for names goes on waiting.
+        // All holders are known at this point, so a start that waited for cores or devices still
+        // waits.
         self.retry_waiting(now, &mut actions);
         self.check_cores(now, &mut actions);
         actions
@@ -159,7 +160,7 @@ impl AgentCore {
         }
     }
 
-    /// A status beyond `Staging` was told: the command may have run, so it must not run again.
+    /// A run that was reported as running may have executed its command, so it must not run again.
     fn was_started(&self, start: &StartTask) -> bool {
         self.tasks
             .get(&start.key)
@@ -180,8 +181,8 @@ impl AgentCore {
         }
         let mut task = Task::new(start, now);
         task.quarantined = Some("the checkpoint does not know it".to_owned());
-        // How many statuses it had is lost as well. What the broker has seen already it would not
-        // take again, so those to come are above them all.
+        // Its sequence number is lost too. The masters ignore numbers that they have seen, so
+        // continue from one that is certainly higher.
         let next_sequence = now.0.max(1);
         task.updates = Updates::restored(next_sequence, Vec::new());
         actions.push(Action::Record(Record::Run {

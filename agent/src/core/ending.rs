@@ -1,4 +1,4 @@
-//! How a run ended, and what phase and reason that makes.
+//! Derives a run's final phase, reason code and message from how it ended.
 
 use std::fmt;
 
@@ -6,28 +6,28 @@ use mete_model::{Bytes, Code, Exit, Span, TaskPhase, Timestamp, Usage};
 
 use super::event::StartTask;
 
-/// The way a run ended, as a runtime saw it.
+/// How a run ended, as observed by a runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// By itself, with this code.
+    /// It exited with this code.
     Code(u8),
-    /// By this signal.
+    /// This signal killed it.
     Signal(u8),
     /// The command could not be executed.
     ExecFailed(String),
-    /// Its memory limit is less than a process needs to come into being.
+    /// Its memory limit is too small to start a process.
     MemoryTooSmall(String),
     /// Something failed before the command ran.
     PrepareFailed(String),
-    /// Not ready in time.
+    /// The launch timed out in this stage.
     LaunchTimeout(String),
     /// Stopped before any of it ran.
     NeverStarted,
     /// The previous agent process died while preparing the run. Nothing of it ran.
     Abandoned,
-    /// The process that watched over it died.
+    /// Its shim died.
     SupervisorLost,
-    /// Nobody saw it.
+    /// The exit status is unknown.
     Unknown,
     /// The machine was booted since.
     Rebooted,
@@ -51,33 +51,33 @@ impl fmt::Display for Ending {
     }
 }
 
-/// The whole story of an end.
+/// Everything known about the end of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunEnd {
-    /// How.
+    /// How it ended.
     pub ending: Ending,
-    /// When; `None` when nobody saw it.
+    /// When it ended, if known.
     pub at: Option<Timestamp>,
     /// What it used.
     pub usage: Option<Usage>,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
-    /// The run's own time limit asked for the stop.
+    /// The run's time limit caused the stop.
     pub time_limit: bool,
     /// The time limit that was in force at the end, if known. It may differ from the spec's.
     pub last_time_limit: Option<Span>,
-    /// That no leader was heard for too long asked for the stop.
+    /// `stop_if_silent` caused the stop.
     pub out_of_contact: bool,
-    /// The kernel killed it for want of memory: its own limit (true) or the machine's (false).
+    /// The OOM killer ended it, because of its own limit (true) or the machine's (false).
     pub out_of_memory: Option<bool>,
     /// The kernel ended it because no huge page was left for it.
     pub out_of_pages: bool,
-    /// Facts for people, may be empty.
+    /// Additional detail for the status message; may be empty.
     pub note: String,
 }
 
 impl RunEnd {
-    /// An end of which nothing but the way is known.
+    /// An end with no details beyond `ending`.
     #[must_use]
     pub fn bare(ending: Ending) -> Self {
         Self {
@@ -103,7 +103,7 @@ pub(super) struct Verdict {
     pub(super) message: String,
 }
 
-/// What an end means for the run. `killed` is the reason of a kill that was asked for.
+/// Computes the final status. `killed` is the reason code of a requested kill.
 pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Verdict {
     let exit = match end.ending {
         Ending::Code(code) => Some(Exit::Code(code)),
@@ -136,7 +136,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         )
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
-            // Nobody wanted its end: its framework may begin it anew elsewhere.
+            // Nobody asked to end the task, so its framework may restart it elsewhere.
             let text = "a device of it failed, and it was to end with it";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
@@ -202,7 +202,7 @@ fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
         Ending::Code(_) => failed(Code::ExitCode, text),
         Ending::Signal(_) => failed(Code::Signal, text),
         Ending::ExecFailed(_) => failed(Code::ExecFailed, text),
-        // The task's own doing like every other end of this code: another node changes nothing.
+        // This is the task's fault, like any other `OUT_OF_MEMORY`: another node would not help.
         Ending::MemoryTooSmall(_) => failed(Code::OutOfMemory, text),
         Ending::PrepareFailed(_) | Ending::NeverStarted | Ending::Abandoned => {
             failed(Code::PrepareFailed, text)

@@ -1,4 +1,4 @@
-//! Everything that may enter the core.
+//! The inputs of the agent's state machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use mete_model::{
 use super::RunKey;
 use super::ending::RunEnd;
 
-/// One thing that happened.
+/// An input from the leader, the host or the clock.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A leader has admitted this agent.
     Welcome {
         /// The agent's id.
         agent: AgentId,
-        /// Runs to end and forget without telling anybody.
+        /// Runs to stop and forget without sending a status.
         discard: Vec<RunKey>,
     },
     /// The stream to the leader is gone.
@@ -26,22 +26,22 @@ pub enum Event {
     Start(Box<StartTask>),
     /// A run to be ended; a later one may shorten the grace.
     Kill(KillTask),
-    /// A run is to have another size; the last one counts.
+    /// A run is to be resized. The latest request wins.
     Resize(Box<super::ResizeTask>),
-    /// A size is in force.
+    /// A resize has taken effect.
     Resized {
-        /// Of which run.
+        /// The run.
         key: RunKey,
-        /// That of the resize.
+        /// The number of the resize.
         number: u64,
     },
-    /// A run to be ended and forgotten without telling anybody.
+    /// A run to stop and forget without sending a status.
     Discard(RunKey),
     /// Statuses up to `sequence` are durable on the master's side.
     Forget {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// Covers 1 … sequence.
+        /// The highest acknowledged sequence number.
         sequence: u64,
     },
     /// A held run is ready and waits for its gate.
@@ -50,40 +50,40 @@ pub enum Event {
     Open(RunKey),
     /// The command runs.
     Started {
-        /// Which run.
+        /// The run.
         key: RunKey,
         /// Since when.
         at: Timestamp,
     },
-    /// Other devices of a run have failed than before.
+    /// The set of a run's failed devices has changed.
     DevicesFailed {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// All that have failed; none: they work again.
+        /// All of its failed devices; empty if they have recovered.
         devices: Vec<DeviceId>,
     },
     /// All runs that may allocate beyond the NUMA nodes of their grants, with the nodes they may
     /// use.
     BindingsWidened(BTreeMap<RunKey, String>),
-    /// Force did not help.
+    /// SIGKILL did not end the run.
     Stuck {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// What is left, for people.
+        /// A description of what remains.
         message: String,
     },
     /// A run is over and nothing of it is left.
     Ended {
-        /// Which run.
+        /// The run.
         key: RunKey,
-        /// How.
+        /// How it ended.
         end: RunEnd,
     },
-    /// The disk of state or logs is nearly full (why), or no longer (`None`).
+    /// The state directory's disk is nearly full (with a message) or has recovered (`None`).
     DiskPressure(Option<String>),
     /// The machine has changed.
     Inventory(Box<Inventory>),
-    /// No leader was heard for so long.
+    /// The time since the last contact with a leader.
     Silent(Span),
     /// Time has passed.
     Tick,
@@ -92,30 +92,30 @@ pub enum Event {
 /// A run to be started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartTask {
-    /// Which.
+    /// The run.
     pub key: RunKey,
     /// Its grant.
     pub grant: GrantId,
     /// What it holds.
     pub resources: Resources,
-    /// How it runs.
+    /// Its spec.
     pub spec: Arc<TaskSpec>,
-    /// Over the spec's environment.
+    /// Overrides of the spec's environment.
     pub environment: BTreeMap<String, String>,
-    /// Over the spec's labels.
+    /// Overrides of the spec's labels.
     pub labels: BTreeMap<String, String>,
-    /// Who is charged, for the task's environment.
+    /// The role that is charged, for the task's environment.
     pub role: Option<RolePath>,
     /// The framework's name, for the task's environment.
     pub framework_name: String,
-    /// It waits, ready, until its gate is opened.
+    /// Whether it waits at a gang barrier after it is prepared.
     pub held: bool,
 }
 
 /// A run to be ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KillTask {
-    /// Which.
+    /// The run.
     pub key: RunKey,
     /// SIGTERM to SIGKILL; `None` = the spec's.
     pub grace: Option<Span>,

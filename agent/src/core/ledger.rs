@@ -1,4 +1,4 @@
-//! Who holds what on this agent. Only grants are kept; what is free is derived.
+//! The agent's resource accounting. It stores only grants and derives the free resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,31 +8,31 @@ use mete_model::{CpuSet, Resources, TaskPhase, TaskSpec};
 
 use super::{AgentCore, RunKey};
 
-/// One row of the ledger, for people.
+/// One run and its grant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LedgerRow {
-    /// Which run.
+    /// The run.
     pub key: RunKey,
-    /// Where it is.
+    /// Its phase.
     pub phase: TaskPhase,
     /// What it holds.
     pub resources: Resources,
-    /// How it runs.
+    /// Its spec.
     pub spec: Arc<TaskSpec>,
-    /// Over the spec's labels.
+    /// Overrides of the spec's labels.
     pub labels: BTreeMap<String, String>,
-    /// Whose it is, by name.
+    /// The name of its framework.
     pub framework_name: String,
-    /// It is not begun: what it is to have is still another's.
+    /// It has not started, because another run still holds its cores or devices.
     pub waits: bool,
-    /// Statuses the broker has not confirmed.
+    /// The number of unacknowledged statuses.
     pub unconfirmed: usize,
-    /// Why its resources are set aside, if they are.
+    /// Why its resources are quarantined, if they are.
     pub quarantined: Option<String>,
 }
 
 impl AgentCore {
-    /// total − Σ grants; nothing below zero.
+    /// The total minus all grants, saturating at zero.
     #[must_use]
     pub fn free(&self) -> Resources {
         let mut free = self.inventory.total.clone();
@@ -61,7 +61,7 @@ impl AgentCore {
             .collect()
     }
 
-    /// Where a run is; `None` = it is not known.
+    /// The phase of a run, or `None` if the run is unknown.
     #[must_use]
     pub fn phase(&self, key: &RunKey) -> Option<TaskPhase> {
         self.tasks.get(key).map(|task| task.phase)
@@ -93,7 +93,7 @@ impl AgentCore {
                 .devices
                 .iter()
                 .find(|device| device.id == share.id);
-            // One that is not offered now is whole all the same.
+            // A device that is not currently offered still has the capacity of one whole.
             let capacity = whole.map_or(mete_model::device::WHOLE, |device| device.milli);
             let held: u32 = self
                 .tasks
@@ -108,8 +108,8 @@ impl AgentCore {
         })
     }
 
-    /// Says whether the devices of `a` are not to be had beside what runs hold, `b` among it: a
-    /// whole device and its parts.
+    /// Whether the devices of `a` need a shared counter that runs, including `b`, have used up. A
+    /// whole device and its partitions conflict this way.
     fn have_too_much_in_common(&self, a: &Resources, b: &Resources) -> bool {
         let total = &self.inventory.total;
         if total.counters.is_empty() || a.devices.is_empty() || b.counters.is_empty() {
@@ -128,13 +128,13 @@ impl AgentCore {
         draws.any(|(_, draw)| draw.get(&short.counter) > 0)
     }
 
-    /// Names in `wanted` that this machine does not have (any more).
+    /// Describes cores or a device in `wanted` that this machine does not have.
     pub(super) fn missing_names(&self, wanted: &Resources) -> Option<String> {
         let absent: CpuSet = wanted.cores.difference(&self.inventory.total.cores);
         if !absent.is_empty() {
             return Some(format!("cores {absent}"));
         }
-        // Also one that is not offered: it may be usable again before the launch is late.
+        // Count unhealthy devices too: one may recover before the launch times out.
         let has = |id| {
             let inventory = &self.inventory;
             let offered = inventory.total.devices.iter().map(|device| &device.id);

@@ -1,12 +1,11 @@
-//! The agent's mind: a pure value. Events go in, actions come out.
+//! The agent's sans-I/O state machine: events go in and actions come out.
 //!
-//! The shell (real machine) or the fake host (simulated one) feeds [`AgentCore::step`] everything
-//! that happens and carries out what comes back. Records first, in one durable write for a whole
-//! loop turn, then the rest in order: so nothing is started, told or ended that a crash could
-//! forget. The core keeps grants only and derives what is free from them; it numbers the statuses
-//! of each run and keeps them until the broker has them.
+//! The driver passes every event to [`AgentCore::step`] and carries out the returned actions. It
+//! writes the records of a loop iteration first, so a crash cannot forget a start, a status or an
+//! end. The core stores only grants and derives the free resources. It numbers each run's statuses
+//! and keeps them until the masters acknowledge them.
 //!
-//! It does not know paths, cgroups, processes, streams or gRPC, nor who owns a run.
+//! It knows nothing of paths, cgroups, processes or gRPC.
 
 mod action;
 mod adopt;
@@ -36,9 +35,9 @@ use self::task::Task;
 /// A run together with the framework that launched it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunKey {
-    /// Whose.
+    /// The framework.
     pub framework: FrameworkId,
-    /// Which.
+    /// The run.
     pub run: RunId,
 }
 
@@ -48,14 +47,14 @@ impl std::fmt::Display for RunKey {
     }
 }
 
-/// A run that takes longer than this to begin is told as `Starting`.
+/// A run that takes longer than this to start is reported as `Starting`.
 const SLOW_START: Span = Span::seconds(1);
 
-/// A status that is not confirmed for so long is sent again: its confirmation may have been lost in
-/// an outbox that was full.
+/// An unacknowledged status is resent after this long, because a full outbox may have dropped its
+/// acknowledgement.
 const SEND_AGAIN: Span = Span::seconds(30);
 
-/// Everything one agent knows.
+/// The state of one agent.
 #[derive(Debug)]
 pub struct AgentCore {
     inventory: Inventory,
@@ -66,15 +65,15 @@ pub struct AgentCore {
     disk_pressure: Option<String>,
     /// A stream to the leader is open and has been welcomed.
     linked: bool,
-    /// The machine has changed while no stream was welcomed: the first message of the stream that
-    /// is welcomed next may be older.
+    /// The inventory changed while the agent was disconnected, so the next stream's hello may carry
+    /// an older one.
     inventory_untold: bool,
     /// When unconfirmed statuses were last sent again.
     sent_again: Timestamp,
 }
 
 impl AgentCore {
-    /// An agent with nothing on it.
+    /// An agent without runs.
     #[must_use]
     pub fn new(inventory: Inventory) -> Self {
         Self {
@@ -100,7 +99,7 @@ impl AgentCore {
         self.agent
     }
 
-    /// Takes one event and says what is to be done, in order.
+    /// Applies one event and returns the actions to carry out, in order.
     pub fn step(&mut self, event: Event, now: Timestamp) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
@@ -136,7 +135,7 @@ impl AgentCore {
         actions
     }
 
-    /// Every run there is, for the first message on a stream.
+    /// All runs, for the hello that opens a stream.
     #[must_use]
     pub fn held(&self) -> Vec<HeldRun> {
         self.tasks
@@ -165,9 +164,9 @@ impl AgentCore {
             .count()
     }
 
-    /// Something here is judged by the clock: a start that may be slow, a wait for names, a status
-    /// that may have to be sent again. Without it [`Event::Tick`] and [`Event::Silent`] change
-    /// nothing, and an agent that has nothing to do need not be woken for them.
+    /// Whether any timer is pending: a slow start, a wait for cores or devices, or a status resend.
+    /// If not, [`Event::Tick`] and [`Event::Silent`] change nothing, and an idle agent need not
+    /// wake up for them.
     #[must_use]
     pub fn waits_on_time(&self) -> bool {
         self.tasks.values().any(Task::waits_on_time)

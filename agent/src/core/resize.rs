@@ -1,5 +1,7 @@
-//! A run gets another size: it holds the old and the new one until the runtime has let go of what
-//! it loses. What is wanted is not recorded; the master owes it again to an agent that is back.
+//! In-place resize of a run.
+//!
+//! The run holds both the old and the new resources until the runtime has released those it loses.
+//! The request is not checkpointed, because the leader resends it when the agent reconnects.
 
 use std::sync::Arc;
 
@@ -10,14 +12,14 @@ use super::event::StartTask;
 use super::task::Task;
 use super::{AgentCore, RunKey};
 
-/// Another size for a run.
+/// A request to resize a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResizeTask {
-    /// Which.
+    /// The run.
     pub key: RunKey,
-    /// By which the master is told that it is in force.
+    /// Identifies the request in the status that confirms it.
     pub number: u64,
-    /// All of the size.
+    /// The complete new size.
     pub size: Size,
 }
 
@@ -42,7 +44,7 @@ impl AgentCore {
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        // Of one that is being ended all is free soon.
+        // A run that is being stopped frees everything soon anyway.
         let runs = |task: &&mut Task| task.phase == TaskPhase::Running && !task.discarded;
         let Some(task) = self.tasks.get_mut(key).filter(runs) else {
             return;
@@ -71,7 +73,8 @@ fn sized(start: &StartTask, size: &Size) -> StartTask {
     start
 }
 
-/// The record of a run stands for all that was recorded of it before, so what is open follows it.
+/// A run record replaces all earlier records of the run, so its unacknowledged statuses are written
+/// again after it.
 fn record_anew(task: &Task, actions: &mut Vec<Action>) {
     actions.push(Action::Record(Record::Run {
         start: Box::new(task.start.clone()),

@@ -1,4 +1,4 @@
-//! One run from its start to its last confirmed status.
+//! The lifecycle of one run, from its start to the acknowledgement of its final status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
@@ -17,8 +17,8 @@ pub(super) struct Kill {
     pub(super) reason: Code,
 }
 
-/// A run whose name another one still has that the master has forgotten: nothing is told of that
-/// one, so its name may be given again before it is gone.
+/// A start that waits for a discarded run with the same key to end. The masters have forgotten the
+/// discarded run, so they may reuse its key while it is still stopping.
 #[derive(Debug)]
 pub(super) struct Again {
     start: StartTask,
@@ -32,15 +32,15 @@ pub(super) struct Task {
     pub(super) phase: TaskPhase,
     pub(super) updates: Updates,
     pub(super) kill: Option<Kill>,
-    /// To be forgotten without a word once it is over.
+    /// To be forgotten without a status once it ends.
     pub(super) discarded: bool,
-    /// To be begun once this one, discarded, is gone: the master's run of the same name.
+    /// The run with the same key that starts when this discarded one is gone.
     pub(super) again: Option<Box<Again>>,
-    /// Not handed to the runtime yet: names it needs are still held by a run that is ending.
+    /// Not passed to the runtime yet, because a stopping run still holds its cores or devices.
     pub(super) waiting: bool,
-    /// Nothing of it is with the runtime (never was, or is over).
+    /// The runtime has no records of it.
     pub(super) released: bool,
-    /// Held no more: it begins as soon as it is ready.
+    /// Its gang barrier is open, so it starts as soon as it is prepared.
     pub(super) opened: bool,
     /// When the start was asked for.
     pub(super) since: Timestamp,
@@ -73,19 +73,19 @@ impl Task {
         !self.phase.is_terminal()
     }
 
-    /// See [`super::AgentCore::waits_on_time`]. A run that is in its place and told needs no clock
-    /// here: its end, and its `stop_if_silent`, are the runtime's.
+    /// See [`super::AgentCore::waits_on_time`]. A running task without unacknowledged statuses
+    /// needs no timer here, because the runtime enforces its limits.
     pub(super) fn waits_on_time(&self) -> bool {
         self.waiting || self.phase == TaskPhase::Staging || !self.updates.is_settled()
     }
 
     pub(super) fn is_slow_to_start(&self, now: Timestamp, limit: Span) -> bool {
-        // One that is held is told as starting when it is ready: its gang counts on that.
+        // A held run reports `Starting` only when it is prepared; the gang barrier relies on that.
         let is_staging = self.phase == TaskPhase::Staging && !self.start.held;
         is_staging && !self.discarded && now.since(self.since) >= limit
     }
 
-    /// A further status of a run that goes on: what it has lost of its grant, else `news`.
+    /// Another `Running` status. Its message describes the task's faults, or else is `news`.
     pub(super) fn how_it_runs(&self, news: &str, now: Timestamp) -> Saying {
         let mut saying = Saying::plain(TaskPhase::Running, now);
         (saying.reason, saying.message) = match self.health.fault() {
@@ -100,7 +100,7 @@ impl Task {
     }
 }
 
-/// What a status says, before it is numbered.
+/// A status without a sequence number.
 pub(super) struct Saying {
     phase: TaskPhase,
     reason: Option<Code>,
@@ -208,8 +208,8 @@ impl AgentCore {
         actions.push(Action::Stop { key, grace });
     }
 
-    /// A kill that overtook its start, or whose start never came: the end is told from here, and
-    /// remembered until the broker has it, so that a late start finds the run over.
+    /// Handles a kill that arrived before its start. The final status is kept until the masters
+    /// acknowledge it, so that a late start finds the run already over.
     fn kill_unknown(&mut self, kill: KillTask, now: Timestamp, actions: &mut Vec<Action>) {
         let start = StartTask {
             key: kill.key.clone(),
@@ -292,7 +292,7 @@ impl AgentCore {
         actions.push(Action::Send(vec![(key.framework, status)]));
     }
 
-    /// A run that is held is ready: its gate is opened when enough of its gang are.
+    /// Reports that a held run is prepared. The leader opens its gate when enough of its gang are.
     pub(super) fn prepared(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
         let Some(task) = self.tasks.get(key) else {
             return;
@@ -366,8 +366,8 @@ impl AgentCore {
             return;
         };
         task.quarantined = Some(message.clone());
-        // A run that was already told as finishing is told again only through its end: a phase
-        // never repeats. Its ledger row says what holds it.
+        // A phase is never repeated, so a run already in `Finishing` sends no further status before
+        // its end. Its ledger row shows what is stuck.
         if task.phase.may_become(TaskPhase::Finishing) && !task.discarded {
             let mut saying = Saying::plain(TaskPhase::Finishing, now);
             saying.message = message;
@@ -418,7 +418,7 @@ impl AgentCore {
             resized: 0,
         };
         self.tell(key, saying, actions);
-        // The end is in this turn's records, so the runtime's own trace is not needed any more.
+        // This iteration checkpoints the end, so the runtime's own record can go.
         actions.push(Action::Release(key.clone()));
         if let Some(task) = self.tasks.get_mut(key) {
             task.released = true;
@@ -426,7 +426,7 @@ impl AgentCore {
         self.retry_waiting(now, actions);
     }
 
-    /// Tells of a new phase; one that is no step forward is not told.
+    /// Sends a status if it advances the run's phase.
     fn tell(&mut self, key: &RunKey, saying: Saying, actions: &mut Vec<Action>) {
         let task = self.tasks.get(key);
         if task.is_some_and(|task| task.phase.may_become(saying.phase)) {
@@ -471,7 +471,7 @@ impl AgentCore {
         }
     }
 
-    /// Starts what waited for names that are free now.
+    /// Starts the waiting runs whose cores and devices have become free.
     pub(super) fn retry_waiting(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         let waiting: Vec<RunKey> = self
             .tasks
@@ -494,11 +494,11 @@ impl AgentCore {
         }
     }
 
-    /// Ends what waits for names and may not begin any more, its node being out of contact. Runs
-    /// that the runtime has end themselves, also when this process is not there.
+    /// Ends waiting runs whose `stop_if_silent` has expired. The runtime enforces it for the
+    /// others, even while the agent is down.
     pub(super) fn end_silent(&mut self, silence: Span, now: Timestamp, actions: &mut Vec<Action>) {
         for task in self.tasks.values_mut() {
-            // Nothing was said of it, so the master owes it again to an agent that is back.
+            // No status was sent for it, so the leader resends the start when the agent reconnects.
             task.again.take_if(|again| {
                 let limit = again.start.spec.partition.stop_if_silent;
                 limit.is_some_and(|limit| limit <= silence)
@@ -521,7 +521,7 @@ impl AgentCore {
         }
     }
 
-    /// Ends what has waited for names longer than a launch may take.
+    /// Ends the runs that have waited for cores or devices beyond their launch timeout.
     pub(super) fn expire_waiting(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
         let late: Vec<RunKey> = self
             .tasks

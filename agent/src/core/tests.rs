@@ -1,4 +1,4 @@
-//! The core alone: events in, actions out.
+//! Tests of the state machine without a driver or host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

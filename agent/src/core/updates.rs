@@ -1,4 +1,4 @@
-//! The numbered statuses of one run, kept until the broker has them.
+//! The outbox of one run: numbers its statuses and keeps them until the masters acknowledge them.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ impl Default for Updates {
 }
 
 impl Updates {
-    /// What a checkpoint says of them.
+    /// Restores the outbox from the checkpoint.
     pub(super) fn restored(next_sequence: u64, unconfirmed: Vec<Status>) -> Self {
         let last = unconfirmed.last().map_or(0, |status| status.sequence);
         Self {
@@ -48,16 +48,16 @@ impl Updates {
         self.unconfirmed.iter()
     }
 
-    /// Everything is with the broker.
+    /// Whether every status is acknowledged.
     pub(super) fn is_settled(&self) -> bool {
         self.unconfirmed.is_empty()
     }
 
-    /// Drops what the broker has.
+    /// Drops the statuses up to `sequence`.
     ///
-    /// A number above all of ours means that this agent has lost its memory of the run and the
-    /// broker has heard more than we know: the last of what is unconfirmed, which says where the
-    /// run is now, gets a number above it and is returned to be sent again.
+    /// If `sequence` exceeds every number used, the agent has lost its checkpoint and the masters
+    /// have seen more. The latest unacknowledged status is then renumbered above `sequence` and
+    /// returned for resending.
     pub(super) fn confirm(&mut self, sequence: u64) -> Option<Status> {
         if sequence <= self.last_sequence() {
             while self

@@ -1,5 +1,5 @@
-//! What a task gets with its devices: plugins are asked once for each grant, and told before each
-//! start where they want that.
+//! Prepares a task's devices: calls the plugins' `Allocate` once per grant, and `PreStartContainer`
+//! before each start if a plugin requires it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,24 +21,23 @@ use crate::kubelet::deviceplugin::{
 /// Why a task cannot start with its devices.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// What it waited for did not come in time.
+    /// A device or plugin did not become available in time.
     #[error("{0}")]
     Late(String),
-    /// It was refused, or makes no sense.
+    /// A plugin refused, or its reply is unusable.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Ids by their resource, as plugins call both.
+/// Plugin device ids by resource name.
 type Wanted<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 impl Devices {
-    /// Asks the plugins of these devices for what a task gets with them. `kept` is what they gave
-    /// for the same grant before: of that nobody is asked again. A plugin that is away is waited
-    /// for, until `until`.
+    /// Calls `Allocate` on the plugins of these devices, except where `kept` has an earlier reply
+    /// for the same grant. Waits for a disconnected plugin until `until`.
     ///
     /// # Errors
-    /// [`NotReady`]: nothing is kept of what others gave; there is no call that gives devices back.
+    /// [`NotReady`]. Replies from other plugins are dropped; the plugin API has no deallocate call.
     pub async fn allocate(
         &self,
         shares: &[DeviceShare],
@@ -79,8 +78,8 @@ impl Devices {
         Ok(all)
     }
 
-    /// What a task gets that starts now with these devices, for which `allocations` were made.
-    /// Paths and CDI specs are looked up anew each time.
+    /// The environment, device nodes and mounts of a task that starts with these devices and
+    /// `allocations`. Paths and CDI specs are resolved again on every call.
     ///
     /// # Errors
     /// [`NotReady`].
@@ -123,7 +122,7 @@ impl Devices {
         Ok(edits)
     }
 
-    /// A task is gone and its devices are to be used by others: makes them ready for that.
+    /// Runs the configured clean-up programs on the devices of a task that has ended.
     pub async fn released(&self, shares: &[DeviceShare]) {
         for (class, program) in &self.0.settings.clean_up {
             let of_class = shares.iter().filter(|share| share.class.is_within(class));
@@ -148,7 +147,7 @@ impl Devices {
         }
     }
 
-    /// Whether anything is to be done when these are released.
+    /// Whether any of these devices has a clean-up program.
     #[must_use]
     pub fn cleans_up(&self, shares: &[DeviceShare]) -> bool {
         let clean_up = &self.0.settings.clean_up;
@@ -156,7 +155,7 @@ impl Devices {
         !clean_up.is_empty() && used.any(|class| clean_up.keys().any(|key| class.is_within(key)))
     }
 
-    /// Those of plugins.
+    /// The devices in `shares` that belong to plugins.
     fn wanted<'a>(&self, shares: &'a [DeviceShare]) -> Wanted<'a> {
         let is_fixed = |id: &DeviceId| self.0.fixed.iter().any(|listed| listed.device.id == *id);
         let mut wanted = Wanted::new();
@@ -189,7 +188,7 @@ impl Devices {
         }
     }
 
-    /// The way to the plugin, and what is wrong with the first device that it cannot give.
+    /// The plugin's connection, and the problem with the first device that is unusable.
     fn look(&self, resource: &str, ids: &BTreeSet<&str>) -> (Option<Line>, Option<String>) {
         let registry = self.registry();
         let mut line = None;
@@ -235,7 +234,7 @@ impl Devices {
         self.answered(&what, asked, until).await.map(drop)
     }
 
-    /// The answer of a plugin, within the time that it has.
+    /// Awaits a plugin's reply until its timeout or `until`, whichever comes first.
     async fn answered<T>(
         &self,
         what: &str,
@@ -275,7 +274,7 @@ fn add(edits: &mut Edits, reply: ContainerAllocateResponse) {
     merge(edits, given);
 }
 
-/// Of a variable that several give, the last counts.
+/// Adds `more` to `edits`. The later value of an environment variable wins.
 pub(super) fn merge(edits: &mut Edits, more: Edits) {
     edits.environment.extend(more.environment);
     for node in more.nodes {

@@ -1,7 +1,7 @@
-//! CDI: files in which drivers say what a task gets with a device of theirs.
+//! Resolves Container Device Interface (CDI) specs to device nodes, mounts and variables.
 //!
-//! They are read at each start: they vanish with a reboot and change with a driver. One that cannot
-//! be read hides no other, and is named where something is not found.
+//! Specs are read at every start, because they vanish on reboot and change with drivers. An
+//! unreadable spec does not hide the others, and is named in the error if a device is not found.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::edits::{Edits, MountEdit, NodeEdit};
 
-/// Bytes of one file, and files of one directory, at the most.
+/// Limits on the size of a spec and on the number of specs per directory.
 const MOST_BYTES: u64 = 4 << 20;
 const MOST_FILES: usize = 1_000;
 
@@ -64,7 +64,7 @@ struct Mount {
     options: Vec<String>,
 }
 
-/// Why a device cannot be had.
+/// Why a CDI device could not be resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unresolved {
     what: String,
@@ -88,14 +88,13 @@ impl fmt::Display for Unresolved {
     }
 }
 
-/// Says whether a text has the form `VENDOR/CLASS=NAME`.
+/// Whether a text has the form `VENDOR/CLASS=NAME`.
 pub(super) fn is_name(text: &str) -> bool {
     let parts = text.split_once('=');
     parts.is_some_and(|(kind, name)| super::names::check_resource(kind).is_ok() && !name.is_empty())
 }
 
-/// What a task gets with these devices. Of two specs for one device that of the later directory
-/// counts.
+/// The edits for these CDI devices. If two specs describe a device, the later directory wins.
 ///
 /// # Errors
 /// The first device that is not there.
@@ -141,7 +140,7 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
     Ok(edits)
 }
 
-/// Those that may be specs, in order of their names.
+/// The JSON and YAML files in a directory, sorted by name.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
@@ -183,7 +182,7 @@ fn add(edits: &mut Edits, name: &str, given: &Given) -> Result<(), String> {
     };
     for node in &given.device_nodes {
         let host = node.host_path.as_ref().unwrap_or(&node.path);
-        // Its numbers are those of the node that is there now, not those of the spec.
+        // The device numbers come from the existing node, not from the spec.
         std::fs::metadata(host)
             .map_err(|error| format!("{} of {name}: {error}", host.display()))?;
         more.nodes.push(NodeEdit {

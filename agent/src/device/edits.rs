@@ -1,4 +1,5 @@
-//! What comes with granted devices: environment, device nodes, mounts.
+//! The environment variables, device nodes and mounts that come with granted devices, modelled on
+//! CDI's container edits.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ pub struct NodeEdit {
     pub host: PathBuf,
     /// As the task sees it.
     pub task: PathBuf,
-    /// Of `r`, `w` and `m` (make the node).
+    /// Any of `r`, `w` and `m` (mknod).
     pub access: String,
 }
 
@@ -27,22 +28,22 @@ pub struct MountEdit {
     pub read_only: bool,
 }
 
-/// All that a task gets with its devices, besides the right to use them.
+/// The changes to a task's environment that its devices require.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edits {
-    /// Variables; the task's own go before them.
+    /// Environment variables. The task's own take precedence.
     pub environment: BTreeMap<String, String>,
     /// Device nodes.
     pub nodes: Vec<NodeEdit>,
     /// Mounts, in order.
     pub mounts: Vec<MountEdit>,
-    /// Parts of caches that are its alone.
+    /// Exclusive cache and memory bandwidth allocations.
     pub slices: Vec<Slice>,
-    /// What plugins have to tell a container runtime.
+    /// Plugin annotations for the container runtime.
     pub annotations: BTreeMap<String, String>,
     /// CDI names of devices with hooks or groups, which only a container runtime can give.
     pub for_runtime: Vec<String>,
-    /// What containers get in place of all this, by their names.
+    /// Per-container edits, which replace these, by container name.
     pub containers: BTreeMap<String, Self>,
 }
 

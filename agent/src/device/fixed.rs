@@ -1,4 +1,4 @@
-//! Devices of the configuration: what a task gets with one, and where it lies.
+//! Statically configured devices: their paths, CDI names and cache slices, and their NUMA nodes.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -17,7 +17,7 @@ pub enum Part {
     Path {
         /// On the host, and as the task sees it.
         path: PathBuf,
-        /// Whether the task may write there; `None` = into a device node, and nothing else.
+        /// Whether the task may write to it. By default only device nodes are writable.
         writable: Option<bool>,
     },
     /// A device of a CDI spec, `VENDOR/CLASS=NAME`.
@@ -26,7 +26,7 @@ pub enum Part {
     Slice(Slice),
 }
 
-/// It is neither of these.
+/// The text is not a valid [`Part`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is no part of a device: an absolute path, with :ro or :rw behind it where that matters, \
@@ -75,7 +75,7 @@ impl std::fmt::Display for Part {
 }
 
 impl Part {
-    /// The part of a cache that it is.
+    /// The cache slice, if this part is one.
     #[must_use]
     pub fn slice(&self) -> Option<&Slice> {
         match self {
@@ -84,10 +84,10 @@ impl Part {
         }
     }
 
-    /// Adds a path to what a task gets; a name of CDI is returned instead.
+    /// Adds a path or slice to `edits`. A CDI name is returned instead.
     ///
     /// # Errors
-    /// Nothing is there.
+    /// The path does not exist.
     pub(super) fn add_to(&self, edits: &mut Edits) -> Result<Option<String>, String> {
         let (path, writable) = match self {
             Self::Path { path, writable } => (path, writable),
@@ -118,7 +118,7 @@ impl Part {
     }
 }
 
-/// Devices of the configuration that lack something, each with the first such path. It reads files.
+/// The first missing path of each configured device that has one. Blocks on the file system.
 pub(crate) fn lacking(parts: &BTreeMap<DeviceId, Vec<Part>>) -> BTreeMap<DeviceId, PathBuf> {
     let absent = |part: &Part| match part {
         Part::Path { path, .. } => (!path.exists()).then(|| path.clone()),
@@ -134,8 +134,8 @@ fn is_node(kind: std::fs::FileType) -> bool {
     kind.is_char_device() || kind.is_block_device()
 }
 
-/// Devices of the configuration with the NUMA nodes of what comes with them, from sysfs. One with
-/// ways of a cache is not healthy where the kernel divides none.
+/// Looks up the NUMA nodes of configured devices in sysfs. A device with cache ways is unhealthy if
+/// resctrl is not mounted.
 pub fn placed(
     devices: &[Device],
     parts: &BTreeMap<DeviceId, Vec<Part>>,

@@ -1,4 +1,4 @@
-//! The socket at which plugins register: `kubelet.sock`, as a kubelet serves it.
+//! Serves `kubelet.sock`, the kubelet's registration socket for device plugins.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -15,13 +15,13 @@ use crate::serve::authority;
 
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
-/// How often it is looked whether the socket is still ours.
+/// How often to check that the socket has not been replaced.
 const LOOK: Duration = Duration::from_secs(2);
-/// Between two tries to have it.
+/// The delay between attempts to bind the socket.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Serves plugins in `directory`, for ever. A kubelet that is there is left alone, and when one
-/// comes later the directory is its.
+/// Serves plugin registrations in `directory` and never returns. Yields the directory to a kubelet,
+/// whether that starts earlier or later.
 pub(super) async fn serve(devices: &Devices, directory: &Path) {
     let mut told = false;
     loop {
@@ -43,7 +43,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                     },
                     () = replaced(directory.join(SOCKET), inode) => {
                         tracing::warn!("{SOCKET} was removed or replaced");
-                        // Whoever has it now may have the devices too.
+                        // The socket's new owner may also allocate the devices.
                         devices.drop_plugins();
                         continue;
                     }
@@ -61,8 +61,8 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
     }
 }
 
-/// Makes the socket anew. All others of the directory go first: plugins that watch only their own
-/// register again by that.
+/// Binds the socket after deleting all sockets in the directory. Plugins that watch only their own
+/// socket register again when it disappears.
 async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
     std::fs::create_dir_all(directory)?;
     let socket = directory.join(SOCKET);

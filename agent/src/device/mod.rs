@@ -1,13 +1,12 @@
-//! Devices of this node: who tells of them, and what a task gets with one.
+//! The device manager: lists the node's devices and prepares them for tasks.
 //!
-//! Some are in the configuration; the others come from plugins, which speak the kubelet's published
-//! API and need no change. [`Devices`] lists them all and says when the list has changed. Before a
-//! task starts, [`Devices::allocate`] asks the plugins for what it was granted, and
-//! [`Devices::edits`] says what it gets, as [`Edits`]; the rooms that start tasks make it so. Every
-//! call to a plugin has a deadline and holds no lock.
+//! Devices come from the configuration or from unmodified kubelet device plugins. [`Devices`] lists
+//! them and signals changes. Before a task starts, [`Devices::allocate`] calls the plugins and
+//! [`Devices::edits`] returns the [`Edits`] that the runtime applies. Every plugin call has a
+//! deadline and holds no lock.
 //!
-//! It does not know cgroups, namespaces or processes, nor which run has which device: what a plugin
-//! gave for a grant is kept by the caller, and brought back by it.
+//! The module does not track which run has which device. The caller stores the plugins' replies and
+//! passes them back.
 
 mod allocate;
 mod cdi;
@@ -49,46 +48,45 @@ use self::registry::{Registry, Standing};
 /// The directory in which a kubelet serves its plugins.
 pub const USUAL_DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 
-/// Devices of one agent at the most: a master takes no more.
+/// The maximum number of devices that a master accepts from one agent.
 const MOST_DEVICES: usize = 4_096;
 
 /// Whether plugins are served, and where.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Plugins {
-    /// In the kubelet's directory, if it is there, by an agent that is root and has the machine to
-    /// itself.
+    /// In the kubelet's directory, if it exists and the agent is root and has the whole machine.
     #[default]
     Usual,
     /// Not at all.
     Off,
-    /// There; it is made when it is missing.
+    /// In this directory, which is created if missing.
     At(PathBuf),
 }
 
-/// What the configuration says of devices.
+/// The device settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Where plugins are served.
     pub plugins: Plugins,
-    /// Classes of what plugins call a resource.
+    /// Explicit classes of plugin resources.
     pub classes: Classes,
-    /// What is known of devices.
+    /// Configured device attributes.
     pub attributes: Vec<Attribute>,
-    /// Classes that follow from it; the first that a device passes is its class.
+    /// Rules that assign classes by attribute. The first match wins.
     pub rules: Vec<ClassRule>,
     /// What tasks get with the devices of the configuration.
     pub parts: BTreeMap<DeviceId, Vec<Part>>,
-    /// What devices of the configuration have in common.
+    /// Counters that configured devices share.
     pub counters: Counters,
     /// A task with a device of such a class is ended when the device fails; else it goes on.
     pub end_with: Vec<ClassPath>,
     /// Programs that make a device ready for the next task, by class.
     pub clean_up: BTreeMap<ClassPath, PathBuf>,
-    /// Where CDI specs are, the later before the earlier.
+    /// CDI spec directories. Later ones take precedence.
     pub cdi: Vec<PathBuf>,
-    /// How long devices stay known whose plugin is away.
+    /// How long the devices of a disconnected plugin stay listed.
     pub grace: Duration,
-    /// The longest time that a plugin may take for one answer.
+    /// The timeout of a plugin call.
     pub answer: Duration,
 }
 
@@ -113,13 +111,13 @@ impl Default for Settings {
 /// A device and the NUMA nodes that it is close to; none = unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// As the broker hears of it.
+    /// The device as reported to the masters.
     pub device: Device,
     /// By the kernel's numbers.
     pub nodes: Vec<u32>,
 }
 
-/// All devices of this node. Clones are the same.
+/// A shared handle to all devices of this node.
 #[derive(Clone, Debug)]
 pub struct Devices(Arc<Shared>);
 
@@ -127,22 +125,22 @@ pub struct Devices(Arc<Shared>);
 struct Shared {
     settings: Settings,
     drivers: Drivers,
-    /// Those of the configuration.
+    /// The configured devices.
     fixed: Vec<Listed>,
-    /// Which of them are not healthy, for want of which path.
+    /// The missing path of each unhealthy configured device.
     lacking: watch::Sender<BTreeMap<DeviceId, PathBuf>>,
     registry: Mutex<Registry<Line>>,
-    /// Who follows which resource's plugin.
+    /// The task that watches each resource's plugin.
     followers: Mutex<BTreeMap<String, AbortHandle>>,
     /// Counts changes of the list.
     changes: watch::Sender<u64>,
-    /// The kubelet's directory is served by this agent, and so nobody else gives out its devices.
+    /// Whether this agent, rather than a kubelet, serves the plugin directory.
     is_served: watch::Sender<bool>,
 }
 
 impl Devices {
-    /// Knows the devices of the configuration, and those that plugins told an earlier agent of:
-    /// these wait for their plugins.
+    /// Starts with the configured devices and the `known` plugin devices from the checkpoint, which
+    /// stay unavailable until their plugins connect.
     #[must_use]
     pub fn new(settings: Settings, fixed: Vec<Listed>, known: &[KnownDevice]) -> Self {
         let mut registry = Registry::new(settings.classes.clone(), settings.grace);
@@ -159,7 +157,7 @@ impl Devices {
         }))
     }
 
-    /// Serves plugins in a directory, for ever.
+    /// Serves plugins in a directory, forever.
     pub async fn serve(&self, directory: PathBuf) {
         let registry = directory.parent().map(|it| it.join("plugins_registry"));
         tokio::join!(
@@ -169,7 +167,7 @@ impl Devices {
         );
     }
 
-    /// Looks each second whether what comes with the devices of the configuration is there.
+    /// Checks every second that the paths of configured devices exist.
     pub(crate) async fn watch_parts(&self) {
         while !self.0.settings.parts.is_empty() {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -218,7 +216,7 @@ impl Devices {
         all
     }
 
-    /// Those of plugins, to be remembered.
+    /// The plugin devices, for the checkpoint.
     #[must_use]
     pub fn known(&self) -> Vec<KnownDevice> {
         self.registry().known()
@@ -230,7 +228,7 @@ impl Devices {
         self.0.changes.subscribe()
     }
 
-    /// Those of a task's devices that have failed. One whose plugin is away has not.
+    /// The given devices that have failed. A disconnected plugin does not count as a failure.
     #[must_use]
     pub fn failed<'a>(&self, devices: impl Iterator<Item = &'a DeviceId>) -> Vec<DeviceId> {
         let registry = self.registry();
@@ -245,7 +243,7 @@ impl Devices {
         devices.filter(has_failed).cloned().collect()
     }
 
-    /// Says whether tasks end when a device of this class fails under them.
+    /// Whether tasks end when a device of this class fails under them.
     #[must_use]
     pub fn ends_task(&self, class: &ClassPath) -> bool {
         self.0
@@ -261,7 +259,7 @@ impl Devices {
         locked.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes what is known of plugins, and tells if the list is another one then.
+    /// Updates the registry, and notifies watchers if the device list changed.
     fn change<T>(&self, change: impl FnOnce(&mut Registry<Line>) -> T) -> T {
         let mut registry = self.registry();
         let before = registry.revision();
@@ -290,7 +288,7 @@ impl Devices {
         }
     }
 
-    /// Somebody else gives out the devices of these plugins from now on: none is offered any more.
+    /// Disconnects all plugins, because another process has taken over their directory.
     fn drop_plugins(&self) {
         self.0.is_served.send_replace(false);
         let followers = self.0.followers.lock();
@@ -302,7 +300,7 @@ impl Devices {
         self.change(|registry| registry.leave_all(Instant::now()));
     }
 
-    /// Lets one follower be the only one of a resource.
+    /// Replaces the task that watches a resource's plugin.
     fn follow(&self, resource: &str, follower: AbortHandle) {
         let followers = self.0.followers.lock();
         let mut followers = followers.unwrap_or_else(PoisonError::into_inner);

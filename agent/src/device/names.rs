@@ -1,14 +1,14 @@
-//! Names: what a plugin calls a resource and a device, and what they are called here.
+//! Maps plugin resources and device ids to mete's classes and device ids.
 //!
-//! A device is `VENDOR/NAME/ID`, so that two plugins may number theirs alike. A class is
-//! `NAME/VENDOR` unless the configuration says otherwise: whoever asks for a `gpu` gets anybody's.
+//! A device id is `VENDOR/NAME/ID`, so two plugins may use the same ids. The default class is
+//! `NAME/VENDOR`, so a request for a `gpu` matches any vendor's.
 
 use std::collections::BTreeMap;
 
 use mete_model::text::{BadText, is_word};
 use mete_model::{ClassPath, DeviceId};
 
-/// Which class a resource is.
+/// Maps plugin resources to device classes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classes(BTreeMap<String, ClassPath>);
 
@@ -22,7 +22,7 @@ impl Classes {
     /// The class of a resource.
     ///
     /// # Errors
-    /// Nothing can have this name, or no class is made of it: one must be chosen.
+    /// The resource name is invalid, or yields no valid class and has none configured.
     pub fn of(&self, resource: &str) -> Result<ClassPath, BadText> {
         check_resource(resource)?;
         if let Some(class) = self.0.get(resource) {

@@ -1,4 +1,5 @@
-//! One plugin from its registration to the end of its connection: dialled, listened to, asked.
+//! The connection to one device plugin: follows its `ListAndWatch` stream and reconnects with
+//! backoff.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,24 +18,23 @@ use crate::kubelet::deviceplugin::{
     PreferredAllocationRequest,
 };
 
-/// The longest time to reach a plugin, and for its answers about itself.
+/// The timeout for connecting to a plugin and for its metadata calls.
 const CONNECT: Duration = Duration::from_secs(10);
-/// Between two tries to reach one whose connection has ended: doubled up to the most.
+/// The minimum and maximum reconnect backoff.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Resources that are served at the most.
 const MOST_RESOURCES: usize = 256;
-/// More devices than this are not asked about how they lie.
+/// Link groups are not queried for a plugin with more devices than this.
 const MOST_LINKED: usize = 64;
 
-/// The way to a connected plugin.
+/// A connected plugin.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
     pub(super) client: DevicePluginClient<Channel>,
     pub(super) options: DevicePluginOptions,
 }
 
-/// Opens a connection to a socket of this machine. Its client names `localhost` as authority: what
-/// it would say by itself is a path, which many servers refuse.
+/// Connects to a Unix socket with `localhost` as the authority. The default would be the socket's
+/// path, which many servers reject.
 pub(super) async fn dial(socket: &Path) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
     let origin = tonic::codegen::http::Uri::from_static("http://localhost");
@@ -46,10 +46,10 @@ pub(super) async fn dial(socket: &Path) -> Result<Channel, tonic::transport::Err
 }
 
 impl Devices {
-    /// Follows a plugin that has registered, instead of any before it for the same resource.
+    /// Starts watching a plugin that has registered, replacing any earlier one for the resource.
     ///
     /// # Errors
-    /// Why it is not taken in, as a sentence for its author.
+    /// A message for the plugin that says why it is rejected.
     pub(super) fn take_in(&self, resource: &str, socket: PathBuf) -> Result<(), String> {
         let class = self.0.settings.classes.of(resource);
         let class = class.map_err(|bad| bad.to_string())?;
@@ -83,8 +83,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Ends when the plugin's socket is gone, or nobody has answered there for as long as its
-    /// devices are known.
+    /// Returns when the plugin's socket is gone or has not answered for the grace period.
     async fn run(self) {
         let (mut pause, mut heard) = (PAUSE.0, Instant::now());
         loop {
@@ -179,7 +178,7 @@ impl Follower {
             .collect()
     }
 
-    /// Asks which devices lie best together, in pairs. It is advice: without it nothing is lacking.
+    /// Pairs up devices with `GetPreferredAllocation`. The result is only a placement hint.
     async fn link(&self, line: &mut Line, devices: &mut BTreeMap<String, Told>) {
         let healthy = devices.iter().filter(|(_, told)| told.healthy);
         let mut left: Vec<String> = healthy.map(|(id, _)| id.clone()).collect();
@@ -212,7 +211,7 @@ impl Follower {
     }
 }
 
-/// An error with what caused it: the outermost says little.
+/// Formats an error with its causes, since the outermost message says little.
 fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -1,7 +1,7 @@
-//! What plugins have told of their devices. A value without a clock: times are given.
+//! The last device list of each plugin. It does no I/O, and the caller supplies the time.
 //!
-//! Devices outlive the connection to their plugin: it may come back with them, and tasks keep what
-//! they have. Only what a connected plugin calls healthy is usable.
+//! Devices stay listed for a grace period after their plugin disconnects, because it may return and
+//! tasks keep their devices. A device is usable only while a connected plugin reports it healthy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use super::Listed;
 use super::names::{Classes, device_id, of_plugin};
 
-/// Why a device is not offered, as an attribute for people.
+/// The attribute that says why a device is not offered.
 const FAULT: &str = "fault";
-/// What its plugin calls a device's resource.
+/// The attribute that holds the plugin's resource name.
 pub(crate) const RESOURCE: &str = "resource";
-/// Devices with the same one lie best together.
+/// The attribute that groups devices which are best allocated together.
 pub(crate) const LINK: &str = "link_group";
 
 /// A device as its plugin describes it.
@@ -26,14 +26,14 @@ pub(super) struct Told {
     pub(super) healthy: bool,
     /// NUMA nodes that it is close to.
     pub(super) nodes: Vec<u32>,
-    /// One of the devices that it lies best together with.
+    /// The id that names its link group.
     pub(super) link: Option<String>,
 }
 
-/// What can be done with a device now.
+/// Whether a device can be allocated.
 #[derive(Clone, Debug)]
 pub(super) enum Standing<L> {
-    /// Its plugin is to be asked, in this way.
+    /// It is healthy; this is its plugin's connection.
     Usable(L),
     /// Its plugin says that it is not healthy.
     Failed,
@@ -53,7 +53,7 @@ struct Plugin<L> {
     devices: BTreeMap<String, Told>,
 }
 
-/// See the module. `L` is the way to a plugin.
+/// The devices of all plugins. `L` is a plugin connection.
 #[derive(Debug)]
 pub(super) struct Registry<L> {
     classes: Classes,
@@ -79,7 +79,7 @@ impl<L: Clone> Registry<L> {
         self.revision
     }
 
-    /// Takes in what an earlier agent knew; its plugins are away as of now.
+    /// Restores devices from the checkpoint. Their plugins count as disconnected since `now`.
     pub(super) fn remember(&mut self, known: &[KnownDevice], now: Instant) {
         for device in known {
             let plugin = self.plugin(&device.resource, now);
@@ -108,19 +108,19 @@ impl<L: Clone> Registry<L> {
         self.plugins.len()
     }
 
-    /// A plugin has come for this resource, instead of any before it. Returns the number by which
-    /// it is known here. Its devices are usable once it has told of them.
+    /// Registers a plugin, replacing any earlier one for the resource, and returns its session
+    /// number. Its devices become usable with its first list.
     pub(super) fn arrive(&mut self, resource: &str, now: Instant) -> u64 {
         self.sessions = self.sessions.saturating_add(1);
         let session = self.sessions;
         self.leave_any(resource, now);
         let plugin = self.plugin(resource, now);
-        // It gets the whole grace to tell of its devices.
+        // It gets the whole grace period to list its devices.
         (plugin.session, plugin.away_since) = (session, now);
         session
     }
 
-    /// The full list of a plugin. `false`: another one has taken its place.
+    /// Replaces a plugin's device list. Returns `false` if a newer plugin has registered.
     pub(super) fn tell(
         &mut self,
         resource: &str,
@@ -166,7 +166,7 @@ impl<L: Clone> Registry<L> {
         }
     }
 
-    /// Forgets what has been away for too long, and says when to look again.
+    /// Forgets plugins whose grace period is over, and returns the next expiry time.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
         let grace = self.grace;
         let before = self.plugins.len();
@@ -179,7 +179,7 @@ impl<L: Clone> Registry<L> {
         away.map(|plugin| plugin.away_since + grace).min()
     }
 
-    /// All devices as the broker hears of them, by plugin.
+    /// All devices as reported to the masters, grouped by plugin.
     pub(super) fn list(&self) -> Vec<Vec<Listed>> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let class = self.classes.of(resource).ok()?;
@@ -209,7 +209,7 @@ impl<L: Clone> Registry<L> {
         self.plugins.iter().filter_map(of_one).collect()
     }
 
-    /// What a later agent is to remember.
+    /// The devices to checkpoint.
     pub(super) fn known(&self) -> Vec<KnownDevice> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let resource = resource.clone();
@@ -223,7 +223,6 @@ impl<L: Clone> Registry<L> {
         self.plugins.iter().flat_map(of_one).collect()
     }
 
-    /// What can be done with a device now.
     pub(super) fn standing(&self, device: &DeviceId) -> Standing<L> {
         let Some((resource, id)) = of_plugin(device) else {
             return Standing::Gone;

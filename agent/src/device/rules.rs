@@ -1,4 +1,4 @@
-//! What the configuration knows of devices beyond their names, and the classes that follow from it.
+//! Configured device attributes, and the rules that assign device classes by attribute.
 
 use std::fmt;
 use std::str::FromStr;
@@ -45,7 +45,7 @@ impl fmt::Display for Attribute {
     }
 }
 
-/// A class by a predicate: those devices of the class above it that pass all tests. Written
+/// Moves the devices of a parent class that pass all tests into a subclass. Written
 /// `gpu/large:memory_gib>=40 & model!=t4`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClassRule {
@@ -83,8 +83,8 @@ impl fmt::Display for ClassRule {
 }
 
 impl Settings {
-    /// What is wrong with the rules: one could take a device out of a class that is cleaned up, or
-    /// whose tasks end with it.
+    /// Validates the rules: none may move a device out of a class listed in `clean_up` or
+    /// `end_with`, or compare an attribute that is not a number.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
         let lists = [
@@ -108,7 +108,7 @@ impl Settings {
             .or_else(|| self.no_number())
     }
 
-    /// An attribute that a rule compares, and that is no number.
+    /// Describes an attribute that a rule compares numerically but that is not a number.
     fn no_number(&self) -> Option<String> {
         let tests = self.rules.iter().flat_map(|rule| &rule.tests);
         let compared = tests.filter(|it| matches!(it.test, Test::AtLeast(_) | Test::AtMost(_)));
@@ -121,7 +121,7 @@ impl Settings {
             .map(|it| format!("'{it}' is compared, and is no whole number"))
     }
 
-    /// Ids with attributes that no plugin can have.
+    /// The ids in attribute settings that can only refer to configured devices, not to plugins.
     pub fn described(&self) -> impl Iterator<Item = &DeviceId> {
         self.attributes
             .iter()
@@ -129,8 +129,8 @@ impl Settings {
             .filter(|it| !it.as_str().contains('/'))
     }
 
-    /// Gives a device its attributes, its own over those of its resource, and the class of the
-    /// first rule that it passes.
+    /// Applies the configured attributes and the first matching class rule. A device's own
+    /// attributes override its resource's.
     pub(super) fn describe(&self, device: &mut Device) {
         let resource = of_plugin(&device.id).map(|(resource, _)| resource);
         for of in resource.into_iter().chain([device.id.as_str()]) {

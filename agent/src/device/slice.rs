@@ -1,4 +1,4 @@
-//! Parts of caches and of memory bandwidth, in the kernel's own words for them.
+//! Slices of CPU cache and memory bandwidth, in the syntax of resctrl's `schemata` file.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ pub struct Slice {
     pub resource: String,
     /// The kernel's number of the cache.
     pub domain: u32,
-    /// Of a cache its ways, a bit for each; of the bandwidth a percentage.
+    /// A bitmask of cache ways, or a percentage of the bandwidth.
     pub amount: u64,
 }
 
-/// It is none.
+/// The text is not a valid [`Slice`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is no part of a cache: a line of resctrl with one domain, such as L3:0=f0 for four ways \
@@ -24,13 +24,13 @@ pub struct Slice {
 pub struct BadSlice(String);
 
 impl Slice {
-    /// What is counted in percent and not in ways.
+    /// Whether the amount is a percentage rather than a bitmask.
     #[must_use]
     pub fn is_bandwidth(&self) -> bool {
         is_bandwidth(&self.resource)
     }
 
-    /// Where the cache is; memory bandwidth is counted at the last-level cache.
+    /// The cache's NUMA node. Memory bandwidth belongs to the last-level cache.
     pub(super) fn numa_node(&self, sysfs: &Path) -> Option<u32> {
         let level = if self.resource.starts_with("L2") {
             2
@@ -74,7 +74,7 @@ pub fn root(sysfs: &Path) -> PathBuf {
     sysfs.join("fs/resctrl")
 }
 
-/// Whether the kernel divides caches here.
+/// Whether resctrl is mounted.
 #[must_use]
 pub fn can_divide(root: &Path) -> bool {
     root.join("schemata").is_file()

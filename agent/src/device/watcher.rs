@@ -1,5 +1,5 @@
-//! Plugins that do not register but wait to be found: each has a socket in a directory that is
-//! watched. Only device plugins and DRA drivers are served.
+//! The kubelet's plugin watcher: polls a directory for plugin sockets and registers the device
+//! plugins and DRA drivers behind them.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -16,22 +16,18 @@ use crate::kubelet::pluginregistration::{InfoRequest, PluginInfo, RegistrationSt
 const KIND: &str = "DevicePlugin";
 const DRIVER: &str = "DRAPlugin";
 const VERSION: &str = "v1beta1";
-/// How often the directory is looked at.
 const LOOK: Duration = Duration::from_secs(1);
-/// The longest time that one plugin may take to say what it is.
+/// The timeout of the registration handshake.
 const ANSWER: Duration = Duration::from_secs(10);
-/// Sockets that are looked at, at the most.
 const MOST: usize = 256;
-/// Between two questions to one that has not answered any of the first ones.
+/// The retry interval after the quick attempts have failed.
 const SELDOM: Duration = Duration::from_secs(30);
-/// So many come quickly.
 const TRIES: u32 = 10;
 
-/// What tells a socket from the one before it at its path: its inode, which may be given out again
-/// at once, and when it was made.
+/// Distinguishes sockets at the same path by inode and modification time, since inodes are reused.
 type Identity = (u64, Option<SystemTime>);
 
-/// Looks for plugins in `directory` for ever, whether it is there yet or not.
+/// Looks for plugins in `directory` forever, whether it is there yet or not.
 pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     let Some(directory) = directory else { return };
     let mut served = devices.0.is_served.subscribe();
@@ -39,7 +35,7 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     let mut meetings = JoinSet::new();
     loop {
         if !*served.borrow_and_update() {
-            // A kubelet asks them; what it is told by others would end them.
+            // A kubelet owns the plugins, and a rejection from this agent would make them exit.
             seen.clear();
             meetings.abort_all();
             devices.drivers().keep_only(|_| false);
@@ -61,7 +57,8 @@ pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     }
 }
 
-/// Tries again for as long as this socket is there. One that is slow keeps no other waiting.
+/// Retries the handshake while the socket exists. Each plugin has its own task, so a slow one
+/// delays no other.
 async fn meet_in_time(devices: Devices, socket: PathBuf, identity: Identity) {
     let mut quick = 0..TRIES;
     while identity_of(&socket) == Some(identity) {
@@ -94,7 +91,7 @@ fn identity_of(socket: &Path) -> Option<Identity> {
         .then(|| (found.ino(), found.modified().ok()))
 }
 
-/// Asks a plugin what it is, and tells it what became of it.
+/// Calls `GetInfo`, registers the plugin and sends it the result.
 async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
     let channel = dial(socket).await.map_err(|error| error.to_string())?;
     let mut client = RegistrationClient::new(channel);
@@ -103,7 +100,7 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
         .map_err(|status| status.message().to_owned())?
         .into_inner();
     if info.r#type != KIND && info.r#type != DRIVER {
-        // Drivers of other types end when they are refused, and are no matter of this agent's.
+        // Other plugin types exit when rejected, so they get no answer.
         tracing::debug!(
             plugin = info.name,
             kind = info.r#type,

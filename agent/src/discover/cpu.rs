@@ -1,4 +1,4 @@
-//! Logical CPUs and how they hang together: enumerated from sysfs, never divided.
+//! Reads the CPU topology from sysfs. It enumerates every CPU and assumes no symmetry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,13 +17,13 @@ pub(super) const ONLINE: &str = "sys/devices/system/cpu/online";
 /// The list of NUMA nodes that are online.
 pub(super) const NODES: &str = "sys/devices/system/node/online";
 
-/// No machine has more; bounds what a damaged file can make us build.
+/// Bounds the memory that a damaged file can make the parser allocate.
 const MOST_CPUS: u32 = 65_536;
 
-/// The numbers in a kernel list: "0-3,8". Empty text is the empty list.
+/// Parses a kernel CPU list such as `0-3,8`. Empty text is the empty list.
 ///
 /// # Errors
-/// Text without meaning; the offending piece is returned.
+/// Returns the invalid element.
 pub fn parse_list(text: &str) -> Result<BTreeSet<u32>, String> {
     let mut numbers = BTreeSet::new();
     for piece in text
@@ -82,13 +82,13 @@ pub struct Cpus {
     pub cores: Vec<Core>,
 }
 
-/// Reads the CPUs. `allowed` is this process's affinity; `None` on a fixture.
+/// Reads the CPUs. `allowed` is this process's affinity mask, or `None` for a fixture.
 ///
 /// # Errors
-/// The list of online CPUs is missing or without meaning, or none of them is allowed.
+/// The list of online CPUs is missing or invalid, or none of them is allowed.
 pub fn read(files: &Files, allowed: Option<&BTreeSet<u32>>) -> Result<Cpus, DiscoverError> {
     let online = required_list(files, ONLINE)?;
-    // Not every machine names them; what is online is there.
+    // Some machines lack this file; online CPUs are always present.
     let mut present = optional_list(files, &format!("{FOLDER}/present"));
     present.extend(&online);
     let known = Known {
@@ -118,7 +118,7 @@ pub fn read(files: &Files, allowed: Option<&BTreeSet<u32>>) -> Result<Cpus, Disc
     })
 }
 
-/// What the machine tells of all its CPUs at once.
+/// The machine-wide CPU lists.
 struct Known {
     online: BTreeSet<u32>,
     isolated: BTreeSet<u32>,
@@ -174,8 +174,8 @@ fn last_cache(files: &Files, folder: &str) -> Option<u32> {
     shared.first().copied()
 }
 
-/// A thread that its neighbours' cache does not list is in the cache of its core all the same, and
-/// where no cache is named a die shares one.
+/// Fills gaps in the cache data: the threads of a core share a cache, and where sysfs lists no
+/// cache, a die shares one.
 fn mend_caches(cores: &mut [Core]) {
     let mut by_core: BTreeMap<Vec<u32>, u32> = BTreeMap::new();
     let mut by_die: BTreeMap<(u32, u32), u32> = BTreeMap::new();
@@ -211,7 +211,7 @@ fn required_list(files: &Files, name: &str) -> Result<BTreeSet<u32>, DiscoverErr
     parse_list(&text).map_err(|piece| files.strange(name, &piece, expected))
 }
 
-/// Missing or without meaning: empty. Used only where empty has a defined meaning.
+/// Reads a list, treating a missing or invalid file as empty.
 pub(super) fn optional_list(files: &Files, name: &str) -> BTreeSet<u32> {
     let text = files.read(name).ok();
     text.and_then(|text| parse_list(&text).ok())
@@ -222,8 +222,8 @@ pub(super) fn optional_list(files: &Files, name: &str) -> BTreeSet<u32> {
 #[must_use]
 pub fn allowed(files: &Files) -> Option<BTreeSet<u32>> {
     let mut allowed = own_threads::allowed()?;
-    // The kernel keeps the first process, and so all others, off isolated CPUs. Root may use them
-    // all the same, as far as its cpuset goes.
+    // The kernel keeps init, and so all its descendants, off isolated CPUs. Root may still use
+    // those within its cpuset.
     if rustix::process::geteuid().is_root() {
         let isolated = optional_list(files, &format!("{FOLDER}/isolated"));
         let cpuset = own_cpuset().filter(|_| !isolated.is_empty());
@@ -232,14 +232,14 @@ pub fn allowed(files: &Files) -> Option<BTreeSet<u32>> {
     Some(allowed)
 }
 
-/// The CPUs of this process's own control group.
+/// The CPUs of this process's own cgroup.
 fn own_cpuset() -> Option<BTreeSet<u32>> {
     let found = Hierarchies::read(Path::new("/proc"), None).ok()?;
     let (home, file) = match found.v1.get(&Controller::Cpuset) {
         Some(home) => (home, "cpuset.effective_cpus"),
         None => (found.v2.as_ref()?, "cpuset.cpus.effective"),
     };
-    // The group of the mount has no such file.
+    // Not every cgroup has this file, so use the nearest ancestor that does.
     let mut groups = home.base.ancestors();
     let text = groups.find_map(|at| std::fs::read_to_string(at.join(file)).ok())?;
     parse_list(&text).ok()

@@ -1,5 +1,4 @@
-//! The disks of the machine, and the one that holds the agent's state directory and with it the
-//! work of its tasks.
+//! Lists block devices, and measures the file system that holds the state directory.
 
 use std::path::Path;
 
@@ -9,13 +8,12 @@ use mete_model::topology::BlockDevice;
 use super::files::Files;
 use super::{DiscoverError, Disk};
 
-/// Block devices whose names begin so are files, memory, other disks, or drives for media.
+/// Name prefixes of virtual devices and removable-media drives.
 const NO_DISKS: [&str; 8] = ["loop", "ram", "zram", "dm-", "md", "nbd", "sr", "fd"];
 
-/// Of more nobody is told.
 const MOST: usize = 1_024;
 
-/// The kernel counts in these, whatever the disk does.
+/// The unit of sizes in sysfs, regardless of the disk's real sector size.
 const SECTOR: u64 = 512;
 
 /// All disks, by name.

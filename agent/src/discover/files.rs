@@ -1,7 +1,6 @@
-//! Where the kernel's files are read from: below root paths, or out of a capture.
+//! Reads sysfs and procfs files, either from directories or from a capture.
 //!
-//! A capture is what a discovery has read, file by file, so it never lacks one, and never holds
-//! anything else.
+//! A capture holds exactly the files that a discovery read, so discovery can be replayed from it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,13 +9,13 @@ use std::path::PathBuf;
 
 use super::{DiscoverError, Roots};
 
-/// A file of more bytes is none that tells of hardware.
+/// No hardware description file is larger.
 const MOST_BYTES: usize = 1 << 20;
 
 /// Files by their name in a capture, such as `sys/devices/system/cpu/online`.
 pub type Captured = BTreeMap<String, String>;
 
-/// See the module.
+/// A source of sysfs and procfs files.
 #[derive(Debug)]
 pub struct Files {
     source: Source,
@@ -48,7 +47,7 @@ impl Files {
         }
     }
 
-    /// The same, remembering what is read.
+    /// Starts capturing the files that are read.
     #[must_use]
     pub fn remembering(self) -> Self {
         let seen = Some(RefCell::default());
@@ -112,7 +111,8 @@ impl Files {
         names
     }
 
-    /// The number in a file. Missing, negative or without meaning is unknown, as to the kernel.
+    /// The number in a file, or `None` if it is missing or invalid. The kernel writes -1 for
+    /// unknown.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         self.read(name).ok()?.trim().parse().ok()
     }

@@ -1,4 +1,4 @@
-//! The little of a machine that may change while it runs, cheap enough to read every second.
+//! Detects hardware changes by polling the few values that can change at run time.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +8,14 @@ use super::cpu::{self, ONLINE, optional_list};
 use super::files::Files;
 use super::{Inventory, Memory, PagePool, Roots, disk, kubelet, memory};
 
-/// Amounts of memory that differ by less are the same: the kernel's own part of it is not equally
-/// large at each boot, and hypervisors take and give a little all the time.
+/// Smaller changes in memory size are ignored: the kernel's own share varies between boots, and
+/// hypervisors adjust it constantly.
 const DRIFT_BYTES: u64 = 64 << 20;
 
-/// Of large machines a 256th part.
+/// On large machines the tolerance is the size divided by this.
 const DRIFT_PART: u64 = 256;
 
-/// What a look sees.
+/// The result of one poll, cheap enough to read every second.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Glance {
     /// Online CPUs that this process may use.
@@ -27,13 +27,13 @@ pub struct Glance {
     disks: Vec<BlockDevice>,
 }
 
-/// Says whether two amounts of memory are the same but for a drift.
+/// Whether two amounts of memory are the same but for a drift.
 fn is_like(one: u64, other: u64) -> bool {
     one.abs_diff(other) <= DRIFT_BYTES.max(one / DRIFT_PART)
 }
 
 impl Glance {
-    /// Looks. What cannot be read is seen as nothing, and so as a change.
+    /// Polls the machine. An unreadable value counts as empty, and so as a change.
     #[must_use]
     pub fn read(roots: &Roots) -> Self {
         let files = Files::below(roots);
@@ -50,7 +50,7 @@ impl Glance {
         }
     }
 
-    /// Says whether there is nothing to be told.
+    /// Whether the two are equal apart from memory drift.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         is_like(other.machine_bytes, self.machine_bytes)
@@ -62,7 +62,7 @@ impl Glance {
 }
 
 impl Inventory {
-    /// What a look would have seen of it.
+    /// The result that a poll would have had when this inventory was read.
     #[must_use]
     pub fn glance(&self) -> Glance {
         Glance {

@@ -1,7 +1,7 @@
-//! CPUs that a kubelet of this machine has given to containers for themselves.
+//! Reads which CPUs a kubelet on this machine has assigned exclusively to containers.
 //!
-//! With its static policy it writes them down, and nobody else would know: the kernel lets others
-//! run there. Pods that share CPUs are programs of the host like any other.
+//! Only the static CPU manager's state file shows this, since the kernel still lets other processes
+//! run there. Pods on shared CPUs count as ordinary host processes.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::cpu::parse_list;
 use super::files::Files;
 
-/// Seen from the first process: an agent may have another view of the disk than the host.
+/// Read through PID 1's root, because the agent may be in another mount namespace.
 const STATE: &str = "proc/1/root/var/lib/kubelet/cpu_manager_state";
 
-/// Empty: there is no kubelet, it gives out none, or this user may not know.
+/// Empty if there is no kubelet, it has assigned no CPUs, or the file is unreadable.
 pub(super) fn exclusive_cpus(files: &Files) -> BTreeSet<u32> {
     let text = files.read(STATE).unwrap_or_default();
     let state: Value = serde_json::from_str(&text).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! One agent for each state directory: a lock that the kernel drops when its holder dies.
+//! An `flock` on the state directory, so that only one agent uses it at a time.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, Write};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-/// How long to wait for somebody who only looks at the lock, and how often.
+/// The retry interval and count while another process only probes the lock.
 const LOOK: Duration = Duration::from_millis(2);
 const MOST_LOOKS: u32 = 50;
 
@@ -29,7 +29,7 @@ pub enum LockError {
          own --state-dir"
     )]
     Held {
-        /// Which.
+        /// The directory.
         directory: PathBuf,
         /// "mete agent (process 4711)" as far as known.
         holder: String,
@@ -37,16 +37,16 @@ pub enum LockError {
     /// The lock file cannot be used.
     #[error("lock {path}: {source}; it must be on a local file system that this user may write")]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
 impl DirectoryLock {
-    /// Locks `directory`, which must exist. `who` is what another process is told about us.
+    /// Locks `directory`, which must exist. `who` names the holder in other processes' errors.
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be made.
@@ -69,7 +69,7 @@ impl DirectoryLock {
             if errno != Errno::WOULDBLOCK {
                 return Err(failed(errno.into()));
             }
-            // Somebody who only looks is gone in a moment; an agent is not.
+            // A probe releases its shared lock at once; an agent keeps its exclusive one.
             looks = looks.saturating_add(1);
             if looks > MOST_LOOKS || is_held(&file).map_err(failed)? {
                 return Err(held(directory, &file));
@@ -87,7 +87,7 @@ impl DirectoryLock {
         Ok(Self { _file: file, path })
     }
 
-    /// Says whether [`DirectoryLock::take`] would succeed, and takes and makes nothing.
+    /// Checks whether [`DirectoryLock::take`] would succeed, without side effects.
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be read.
@@ -112,7 +112,7 @@ impl DirectoryLock {
     }
 }
 
-/// Whether another process holds a file's lock for itself alone.
+/// Whether another process holds an exclusive lock on the file.
 pub(super) fn is_held(file: &File) -> std::io::Result<bool> {
     match flock(file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => {

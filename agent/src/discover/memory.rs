@@ -1,4 +1,4 @@
-//! Memory of the machine, and how much of it this process may use.
+//! Reads the machine's memory, NUMA nodes and huge page pools, and this process's memory limit.
 
 use std::path::Path;
 
@@ -12,8 +12,8 @@ const MEMINFO: &str = "proc/meminfo";
 /// v1 writes "no limit" as the largest number of whole pages.
 const V1_UNLIMITED: u64 = i64::MAX as u64 / 2;
 
-/// Reads the memory. `limited_by` is the procfs that knows this process's own cgroups; `None` on a
-/// fixture, of which they say nothing.
+/// Reads the memory. `limited_by` is the procfs in which to find this process's cgroups, or `None`
+/// for a fixture.
 ///
 /// # Errors
 /// `meminfo` is missing or names no total.
@@ -44,8 +44,7 @@ impl Memory {
             .map_or(ordinary, |limit| limit.min(ordinary))
     }
 
-    /// What any program may have: neither in pools of huge pages nor on a device. Pages that a
-    /// machine has beyond its memory are counted as all of it.
+    /// The memory that is neither in huge page pools nor on a device, saturating at zero.
     #[must_use]
     pub fn ordinary_bytes(&self) -> u64 {
         let pooled = self.pages.iter().map(PagePool::bytes);
@@ -56,7 +55,7 @@ impl Memory {
         self.machine_bytes.saturating_sub(elsewhere)
     }
 
-    /// The same of one NUMA node.
+    /// The ordinary memory of one NUMA node.
     #[must_use]
     pub fn ordinary_bytes_of(&self, node: &NumaNode) -> u64 {
         if self.is_ordinary(node) {
@@ -151,8 +150,8 @@ pub(super) fn pools(files: &Files) -> Vec<PagePool> {
     pools
 }
 
-/// Takes pages out that programs were promised and have not touched yet: the kernel counts them as
-/// free, and does not say of which node.
+/// Subtracts reserved huge pages from the free ones. The kernel counts them as free until they are
+/// touched, and does not say which node they come from.
 fn promised(files: &Files, pools: &mut [PagePool]) {
     pools.sort_by_key(|pool| (pool.size_bytes, std::cmp::Reverse(pool.free)));
     for of_size in pools.chunk_by_mut(|one, next| one.size_bytes == next.size_bytes) {

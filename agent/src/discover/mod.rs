@@ -1,10 +1,9 @@
-//! What this machine has, read from root paths, so that a directory tree can be a machine.
+//! Hardware discovery from sysfs and procfs.
 //!
-//! The shell calls [`discover`] at start and again when it wants to know what changed. The answer
-//! is plain data, honest about what this process may really use: CPUs outside its affinity mask and
-//! memory above its cgroup's limit are not reported. A missing file has a defined meaning each and
-//! is never an error unless without it nothing can be said. It does not know that a broker exists,
-//! and does not decide what is reserved or shared.
+//! The host layer calls [`discover`] at startup and whenever the machine changes. The roots are
+//! configurable, so tests can describe a machine as a directory tree. The result covers only what
+//! this process may use: its affinity mask and its cgroup's memory limit apply. Missing files have
+//! defaults unless they are essential. This module does not decide what is reserved or offered.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,7 +25,7 @@ use self::files::Files;
 pub use self::glance::Glance;
 use self::pci::PciDevice;
 
-/// Where the kernel's files are.
+/// The mount points of sysfs and procfs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots {
     /// `/sys`.
@@ -45,8 +44,8 @@ impl Default for Roots {
 }
 
 impl Roots {
-    /// Whether these are the running kernel's own files: only then do this process's affinity and
-    /// cgroup say anything about them.
+    /// Whether these are the running kernel's files. Only then do this process's affinity and
+    /// cgroup limits apply.
     #[must_use]
     pub fn live(&self) -> bool {
         *self == Self::default()
@@ -85,7 +84,7 @@ pub struct NumaNode {
     pub has_cpus: bool,
     /// Bytes in all, huge pages among them.
     pub total_bytes: u64,
-    /// To each online node, in their order; empty where the kernel says nothing.
+    /// The distance to each online node, in order; empty if unknown.
     pub distances: Vec<u32>,
 }
 
@@ -98,7 +97,7 @@ pub struct PagePool {
     pub size_bytes: u64,
     /// How many there are.
     pub total: u64,
-    /// How many of them nobody uses.
+    /// How many are free.
     pub free: u64,
 }
 
@@ -135,7 +134,7 @@ pub struct Inventory {
     pub present_cpus: BTreeSet<u32>,
     /// Those of them that are not online.
     pub offline_cpus: BTreeSet<u32>,
-    /// Those that a kubelet has given to containers of its own, for themselves.
+    /// The CPUs that a kubelet has assigned exclusively to its containers.
     pub kubelets_cpus: BTreeSet<u32>,
     /// Memory.
     pub memory: Memory,
@@ -154,23 +153,23 @@ pub struct Inventory {
 /// Why a machine could not be described.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoverError {
-    /// A file without which nothing can be said.
+    /// An essential file is unreadable.
     #[error("read {path}: {source}; is it the root of a {kind}?")]
     Read {
-        /// Which file.
+        /// The file.
         path: PathBuf,
         /// "sysfs" or "procfs".
         kind: &'static str,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// A file with content that has no meaning.
+    /// A file has invalid content.
     #[error("{path} holds {found:?}, expected {expected}")]
     Content {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What is there, shortened.
+        /// The content, truncated.
         found: String,
         /// What should be.
         expected: &'static str,
@@ -188,7 +187,7 @@ pub enum DiscoverError {
 /// Describes the machine below `roots`, with the disk that holds `state_directory`.
 ///
 /// # Errors
-/// A file without which nothing can be said is missing or without meaning.
+/// An essential file is missing or invalid.
 pub fn discover(roots: &Roots, state_directory: &Path) -> Result<Inventory, DiscoverError> {
     let files = Files::below(roots);
     let allowed = roots.live().then(|| cpu::allowed(&files)).flatten();
@@ -203,8 +202,7 @@ pub fn discover(roots: &Roots, state_directory: &Path) -> Result<Inventory, Disc
     })
 }
 
-/// Describes a machine that is looked at from outside: all of its hardware, and neither disk nor
-/// name.
+/// Describes all of a machine's hardware, without process limits, state disk or host name.
 ///
 /// # Errors
 /// As [`discover`].

@@ -1,8 +1,8 @@
-//! Several agents on one machine: each says which part it was given, and no two parts may meet.
+//! Divides one machine among several agents, whose shares must not overlap.
 //!
-//! The parts are small text files beside each other, one for each agent, locked for as long as the
-//! agent lives, and there for as long as its tasks are, which may outlive it. One more lock orders
-//! those who look and write. Agents of different users do not see each other's parts.
+//! Each agent writes its share to a text file and locks the file while it runs. The share stays
+//! taken while the agent's tasks outlive it. Another lock serializes checks and updates. Agents of
+//! different users do not see each other's shares.
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -21,13 +21,13 @@ pub const LEAST_CPU_MILLI: u64 = 10;
 /// The smallest part of a machine: bytes.
 pub const LEAST_MEMORY_BYTES: u64 = 64 << 20;
 
-/// Beside the parts: locked by whoever looks at them, so that one looks at a time.
+/// The lock file that serializes access to the shares.
 const ORDER: &str = "parts.lock";
 
-/// What one agent was given of its machine.
+/// An agent's share of its machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// All of it (less what is reserved): stands alone.
+    /// The whole machine except what is reserved. No other agent may run.
     Whole,
     /// So much of the shared CPUs and memory (`--share 500m,1GiB`).
     Share {
@@ -108,10 +108,10 @@ impl Part {
     }
 }
 
-/// Why a part cannot be had.
+/// Why an agent cannot have its share.
 #[derive(Debug, thiserror::Error)]
 pub enum PartError {
-    /// Another agent has the whole machine, or this one wants it beside others.
+    /// Another agent has the whole machine, or this one wants it while others run.
     #[error(
         "agent {other}, or tasks of it, run on this machine, and {reason}; give each agent its \
          part with --share CPUS,MEMORY or --cpus SET --memory N"
@@ -122,7 +122,7 @@ pub enum PartError {
         /// Which of the two wants all.
         reason: &'static str,
     },
-    /// It would not be the name of one file. Who starts agents has checked that before.
+    /// The agent's name is not a valid file name.
     #[error("{agent:?} cannot be the name of an agent: it names a file; choose another --name")]
     Name {
         /// The name.
@@ -134,12 +134,12 @@ pub enum PartError {
         /// The name.
         agent: String,
     },
-    /// Two sets meet.
+    /// Two CPU sets overlap.
     #[error("cpus {cpus} were already given to agent {other}; choose others")]
     Overlap {
-        /// Those in both.
+        /// The overlap.
         cpus: String,
-        /// Who has them.
+        /// The other agent.
         other: String,
     },
     /// The sum is above the machine.
@@ -152,14 +152,14 @@ pub enum PartError {
         kind: &'static str,
         /// All parts together.
         asked: u64,
-        /// What is there.
+        /// The machine's total.
         machine: u64,
         /// Given to others.
         others: u64,
         /// What could be asked for.
         left: u64,
     },
-    /// Below the least, or not on this machine.
+    /// The share is too small or names CPUs that are not online.
     #[error("{what}; the smallest part is 10m CPU and 64 MiB, on CPUs that are online: {online}")]
     Invalid {
         /// What is wrong.
@@ -170,29 +170,28 @@ pub enum PartError {
     /// The registry cannot be used.
     #[error("{what} {path}: {source}; name another directory with --run-dir")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// On what.
+        /// The path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// An agent's entry; dropping it gives the part back, unless tasks have outlived the agent. The
-/// file stays until another agent takes a part.
+/// Holds an agent's share. Dropping it releases the share once the agent's tasks have ended. The
+/// next agent to claim a share deletes the file.
 #[derive(Debug)]
 pub struct PartClaim {
     _file: File,
 }
 
-/// Says whether tasks of an agent run, by its name.
+/// Whether tasks of an agent run, by its name.
 pub type HasTasks<'a> = &'a dyn Fn(&str) -> bool;
 
-/// Where the agents of this user on this machine keep what they share while the machine is up:
-/// below `/run/mete` for root, else the user's runtime directory, else a private directory in
-/// `/tmp`.
+/// The per-boot directory that this user's agents share: `/run/mete` for root, else below
+/// `XDG_RUNTIME_DIR`, else in `/tmp`.
 #[must_use]
 pub fn runtime_directory() -> PathBuf {
     let uid = rustix::process::geteuid().as_raw();
@@ -212,12 +211,11 @@ pub fn run_directory(runtime_directory: &Path, agent: &str) -> PathBuf {
     runtime_directory.join("agents").join(agent)
 }
 
-/// The same for a host whose runtime directory is on a disk, as in many containers: in memory if
-/// there is such a place that is private to this user.
+/// Like [`run_directory`], but uses `/dev/shm` if the runtime directory is on a disk, as in many
+/// containers.
 ///
-/// Each run makes and removes half a dozen small files there, which a disk's file system is slow at
-/// (measured with ext4 at a few hundred starts: more than all the rest of a start). What is there
-/// already from an earlier agent process is never left for another place.
+/// Each run creates and deletes half a dozen small files there, which on ext4 took longer than the
+/// rest of a start. A directory that an earlier agent process has used is always kept.
 #[must_use]
 pub fn run_directory_in_memory(runtime_directory: &Path, agent: &str) -> PathBuf {
     let usual = run_directory(runtime_directory, agent);
@@ -281,10 +279,10 @@ pub fn private_directory(directory: &Path) -> std::io::Result<()> {
     is_private(directory)
 }
 
-/// Says whether [`private_directory`] would succeed, and makes nothing.
+/// Checks whether [`private_directory`] would succeed, without side effects.
 ///
 /// # Errors
-/// As that one.
+/// The same as for [`private_directory`].
 pub fn could_be_private(directory: &Path) -> std::io::Result<()> {
     let above = directory.ancestors().find(|above| above.exists());
     match above {
@@ -313,10 +311,10 @@ fn io<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> 
     }
 }
 
-/// Takes `part` of the machine for `agent`, if it meets no other's.
+/// Claims `part` of the machine for `agent`.
 ///
 /// # Errors
-/// The part is too small, not on this machine, or meets the part of another running agent.
+/// The share is too small, is not on this machine, or overlaps another agent's.
 pub fn claim(
     directory: &Path,
     agent: &str,
@@ -345,10 +343,10 @@ pub fn claim(
     Ok(PartClaim { _file: file })
 }
 
-/// Says whether [`claim`] would succeed, and takes and makes nothing.
+/// Checks whether [`claim`] would succeed, without side effects.
 ///
 /// # Errors
-/// As that one.
+/// The same as for [`claim`].
 pub fn look(
     directory: &Path,
     agent: &str,
@@ -367,8 +365,8 @@ pub fn look(
     }
 }
 
-/// Holds a part against those of the agents that live, as long as `gate` is open nobody else does;
-/// returns the files that nobody holds any more.
+/// Checks a share against those of the other agents, and returns the stale files. Locks `gate`,
+/// which excludes other agents until it is closed.
 fn fits(
     gate: &File,
     directory: &Path,
@@ -404,8 +402,7 @@ fn open(path: &Path) -> std::io::Result<File> {
         .open(path)
 }
 
-/// The part in a file that some process holds, or of an agent that is away while its tasks run;
-/// `None` of a file that nobody holds.
+/// The share in a file, or `None` if the file is unlocked and its agent has no tasks left.
 fn living(path: &Path, is_away: bool) -> std::io::Result<Option<Part>> {
     let file = File::open(path)?;
     if !is_held(&file)? && !is_away {
@@ -413,11 +410,11 @@ fn living(path: &Path, is_away: bool) -> std::io::Result<Option<Part>> {
     }
     let mut text = String::new();
     (&file).take(100_000).read_to_string(&mut text)?;
-    // A newer agent's form that we cannot read: nothing is safe beside it.
+    // Treat a newer, unreadable format as the whole machine.
     Ok(Some(Part::decode(&text).unwrap_or(Part::Whole)))
 }
 
-/// What can be said of a part without the other agents.
+/// The checks that do not depend on other agents.
 fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError> {
     if crate::isolate::check_name(agent).is_err() {
         return Err(PartError::Name {

@@ -1,10 +1,10 @@
-//! Accelerators and network interfaces on the PCI bus, with the NUMA node that each is close to.
+//! Lists the accelerators and network interfaces on the PCI bus, with their NUMA nodes.
 
 use super::files::Files;
 
 const FOLDER: &str = "sys/bus/pci/devices";
 
-/// Displays of mainboards, for whoever manages them: never an accelerator.
+/// Vendors of management (BMC) display controllers, which are not accelerators.
 const BOARD_DISPLAYS: [&str; 2] = ["1a03", "102b"];
 
 /// What a device is for.

@@ -1,9 +1,9 @@
-//! A runtime directory of its own: for agents that are not to meet the others of this machine, such
-//! as those of one dev cluster.
+//! Private runtime directories, for agents that must not see the machine's other agents, such as
+//! those of a dev cluster.
 //!
-//! It is `<home>/run`, or, where that would be on a disk, a place in memory that `<home>/run` links
-//! to. The link is made first and names a place that nobody else can have: what is there is always
-//! found again from `home`, and never by another.
+//! The directory is `<home>/run`. If that is on a disk, it is a symlink to a uniquely named
+//! directory in memory. The link is created first, so the directory can always be found from
+//! `home`.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::symlink;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::part::{is_in_memory, private_directory, private_memory};
 use crate::removal;
 
-/// Beginning of the name of every such place in memory.
+/// The name prefix of the directories in memory.
 const NAME: &str = "separate-";
 
 /// The runtime directory of the agents whose states are in `home`: found, or chosen and made.
@@ -33,7 +33,7 @@ pub fn runtime_directory_of(home: &Path) -> io::Result<PathBuf> {
             private_directory(&place)?;
             return Ok(place);
         }
-        // What is there already from an earlier process is never left for another place.
+        // Keep using the directory of an earlier process.
         Ok(_) => return Ok(usual),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -65,7 +65,7 @@ pub fn remove_runtime_directory_of(home: &Path) -> io::Result<()> {
     }
 }
 
-/// Where a link leads, if that is a place of the kind that is made here.
+/// The link's target, if it is a directory that this module creates.
 fn linked(link: &Path) -> Option<PathBuf> {
     let place = std::fs::read_link(link).ok()?;
     let named = place.file_name()?.to_str()?.starts_with(NAME);

@@ -1,7 +1,6 @@
-//! What each leaf is to hold, and what follows from that for the CPUs of all others.
+//! The desired limits of every task cgroup, and the shared CPU set derived from them.
 //!
-//! Only what was given out is kept; the set that the other tasks share is derived from it. It knows
-//! no files: [`super::Isolation`] writes what this says.
+//! Only grants are stored. This module does no I/O; [`super::Isolation`] writes the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +8,10 @@ use super::numa::Numa;
 use super::{IsolateError, Leaf, Limits, Seat};
 use crate::discover::cpu::format_list;
 
-/// The CPUs of those who have none of their own. An empty set is nobody's, and is never written.
+/// The CPU sets of everything without exclusive cores. An empty set is never written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CommonCpus {
-    /// Of all tasks without cores of their own.
+    /// Of all tasks without exclusive cores.
     pub shared: BTreeSet<u32>,
     /// Of the shims.
     pub shims: BTreeSet<u32>,
@@ -35,35 +34,34 @@ impl CommonCpus {
     }
 }
 
-/// One leaf.
 #[derive(Debug, Clone)]
 struct Entry {
-    /// None while it is being made, and where nobody knows what it is to hold but cores.
+    /// `None` while the cgroup is being created, or if only its cores are known.
     leaf: Option<Leaf>,
     limits: Limits,
-    /// No run knows it.
+    /// It belongs to no known run.
     is_strange: bool,
 }
 
-/// All leaves of one agent, by name.
+/// All task cgroups of one agent, by name.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     leaves: BTreeMap<String, Entry>,
-    /// The containers of nests, by the names of those.
+    /// The containers of each pod cgroup.
     pub(super) seats: BTreeMap<String, Vec<Seat>>,
-    /// The CPUs that may be shared at all: neither kept back nor isolated. None: all.
+    /// The CPUs that may be shared at all: neither reserved nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
     /// The CPUs that are kept for the host and never granted.
     pub(super) reserved: BTreeSet<u32>,
     pub(super) numa: Numa,
-    /// Pinned leaves that had no CPU to run on at the last comparison with the kernel.
+    /// Pinned task cgroups that had no CPU to run on at the last comparison with the kernel.
     pub(super) without_cpu: Vec<String>,
-    /// The sets of all others were written by this process.
+    /// This process has written the shared sets.
     pub(super) is_settled: bool,
 }
 
 impl Book {
-    /// The cores that are somebody's own, but for one leaf's.
+    /// The exclusive cores of all task cgroups but `except`.
     pub(super) fn own(&self, except: &str) -> BTreeSet<u32> {
         let others = self.leaves.iter().filter(|(name, _)| *name != except);
         others
@@ -80,8 +78,8 @@ impl Book {
         free & self.may_share.as_ref().unwrap_or(free)
     }
 
-    /// What is left of `all` for those who have none of their own. If CPUs go offline until none is
-    /// left to share, they get the reserved ones.
+    /// Derives the shared sets from the online CPUs `all`. If no shareable CPU is online, shared
+    /// tasks get the reserved ones.
     pub(super) fn common(&self, all: &BTreeSet<u32>) -> CommonCpus {
         let free = self.free(all);
         let (shared, reserved) = (self.shared(&free), &free & &self.reserved);
@@ -90,18 +88,18 @@ impl Book {
         };
         CommonCpus {
             shared: or(&shared, &reserved),
-            // Somewhere they must run, and they take next to nothing.
+            // Shims must run somewhere, and use almost no CPU.
             shims: or(&free, all),
             fallback: or(&reserved, &shared),
             online: all.clone(),
         }
     }
 
-    /// Enters a leaf that is about to be made or changed, if nobody is left without a CPU by it;
-    /// `all` is `None` where nothing keeps CPUs apart.
+    /// Registers a task cgroup that is about to be created or changed. `all` is the online CPUs, or
+    /// `None` without a cpuset controller.
     ///
     /// # Errors
-    /// Its cores are another's, or no CPU would be left for those who share.
+    /// Another task has its cores, or no CPU would remain for shared tasks.
     pub(super) fn enter(
         &mut self,
         name: &str,
@@ -150,7 +148,7 @@ impl Book {
         })
     }
 
-    /// Notes a leaf that was just made, or was found. Without its place it is never compared.
+    /// Records a task cgroup that was created or adopted. Without `leaf` it is never reconciled.
     pub(super) fn note(&mut self, name: String, leaf: Option<Leaf>, limits: Limits) {
         let entry = Entry {
             leaf,
@@ -160,8 +158,7 @@ impl Book {
         self.leaves.insert(name, entry);
     }
 
-    /// Sets aside the cores of leaves that no run knows; gives back those of strangers that are not
-    /// among them any more.
+    /// Replaces the set of orphaned cgroups, whose cores stay unavailable to others.
     pub(super) fn set_aside(&mut self, strangers: BTreeMap<String, Vec<u32>>) {
         self.leaves.retain(|_, entry| !entry.is_strange);
         for (name, cores) in strangers {
@@ -178,14 +175,14 @@ impl Book {
         }
     }
 
-    /// Takes a leaf out that is gone; says whether it had CPUs of its own.
+    /// Removes a task cgroup, and returns whether it had exclusive cores.
     pub(super) fn leave(&mut self, name: &str) -> bool {
         self.seats.remove(name);
         let gone = self.leaves.remove(name);
         gone.is_some_and(|gone| !gone.limits.cores.is_empty())
     }
 
-    /// Takes out the leaves that were there and are gone.
+    /// Takes out the task cgroups that were there and are gone.
     pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &Leaf) -> bool) {
         self.leaves.retain(|name, entry| {
             let leaf = entry.leaf.as_ref();
@@ -197,13 +194,13 @@ impl Book {
         });
     }
 
-    /// Whether it is the leaf of a run.
+    /// Whether it is the task cgroup of a run.
     pub(super) fn knows(&self, name: &str) -> bool {
         let known = self.leaves.get(name);
         known.is_some_and(|entry| !entry.is_strange)
     }
 
-    /// One that is there whole, with what it is to hold.
+    /// A fully created task cgroup and its desired limits.
     pub(super) fn get(&self, name: &str) -> Option<(Leaf, Limits)> {
         let entry = self.leaves.get(name)?;
         Some((entry.leaf.clone()?, entry.limits.clone()))
@@ -213,7 +210,7 @@ impl Book {
         self.leaves.keys().cloned().collect()
     }
 
-    /// The names of the pinned leaves whose cpusets may depend on the shared CPUs.
+    /// The names of the pinned task cgroups whose cpusets may depend on the shared CPUs.
     pub(super) fn pinned_followers(&self, common: &CommonCpus) -> impl Iterator<Item = &String> {
         let is_fallback_shared = !common.fallback.is_subset(&self.reserved);
         self.leaves.iter().filter_map(move |(name, entry)| {
@@ -229,7 +226,7 @@ impl Book {
         self.leaves.values().any(|it| !it.limits.mems.is_empty())
     }
 
-    /// The leaves without cores of their own.
+    /// The task cgroups without exclusive cores.
     pub(super) fn sharing(&self) -> impl Iterator<Item = &Leaf> {
         let sharing = self.leaves.values();
         sharing

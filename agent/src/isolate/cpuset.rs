@@ -14,7 +14,7 @@ pub(super) const MEMS: &str = "cpuset.mems";
 /// Attempts to narrow a cpuset in which containers are starting.
 const MAX_ATTEMPTS: u32 = 10;
 
-/// The directory of a leaf's cpuset. On v1, several leaves may share it.
+/// The directory of a task cgroup's cpuset. On v1, several task cgroups may share it.
 pub(super) fn directory(leaf: &Leaf) -> Option<&PathBuf> {
     let v1 = leaf.v1.get(&Controller::Cpuset);
     v1.map(|own| &own.directory).or(leaf.v2.as_ref())

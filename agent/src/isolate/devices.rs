@@ -1,5 +1,5 @@
-//! Which device nodes a run may open: a list of rules, for the `devices` controller of v1 as lines
-//! and for v2 as a small program that the kernel asks at each opening.
+//! Device access control: an allowlist, written to the `devices` controller on cgroup v1 and
+//! compiled to a BPF program on v2.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,20 +10,20 @@ use std::path::Path;
 use super::files::{self, CgroupFiles};
 use super::{Difference, IsolateError};
 
-/// One permission. Without a number it is for all numbers.
+/// One allowlist entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceRule {
     /// A block device, not a character device.
     pub block: bool,
-    /// The driver's number.
+    /// The major number.
     pub major: u32,
-    /// The device's number with its driver.
+    /// The minor number; `None` matches all.
     pub minor: Option<u32>,
     /// May be read.
     pub read: bool,
     /// May be written.
     pub write: bool,
-    /// A node for it may be made.
+    /// May be created with mknod.
     pub make: bool,
 }
 
@@ -85,8 +85,7 @@ impl fmt::Display for DeviceRule {
     }
 }
 
-/// What every program may expect of a machine: null, zero, full, random, urandom, tty, ptmx and the
-/// terminals made through it.
+/// The devices that every task may use: null, zero, full, random, urandom, tty, ptmx and pts.
 const EVERYBODYS: [DeviceRule; 8] = [
     DeviceRule::plain(1, Some(3)),
     DeviceRule::plain(1, Some(5)),
@@ -98,7 +97,7 @@ const EVERYBODYS: [DeviceRule; 8] = [
     DeviceRule::plain(136, None),
 ];
 
-/// Everybody's and those of the grant, each node once.
+/// The default rules merged with the granted ones.
 pub(super) fn rules(granted: &[DeviceRule]) -> Vec<DeviceRule> {
     let mut rules: Vec<DeviceRule> = EVERYBODYS.to_vec();
     for granted in granted {
@@ -117,8 +116,8 @@ pub(super) fn rules(granted: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Makes a v1 group hold exactly these rules. Only what differs is written, so that an open device
-/// stays usable whatever else changes. Gives what was there instead.
+/// Sets a v1 cgroup's rules, and returns the previous ones if they differed. Only differences are
+/// written, so an open device stays usable.
 pub(super) fn hold_v1(
     files: &dyn CgroupFiles,
     directory: &Path,
@@ -167,8 +166,8 @@ pub(super) fn hold_v1(
     }
 }
 
-/// Makes a v2 group hold exactly these rules, by one program that replaces an earlier one at once.
-/// Gives what was there instead.
+/// Sets a v2 cgroup's rules by replacing its program atomically, and returns the previous program's
+/// name if it differed.
 pub(super) fn hold_v2(
     files: &dyn CgroupFiles,
     directory: &Path,
@@ -196,7 +195,7 @@ pub(super) fn hold_v2(
     }))
 }
 
-/// One instruction of the kernel's machine: operation, registers, jump, number.
+/// One BPF instruction (`struct bpf_insn`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct Instruction {
@@ -229,10 +228,10 @@ const SHIFT_RIGHT: u8 = 0x77;
 const JUMP_IF_OTHER: u8 = 0x55;
 const LEAVE: u8 = 0x95;
 
-/// The program: is given kind and access in one number, then major and minor; says 1 for yes.
+/// Compiles rules to a `BPF_PROG_TYPE_CGROUP_DEVICE` program, which returns 1 to allow access.
 ///
-/// Each rule is a row of comparisons that jump to the next one. It has no loops and no calls, so
-/// every kernel that knows such programs takes it.
+/// Each rule is a series of comparisons that jump to the next rule on a mismatch. There are no
+/// loops or calls, so every kernel with this program type accepts it.
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     const BLOCK: i32 = 1;
     const CHARACTER: i32 = 2;
@@ -272,7 +271,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     program
 }
 
-/// What all programs of ours are called, and by which one is told from another: at most 15 bytes.
+/// The name prefix of mete's programs. A name has at most 15 bytes.
 pub(super) const PROGRAM: &str = "mete_";
 
 /// The name of a program: a digest of what it does.

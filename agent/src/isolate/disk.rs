@@ -1,9 +1,7 @@
-//! How much a directory may take of its disk: a project quota of ext4 or xfs, where the file system
-//! has it in force.
+//! Limits the disk usage of a task's directory with an ext4 or XFS project quota.
 //!
-//! Everything that is made below the directory belongs to its project, whoever makes it. The number
-//! of the project is worked out from the directory's path and is nobody's who has something there.
-//! It is never written down: the directory itself carries it.
+//! Every file below the directory belongs to its project, whoever creates it. The project id is the
+//! first unused one from a hash of the path. It is stored only on the directory itself.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +13,7 @@ use rustix::ioctl::{Getter, Setter, ioctl, opcode};
 
 use super::{Enforcement, EnforcementLevel};
 
-/// Numbers of projects of ours: people choose small ones.
+/// The range of project ids. Administrators usually choose small ones.
 const FIRST: u32 = 0x4000_0000;
 const COUNT: u32 = 0x4000_0000;
 
@@ -25,7 +23,7 @@ const TRIES: u32 = 64;
 /// The kernel's limits of space are in blocks of this size.
 const BLOCK: u64 = 1024;
 
-/// What a task's directory may take.
+/// The disk quota of a task's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskLimit {
     /// Made if it is not there.
@@ -34,7 +32,7 @@ pub struct DiskLimit {
     pub bytes: u64,
 }
 
-/// Whether what is below `directory` can be limited, for the master and for people.
+/// Reports whether disk usage below `directory` can be limited.
 #[must_use]
 pub fn disk_enforcement(directory: &Path) -> Enforcement {
     let at = directory.display();
@@ -63,7 +61,7 @@ pub fn disk_enforcement(directory: &Path) -> Enforcement {
     }
 }
 
-/// Makes the directory, and has the kernel hold the limit for all that is made in it from now on.
+/// Creates the directory and applies the quota to everything created in it later.
 ///
 /// # Errors
 /// The kernel refuses, or no number is free.
@@ -75,10 +73,10 @@ pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
         if usage(&directory, number)? > 0 {
             continue;
         }
-        // First the limit: whatever is in the project has one.
+        // Set the limit first, so that the project is never unlimited.
         set_limit(&directory, number, limit.bytes)?;
         enter(&directory, number)?;
-        // The directory itself is the first and only thing in it, unless another came as well.
+        // The directory is the project's only inode, unless another one raced for the same id.
         if usage(&directory, number)? <= 1 {
             return Ok(());
         }
@@ -124,9 +122,9 @@ fn enter(directory: &File, project: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Orders of quotactl(2) for projects.
+/// The quotactl(2) command number for project quotas.
 fn order(command: libc::c_int) -> libc::c_int {
-    /// Beside users and groups.
+    /// `PRJQUOTA`.
     const OF_PROJECTS: libc::c_int = 2;
     (command << 8) | OF_PROJECTS
 }

@@ -1,11 +1,11 @@
-//! How far each kind of limit is held on this host, for the master and for people.
+//! Reports how strictly this host enforces each kind of limit.
 
 use super::{Controller, Isolation, V2};
 
-/// How far a limit is held on this host.
+/// How strictly a limit is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EnforcementLevel {
-    /// The kernel holds it.
+    /// The kernel enforces it.
     Enforced,
     /// Bound to the named cores, but others may run there and the task may change it.
     AffinityOnly,
@@ -13,16 +13,16 @@ pub enum EnforcementLevel {
     AccountedOnly,
 }
 
-/// One kind of resource and how far it is held.
+/// The enforcement of one kind of resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enforcement {
     /// "cpu", "memory", "cores", "pids", "pages", "devices", "tracking", "disk" or "view".
     pub kind: &'static str,
-    /// How far.
+    /// The level.
     pub level: EnforcementLevel,
-    /// Why, for people.
+    /// An explanation for the operator.
     pub fact: String,
-    /// What would make it better; empty when nothing would.
+    /// How to improve it; empty if there is no way.
     pub fix: String,
 }
 

@@ -1,15 +1,15 @@
-//! What the kernel counted for one run.
+//! The usage and limit counters of a run's cgroup.
 
-/// What the kernel counted for a run; 0 = none or unknown.
+/// A run's cgroup counters; 0 means none or unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Facts {
     /// CPU time of all its processes, nanoseconds.
     pub cpu_ns: u64,
-    /// Most memory at one time, bytes.
+    /// Peak memory usage in bytes.
     pub memory_peak_bytes: u64,
     /// Time kept waiting by its CPU limit, nanoseconds.
     pub throttled_ns: u64,
-    /// Processes killed for want of memory.
+    /// Processes killed for lack of memory.
     pub oom_kills: u64,
     /// Times its own memory limit was reached.
     pub memory_limit_hits: u64,
@@ -22,7 +22,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Why processes were killed for want of memory, if any were.
+    /// Why processes were killed for lack of memory, if any were.
     #[must_use]
     pub fn out_of_memory(&self) -> Option<OutOfMemory> {
         if self.oom_kills == 0 {

@@ -1,5 +1,4 @@
-//! The few file operations that control groups need, so that a test can record, refuse or lose
-//! them.
+//! File operations on cgroupfs, behind a trait so that tests can record, fail or drop them.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -8,48 +7,48 @@ use super::devices::Instruction;
 use super::programs;
 use super::{IsolateError, group_above, name_of};
 
-/// What is done to the kernel's cgroup files.
+/// The operations on cgroupfs.
 pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     /// The whole content.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn read(&self, path: &Path) -> io::Result<String>;
 
     /// Writes `value` in one call; the file is never made.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn write(&self, path: &Path, value: &str) -> io::Result<()>;
 
     /// Makes one directory.
     ///
     /// # Errors
-    /// As the kernel says; `AlreadyExists` included.
+    /// The system call failed; `AlreadyExists` included.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Removes one empty directory.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
 
     /// The names of what is in a directory.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn names(&self, path: &Path) -> io::Result<Names>;
 
-    /// The name of our program that a v2 group asks for devices, if it has one.
+    /// The name of mete's device program on a v2 cgroup, if it has one.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn device_program(&self, group: &Path) -> io::Result<Option<String>>;
 
-    /// Gives a v2 group such a program, in place of an earlier one of ours.
+    /// Attaches a device program to a v2 cgroup, replacing mete's earlier one.
     ///
     /// # Errors
-    /// As the kernel says.
+    /// The system call failed.
     fn set_device_program(
         &self,
         group: &Path,
@@ -67,7 +66,7 @@ pub struct Names {
     pub directories: Vec<String>,
 }
 
-/// The kernel's own.
+/// The real cgroupfs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KernelFiles;
 
@@ -144,7 +143,7 @@ pub(super) fn write(files: &dyn CgroupFiles, path: &Path, value: &str) -> Result
         .map_err(|source| error(format!("write {value:?} to"), path, source))
 }
 
-/// Makes a directory unless it is there; says whether it was made.
+/// Makes a directory unless it is there; returns whether it was made.
 pub(super) fn make(files: &dyn CgroupFiles, path: &Path) -> Result<bool, IsolateError> {
     match files.make_directory(path) {
         Ok(()) => Ok(true),
@@ -153,7 +152,7 @@ pub(super) fn make(files: &dyn CgroupFiles, path: &Path) -> Result<bool, Isolate
     }
 }
 
-/// Groups within each other that a task may have left in its own.
+/// The maximum depth of child cgroups that are removed with a task's cgroup.
 const MOST_LEVELS: u32 = 32;
 
 /// Removes a directory unless it is gone already, with the empty groups that its task made in it.
@@ -181,12 +180,11 @@ fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(),
     }
 }
 
-/// The group that is made for a trial. Always the same, so that one that was left by a process that
-/// was killed meanwhile goes with the next one.
+/// The cgroup created to test permissions. Its name is fixed, so the next probe removes one that a
+/// killed process left.
 pub(super) const PROBE: &str = "probe";
 
-/// Proves that this user may make groups in `directory`: that it is there says nothing, since
-/// another user may have made it.
+/// Checks that this user can create cgroups in `directory`, which another user may have created.
 pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), IsolateError> {
     let child = directory.join(PROBE);
     remove(files, &child)?;
@@ -194,22 +192,22 @@ pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), Iso
     remove(files, &child)
 }
 
-/// Removes the group directory above a leaf when no other leaf is in it.
+/// Removes the group directory above a task cgroup when no other task cgroup is in it.
 pub(super) fn remove_group(files: &dyn CgroupFiles, leaf: &Path) {
     if let Some(group) = group_above(leaf) {
-        // Another leaf in it makes this fail, and then it must.
+        // Another task cgroup in it makes this fail, and then it must.
         let _kept = files.remove_directory(group);
     }
 }
 
-/// The leaves below a top, by group and run, whoever made them. Directories of these names are no
-/// groups.
+/// The task cgroups below `top`, named `GROUP/RUN`, whoever created them. Skips the directories in
+/// `others`.
 pub(super) fn leaves(
     files: &dyn CgroupFiles,
     top: &Path,
     others: &[&str],
 ) -> Vec<(String, PathBuf)> {
-    // What goes away meanwhile is no leaf.
+    // What goes away meanwhile is no task cgroup.
     let below = |at: &Path| files.names(at).unwrap_or_default().directories;
     let groups = below(top).into_iter();
     groups

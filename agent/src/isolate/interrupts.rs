@@ -1,8 +1,7 @@
-//! Interrupts of devices, kept off the cores that tasks have for themselves.
+//! Moves device interrupts off exclusive cores through `/proc/irq/*/smp_affinity_list`.
 //!
-//! Where each may arrive is a file of the kernel's. What it said before is noted, so that it comes
-//! back with the cores, also by a later agent. Some are bound to a core by their driver and cannot
-//! be moved: they are left, and counted.
+//! The original affinity is saved, so that it can be restored when the cores are released, even by
+//! a restarted agent. Interrupts that their driver pins to a core are left alone and counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,23 +21,22 @@ struct Moved {
     now: Cpus,
 }
 
-/// The interrupts of this machine.
+/// The IRQ affinities that the agent manages.
 #[derive(Debug)]
 pub struct Interrupts {
     folder: PathBuf,
-    /// Else those that an earlier agent has moved come back.
+    /// If false, only restores the interrupts that an earlier agent moved.
     are_kept_off: bool,
     /// By their numbers.
     moved: BTreeMap<u32, Moved>,
-    /// The kernel does not let them go, as long as the cores are these.
+    /// Interrupts that the kernel refused to move off the current `cores`.
     bound: BTreeSet<u32>,
     cores: Cpus,
     note: Note,
 }
 
 impl Interrupts {
-    /// Those below `procfs`, with what an earlier process of this agent has done to them in this
-    /// boot. Nothing is moved yet.
+    /// Loads the changes that an earlier agent process made in this boot. Moves nothing yet.
     #[must_use]
     pub fn of(procfs: &Path, runs: &Path, boot_id: &str, are_kept_off: bool) -> Self {
         let note = Note::read(runs, NAME, boot_id);
@@ -59,7 +57,7 @@ impl Interrupts {
         }
     }
 
-    /// Lets them arrive on `all` CPUs but these cores.
+    /// Moves interrupts off `cores`, onto the rest of `all` if need be.
     pub(super) fn keep_off(&mut self, cores: Cpus, all: &Cpus) {
         let cores = if self.are_kept_off {
             cores
@@ -108,7 +106,7 @@ impl Interrupts {
             return;
         };
         let moved = self.moved.remove(&number);
-        // What somebody else has written since is what it comes back to.
+        // If another program changed the affinity meanwhile, that is the value to restore.
         let before = match moved {
             Some(moved) if moved.now == here => moved.before,
             Some(_) | None => here.clone(),

@@ -1,4 +1,4 @@
-//! Both versions joined: the one door to control groups that the runtime and the shim use.
+//! [`Isolation`], the interface through which runtimes and shims use cgroup v1 and v2 together.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,10 @@ use super::{
     KernelFiles, Leaf, LeafName, LeafV1, Limits, OwnThreads, PartLimits, V1, V2, check_name, numa,
 };
 
-/// Tries, of which the last one's error counts.
 const TRIES: usize = 5;
 
-/// Again while something is missing: another agent that leaves removes the directory above both
-/// when it is empty, which it is between our making that one and our own.
+/// Retries while a path is missing. Another agent that exits can remove the empty `mete` directory
+/// between its creation and that of this agent's directory in it.
 fn while_missing<T>(mut step: impl FnMut() -> Result<T, IsolateError>) -> Result<T, IsolateError> {
     for _ in 1..TRIES {
         match step() {
@@ -26,19 +25,19 @@ fn while_missing<T>(mut step: impl FnMut() -> Result<T, IsolateError>) -> Result
     step()
 }
 
-/// The control groups of one agent.
+/// The cgroups of one agent.
 #[derive(Debug)]
 pub struct Isolation {
     pub(super) files: Arc<dyn CgroupFiles>,
     pub(super) v1: Option<V1>,
     pub(super) v2: Option<V2>,
     pub(super) part: PartLimits,
-    /// What was tried and refused, for people.
+    /// Why hierarchies or controllers are unusable.
     pub(super) refused: Vec<String>,
-    /// Where nests are made, from every mount; none where they cannot be.
+    /// Where pod cgroups are created; `None` if they cannot be.
     pub(super) nests: Option<NestPlace>,
     book: Mutex<Book>,
-    /// Locked before the book.
+    /// Locked before the registry.
     pub(super) numa_cache: Mutex<numa::Cache>,
     interrupts: Mutex<Option<Interrupts>>,
     own_threads: OnceLock<OwnThreads>,
@@ -53,8 +52,8 @@ impl Isolation {
     pub fn probe(procfs: &Path, chosen: Option<&str>, agent: &str, part: PartLimits) -> Self {
         match Hierarchies::read(procfs, chosen) {
             Ok(mut found) => {
-                // Its own group is another one with each login, passes no controller on while a
-                // shell is in it, and is emptied when a service manager stops the agent.
+                // The agent's own cgroup changes with each login, cannot delegate controllers while
+                // a shell is in it, and is emptied when a service manager stops the agent.
                 let is_free = chosen.is_none() && rustix::process::geteuid().is_root();
                 if let Some(v2) = found.v2.as_mut().filter(|_| is_free) {
                     v2.base.clone_from(&v2.mount);
@@ -71,7 +70,7 @@ impl Isolation {
         }
     }
 
-    /// The same with given hierarchies and file operations.
+    /// Like [`Isolation::probe`], with the given hierarchies and file operations.
     #[must_use]
     pub fn open(
         files: Arc<dyn CgroupFiles>,
@@ -122,7 +121,7 @@ impl Isolation {
         isolation
     }
 
-    /// Without control groups: everything is accounted only.
+    /// Without cgroups: everything is accounted only.
     #[must_use]
     pub fn none(part: PartLimits, why: String) -> Self {
         Self {
@@ -139,7 +138,7 @@ impl Isolation {
         }
     }
 
-    /// For a shim: works on leaves that exist and knows no place of its own.
+    /// For a shim: operates on existing task cgroups and creates none.
     #[must_use]
     pub fn detached() -> Self {
         let files: Arc<dyn CgroupFiles> = Arc::new(KernelFiles);
@@ -157,13 +156,13 @@ impl Isolation {
         }
     }
 
-    /// Whether any control group can be used.
+    /// Whether any cgroup can be used.
     #[must_use]
     pub fn is_some(&self) -> bool {
         self.v1.is_some() || self.v2.is_some()
     }
 
-    /// The v2 directory where shims are born, if there is one.
+    /// The v2 cgroup in which shims start, if there is one.
     #[must_use]
     pub fn shims(&self) -> Option<PathBuf> {
         self.v2.as_ref().map(V2::shims)
@@ -177,7 +176,7 @@ impl Isolation {
         Some(LeafV1 { directory, owned })
     }
 
-    /// What was tried and refused, for people.
+    /// Why hierarchies or controllers are unusable.
     #[must_use]
     pub fn refused(&self) -> &[String] {
         &self.refused
@@ -209,8 +208,8 @@ impl Isolation {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says which CPUs tasks without cores of their own may share at all: neither kept back nor
-    /// isolated. Written with the next grant, or when the book is next compared with the kernel.
+    /// Sets the CPUs that shared tasks may use, which are neither reserved nor isolated. Takes
+    /// effect at the next grant or reconciliation.
     pub fn share_only(&self, cpus: BTreeSet<u32>) {
         let mut book = self.book();
         book.may_share = Some(cpus);
@@ -222,8 +221,7 @@ impl Isolation {
         self.book().reserved = cpus;
     }
 
-    /// Has these interrupts follow the cores that tasks have for themselves. Moved with the next
-    /// grant, or when the book is next compared with the kernel.
+    /// Keeps interrupts off exclusive cores, from the next grant or reconciliation on.
     pub fn place_interrupts(&self, interrupts: Interrupts) {
         *self.interrupts() = Some(interrupts);
     }
@@ -233,23 +231,23 @@ impl Isolation {
         locked.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps the threads of this process off those cores as well, from the next grant on.
+    /// Keeps this process's threads off exclusive cores, from the next grant on.
     pub fn place_own_threads(&self) {
         let _placed = self.own_threads.set(OwnThreads::new());
     }
 
-    /// The CPUs that this agent's tasks may use at all; `None` where nothing keeps them apart.
+    /// All CPUs that this agent's tasks may use; `None` without a cpuset controller.
     pub(super) fn cpus(&self) -> Option<BTreeSet<u32>> {
         self.versions().find_map(Cgroups::cpus)
     }
 
-    /// Takes the cores of all leaves that are known from everybody else, at once.
+    /// Removes all known exclusive cores from the shared sets immediately.
     pub fn settle(&self) {
-        // What is refused now is tried again when the book is next compared with the kernel.
+        // The next reconciliation retries a failure.
         let _later = self.share(&mut self.book());
     }
 
-    /// Writes what the others have beside those with cores of their own.
+    /// Writes the shared CPU sets, and moves interrupts and the agent's threads to match.
     pub(super) fn share(&self, book: &mut Book) -> Result<Vec<Difference>, IsolateError> {
         let Some(all) = self.cpus() else {
             return Ok(Vec::new());
@@ -273,16 +271,17 @@ impl Isolation {
         Ok(found)
     }
 
-    /// Makes a leaf with its limits, in every hierarchy used, and takes its cores from all others.
-    /// Rebuilds the top once if somebody removed it. On failure what was made is removed again.
+    /// Creates a task cgroup with its limits in every hierarchy, and removes its cores from the
+    /// shared sets. Recreates the agent's top cgroup once if that was deleted. Cleans up on
+    /// failure.
     ///
     /// # Errors
-    /// The first thing that the kernel refused; or that somebody would be left without a CPU.
+    /// The kernel refused a write, or some task would be left without a CPU.
     pub fn create(&self, name: LeafName<'_>, limits: &Limits) -> Result<Leaf, IsolateError> {
         self.make(name, limits, |limits| self.create_once(name, limits))
     }
 
-    /// The same with a way to make the leaf once.
+    /// Like [`Isolation::create`], with `once` to create the directories.
     pub(super) fn make(
         &self,
         name: LeafName<'_>,
@@ -315,7 +314,8 @@ impl Isolation {
                 return Err(error);
             }
         };
-        // Nobody is in it yet: whoever has to make room for it does so before its first process.
+        // The cgroup is still empty, so other tasks leave its cores before its first process
+        // starts.
         let mut book = self.book();
         let takes = !limits.cores.is_empty();
         let follows = !initial.mems.is_empty() || leaf.is_nest;
@@ -343,7 +343,7 @@ impl Isolation {
         }
     }
 
-    /// A size that the kernel does not have cannot be given; silence would be a smaller task.
+    /// Rejects huge page sizes that the kernel lacks, rather than silently granting less.
     fn check_pages(&self, limits: &Limits) -> Result<(), IsolateError> {
         let v1 = self.v1.iter().flat_map(V1::page_sizes);
         let sizes: BTreeSet<u64> = v1
@@ -357,7 +357,7 @@ impl Isolation {
         }
     }
 
-    /// Takes a leaf of an earlier agent process into the book; changes nothing.
+    /// Registers a task cgroup of an earlier agent process, without changing it.
     pub fn know(&self, leaf: &Leaf, limits: &Limits) {
         if let Some(name) = leaf.name() {
             let limits = self.applicable(limits);
@@ -365,7 +365,7 @@ impl Isolation {
         }
     }
 
-    /// The same for one of which nobody has written down more than its cores.
+    /// Like [`Isolation::know`], for a cgroup of which only the cores were recorded.
     pub fn know_cores(&self, leaf: &Leaf, cores: &[u32]) {
         if let Some(name) = leaf.name() {
             let limits = Limits {
@@ -376,12 +376,12 @@ impl Isolation {
         }
     }
 
-    /// Gives a leaf other limits while its processes run. Only what differs is written: a device
-    /// that is open stays usable when the cores change.
+    /// Changes the limits of a running task. Only differences are written, so an open device stays
+    /// usable.
     ///
     /// # Errors
-    /// As for [`Isolation::create`]; then the book holds the new limits and
-    /// [`Isolation::reconcile`] tries again, unless they were refused before anything was written.
+    /// As for [`Isolation::create`]. [`Isolation::reconcile`] retries the new limits, unless they
+    /// were rejected before any write.
     pub fn change(&self, leaf: &Leaf, limits: &Limits) -> Result<(), IsolateError> {
         let limits = self.applicable(limits);
         self.check_pages(&limits)?;
@@ -404,7 +404,7 @@ impl Isolation {
         let mut leaf = Leaf::default();
         for version in self.versions() {
             if let Err(error) = version.create(name, limits, &mut leaf) {
-                // The first error is the one to tell; an empty leaf always goes.
+                // Report the first error. Removing an empty cgroup succeeds.
                 let _told = self.remove(&leaf);
                 return Err(error);
             }
@@ -425,7 +425,7 @@ impl Isolation {
         limits
     }
 
-    /// Moves the calling, single-threaded process into the v1 part of a leaf.
+    /// Moves the calling, single-threaded process into the v1 part of a task cgroup.
     ///
     /// # Errors
     /// The hierarchy that refused.
@@ -435,7 +435,7 @@ impl Isolation {
             .map_or(Ok(()), |version| version.enter(leaf))
     }
 
-    /// Moves the calling process into the v2 leaf: only where it could not be born there.
+    /// Moves the calling process into the v2 cgroup, for kernels without `CLONE_INTO_CGROUP`.
     ///
     /// # Errors
     /// The kernel refused.
@@ -454,7 +454,7 @@ impl Isolation {
         }
     }
 
-    /// One pass of SIGKILL to everything in the leaf.
+    /// One pass of SIGKILL to everything in the task cgroup.
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
@@ -463,7 +463,7 @@ impl Isolation {
             .map_or(Ok(()), |version| version.kill(leaf))
     }
 
-    /// Whether any process is in the leaf; `None` when cgroups do not track it.
+    /// Whether any process is in the task cgroup; `None` when cgroups do not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
@@ -472,7 +472,7 @@ impl Isolation {
             .map_or(Ok(None), |version| version.populated(leaf))
     }
 
-    /// The processes in the leaf; `None` when cgroups do not track it.
+    /// The processes in the task cgroup; `None` when cgroups do not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
@@ -481,7 +481,7 @@ impl Isolation {
             .map_or(Ok(None), |version| version.processes(leaf))
     }
 
-    /// What the kernel counted for the leaf.
+    /// Reads the cgroup's counters.
     #[must_use]
     pub fn facts(&self, leaf: &Leaf) -> Facts {
         let mut facts = Facts::default();
@@ -490,12 +490,12 @@ impl Isolation {
         facts
     }
 
-    /// Removes an empty leaf from every hierarchy.
+    /// Removes an empty task cgroup from every hierarchy.
     ///
     /// # Errors
     /// Busy: some process is still in it, or the kernel is not done with it. Try again.
     pub fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        // Try all before telling the first error: one busy hierarchy must not keep the others.
+        // Try every hierarchy before returning the first error.
         let results: Vec<_> = self
             .versions()
             .map(|version| version.remove(leaf))
@@ -506,17 +506,16 @@ impl Isolation {
         Ok(())
     }
 
-    /// Its cores are free for others. To be called for a leaf that stays only when nothing runs in
-    /// it any more.
+    /// Releases a task cgroup's cores. Call it for a cgroup that still exists only if it is empty.
     pub(crate) fn give_up(&self, leaf: &Leaf) {
         let mut book = self.book();
         if leaf.name().is_some_and(|name| book.leave(&name)) {
-            // What is refused now is written when the book is next compared with the kernel.
+            // The next reconciliation retries a failure.
             let _later = self.share(&mut book);
         }
     }
 
-    /// Removes the agent's own directories where nothing is left in them; says whether all are
+    /// Removes the agent's own directories where nothing is left in them; returns whether all are
     /// gone.
     pub fn remove_top(&self) -> bool {
         // Both, whatever becomes of the first.

@@ -1,4 +1,4 @@
-//! What a run may have, as the files of each cgroup version.
+//! Translates a run's limits into the control files and values of cgroup v1 and v2.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use super::files::{self, CgroupFiles};
 use super::pages::PageSize;
 use super::{Controller, DiskLimit, IsolateError, cpuset};
 
-/// The files that limit huge pages: those in use, and those promised to a mapping.
+/// The files that limit huge pages in use and huge page reservations.
 pub(super) const PAGES_V1: [&str; 2] = ["limit_in_bytes", "rsvd.limit_in_bytes"];
 pub(super) const PAGES_V2: [&str; 2] = ["max", "rsvd.max"];
 /// The period of CPU quota, microseconds.
@@ -21,40 +21,40 @@ const LEAST_QUOTA_MILLI: u64 = 10;
 /// More than any machine has, and less than the kernel refuses.
 const MOST_QUOTA_MILLI: u64 = 1_000_000_000;
 
-/// No process comes into being with less memory, bytes: its stack, tables and first pages are
-/// charged to it (measured on x86-64: the smallest program of a C library fails at 384 KiB).
+/// The smallest memory limit under which a process can start, in bytes. On x86-64 the smallest libc
+/// program fails at 384 KiB.
 pub const LEAST_MEMORY: u64 = 512 << 10;
 
 /// What the kernel is to enforce for one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Share of contended CPU, milli-CPUs; 0 takes the kernel's least.
+    /// The CPU weight in milli-CPUs; 0 means the kernel's minimum.
     pub cpu_milli: u64,
-    /// Most CPU time per time, milli-CPUs. Never together with `cores`.
+    /// The CPU quota in milli-CPUs. Never together with `cores`.
     pub cpu_limit_milli: Option<u64>,
-    /// Most memory, bytes; rounded up to whole pages.
+    /// The memory limit in bytes, rounded up to whole pages.
     pub memory_bytes: Option<u64>,
     /// The granted memory in bytes, if it may differ from the limit.
     pub memory_request: Option<u64>,
-    /// Most processes and threads.
+    /// The maximum number of processes and threads.
     pub pids: Option<u64>,
     /// Named logical CPUs; empty: the shared set.
     pub cores: Vec<u32>,
-    /// Of a nest with `cores`: some of its containers run on the shared set.
+    /// For a pod with `cores`: some of its containers run on the shared set.
     pub also_shares: bool,
     /// NUMA nodes on which its memory or huge pages are charged; empty: none in particular.
     pub mems: Vec<u32>,
-    /// Huge pages by their size in bytes; of every other size there are none for it.
+    /// Huge page counts by page size in bytes. Other sizes are limited to zero.
     pub pages: BTreeMap<u64, u64>,
     /// Device nodes it may open, beside those that every task may.
     pub devices: Vec<DeviceRule>,
-    /// What its directory may take; not held by a control group.
+    /// The disk quota, which the file system enforces.
     pub disk: Option<DiskLimit>,
 }
 
 impl Limits {
-    /// The limits to write to an existing leaf, whose CPUs and memory nodes depend on the other
-    /// leaves and are written separately.
+    /// The limits to write to an existing task cgroup, whose CPUs and memory nodes depend on the
+    /// other task cgroups and are written separately.
     pub(super) fn without_cpuset(&self) -> Self {
         Self {
             // Keeps `cores` out of `cpuset.cpus`, while they still rule out a CPU quota.
@@ -65,25 +65,25 @@ impl Limits {
     }
 }
 
-/// The part of the machine that one of several agents was given; limits of its top directory.
+/// An agent's share of the machine, as limits on its top cgroup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartLimits {
-    /// Most CPU time per time for everything on this agent. Never together with `cores`.
+    /// The CPU quota of all tasks together, in milli-CPUs. Never together with `cores`.
     pub cpu_milli: Option<u64>,
     /// Only these logical CPUs; empty: all.
     pub cores: Vec<u32>,
-    /// Most memory, bytes.
+    /// The memory limit in bytes.
     pub memory_bytes: Option<u64>,
 }
 
-/// A control file that does not hold what it should.
+/// A control file whose value differs from the desired one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
-    /// Which.
+    /// The path.
     pub path: PathBuf,
     /// What was wanted.
     pub wanted: String,
-    /// What is there.
+    /// The actual value.
     pub found: String,
 }
 
@@ -102,7 +102,7 @@ impl fmt::Display for Difference {
     }
 }
 
-/// One file and what it is to hold.
+/// A control file and its desired value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Setting {
     pub(super) controller: Controller,
@@ -169,7 +169,7 @@ fn whole_pages(bytes: u64) -> u64 {
     bytes.div_ceil(page).saturating_mul(page)
 }
 
-/// What a v1 leaf is to hold. The weight is on its group.
+/// The settings of a v1 task cgroup. The weight is set on its parent.
 pub(super) fn leaf_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
@@ -188,7 +188,7 @@ pub(super) fn leaf_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     settings
 }
 
-/// What a v2 leaf is to hold. The weight is on its group.
+/// The settings of a v2 task cgroup. The weight is set on its parent.
 pub(super) fn leaf_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()) {
@@ -227,7 +227,7 @@ pub(super) fn group_v2(limits: &Limits) -> Vec<Setting> {
     )]
 }
 
-/// What a v1 top is to hold. Its cpuset is filled by `v1.rs`, since it may not be empty.
+/// The settings of the agent's v1 top cgroup. `v1.rs` fills its cpuset, which must not be empty.
 pub(super) fn top_v1(part: &PartLimits) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
@@ -243,7 +243,7 @@ pub(super) fn top_v1(part: &PartLimits) -> Vec<Setting> {
     settings
 }
 
-/// What a v2 top is to hold.
+/// The settings of the agent's v2 top cgroup.
 pub(super) fn top_v2(part: &PartLimits) -> Vec<Setting> {
     let mut settings = Vec::new();
     if let Some(limit) = part.cpu_milli.filter(|_| part.cores.is_empty()) {
@@ -273,7 +273,7 @@ fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
     ]
 }
 
-/// Memory alone may never be above memory with swap: where a limit rises, that one goes first.
+/// Raises the memory+swap limit first, because the memory limit may never exceed it.
 pub(super) fn raise_swap_v1(
     files: &dyn CgroupFiles,
     directory: &Path,
@@ -306,7 +306,7 @@ fn pids(most: Option<u64>) -> Vec<Setting> {
 }
 
 fn cpuset(limits: &Limits) -> Vec<Setting> {
-    // Those of a nest that also shares follow the shared set.
+    // Those of a pod cgroup that also shares follow the shared set.
     let cores = if limits.also_shares {
         &Vec::new()
     } else {
@@ -320,8 +320,7 @@ fn cpuset(limits: &Limits) -> Vec<Setting> {
         .collect()
 }
 
-/// Both what is used and what is promised to a mapping, for every size: where nothing was granted
-/// there is nothing.
+/// Limits both usage and reservations for every page size, to zero where none were granted.
 pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Vec<Setting> {
     let [used, promised] = files;
     let mut settings = Vec::new();
@@ -336,8 +335,7 @@ pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Ve
     settings
 }
 
-/// Writes one setting unless the kernel holds it already, and reads it back. Gives what was there
-/// instead.
+/// Writes a setting if it differs and verifies it. Returns the difference that was found.
 pub(super) fn apply(
     files: &dyn CgroupFiles,
     directory: &Path,
@@ -357,7 +355,7 @@ pub(super) fn apply(
     }
 }
 
-/// Gives each directory its CPUs. Nobody's set is not written, and what is gone needs none.
+/// Writes each directory's CPUs, skipping empty sets and deleted cgroups.
 pub(super) fn give_cpus<'a>(
     files: &dyn CgroupFiles,
     sets: impl Iterator<Item = (PathBuf, &'a BTreeSet<u32>)>,
@@ -369,7 +367,7 @@ pub(super) fn give_cpus<'a>(
     Ok(found)
 }
 
-/// What the kernel holds instead, if it is something else.
+/// Compares a control file with its setting.
 pub(super) fn difference(
     files: &dyn CgroupFiles,
     directory: &Path,

@@ -1,35 +1,32 @@
-//! From a grant to the kernel: control groups of either version behind the same verbs.
+//! Enforces grants with Linux cgroups, v1 and v2.
 //!
-//! The runtime asks [`Isolation`] for a [`Leaf`] with [`Limits`]; the shim enters it, kills it and
-//! reads its counters. Which hierarchy serves which controller is decided for each controller from
-//! mountinfo, never from path names, so a hybrid host uses both versions for one task. What the
-//! host cannot enforce is said, per kind, in [`Isolation::enforcement`]; nothing is dropped
-//! silently.
+//! A runtime asks [`Isolation`] for a [`Leaf`] with [`Limits`]; the shim enters it, kills it and
+//! reads its counters. Each controller's hierarchy comes from `mountinfo`, so on a hybrid host one
+//! task uses both versions. [`Isolation::enforcement`] reports what the host cannot enforce.
 //!
-//! No directory outside `<cgroup root>/mete/<agent>` is ever written, moved or removed, with two
-//! exceptions on v2: controllers are switched on along the path from the root down, and an agent
-//! that is alone in an inner node moves itself into a leaf there, since an inner node may hold no
-//! process. Who owns a task is not known here. `<agent>` is what the caller names the agent by,
-//! unlike any other on this machine.
+//! Promises: nothing outside `<cgroup root>/mete/<agent>` is written or removed, with two
+//! exceptions on v2. Controllers are enabled along the path from the root, and processes in the
+//! base cgroup may be moved into a child, because an inner cgroup cannot hold any. `<agent>` must
+//! be unique on the machine.
 //!
 //! ```text
-//! <cgroup root>/mete/<agent>/     "top": carries the agent's part of the machine as limits
-//!     shims/                      where the shims live (v1: cpuset only)
-//!     shared/                     v1 cpuset: the one directory of all tasks without cores of their
-//!                                 own; v1 devices: of all without devices of their own;
-//!                                 v2 with cpuset: above the groups of the former
-//!     <group>/<run>/              the leaf of one run; CPU weight on <group>, the rest on <run>
+//! <cgroup root>/mete/<agent>/     the "top" cgroup, limited to the agent's share of the machine
+//!     shims/                      the shims (v1: cpuset only)
+//!     shared/                     v1 cpuset: all tasks without exclusive cores
+//!                                 v1 devices: all tasks without granted devices
+//!                                 v2 with cpuset: the parent of tasks without exclusive cores
+//!     <group>/<run>/              one run: CPU weight on <group>, other limits on <run>
 //! ```
 //!
-//! A run of a container runtime has a [`Nest`] for a leaf: the runtime makes a group in it for each
-//! container. It is told one path for all hierarchies, so a nest is at the same path in each.
+//! A run of containers gets a [`Nest`], in which the container runtime creates one cgroup per
+//! container.
 //!
-//! A task with cores of its own has exactly those, and nobody else of ours has them: the set that
-//! all others share follows each grant and each end. What every leaf is to hold is written down in
-//! a book; [`Isolation::reconcile`] compares it with the kernel and repairs what differs.
+//! No other task of this agent runs on a task's exclusive cores: the shared CPU set is updated at
+//! every start and end. [`Isolation::reconcile`] compares the desired limits with the kernel's and
+//! repairs differences.
 //!
-//! Beside control groups stands what no controller does: the limit of a directory on its disk, and
-//! parts of caches.
+//! Disk quotas, cache allocation and IRQ affinity are not cgroup controllers, but are also enforced
+//! here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -134,28 +131,28 @@ impl Controller {
     }
 }
 
-/// The directory of a leaf in one v1 hierarchy.
+/// A task cgroup's directory in one v1 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafV1 {
-    /// Where.
+    /// The path.
     pub directory: PathBuf,
     /// False: shared with other tasks; entered, never killed, read or removed.
     pub owned: bool,
 }
 
-/// The control groups of one run, by path. Empty on a host without usable ones.
+/// The paths of one run's cgroups. Empty on a host without usable cgroups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leaf {
     /// In the v2 tree.
     pub v2: Option<PathBuf>,
     /// In each v1 hierarchy.
     pub v1: BTreeMap<Controller, LeafV1>,
-    /// Somebody else makes groups in it and guards their devices: see [`Nest`].
+    /// A container runtime creates child cgroups in it and controls their devices; see [`Nest`].
     pub is_nest: bool,
 }
 
 impl Leaf {
-    /// Whether the host gave nothing at all.
+    /// Whether the run has no cgroup at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.v2.is_none() && self.v1.is_empty()
@@ -198,7 +195,7 @@ impl Leaf {
     }
 }
 
-/// Names of a leaf below the agent's top; each one directory name.
+/// The path components of a task cgroup below the agent's top cgroup.
 #[derive(Debug, Clone, Copy)]
 pub struct LeafName<'a> {
     /// The task group. A run with exclusive cores must be the only one in it.
@@ -208,8 +205,8 @@ pub struct LeafName<'a> {
 }
 
 impl LeafName<'_> {
-    /// The run of a group that has no other. Both are one directory, `GROUP.main`: to make and
-    /// remove control groups is much of what a short task costs.
+    /// The run name for a group with a single run. Both share one directory, `GROUP.main`, because
+    /// creating and removing cgroups is much of a short task's cost.
     pub const ALONE: &'static str = "main";
 
     /// Its directory, below the one that has all groups. A cpuset with exclusive cores always gets
@@ -221,13 +218,13 @@ impl LeafName<'_> {
     }
 }
 
-/// The directory of a leaf's group, unless the leaf is that itself.
+/// The group's directory, unless group and run share one.
 fn group_above(leaf: &Path) -> Option<&Path> {
     let is_alone = leaf.extension().is_some_and(|run| run == LeafName::ALONE);
     leaf.parent().filter(|_| !is_alone)
 }
 
-/// `GROUP/RUN` of a leaf's directory.
+/// `GROUP/RUN` of a task cgroup's directory.
 fn name_of(leaf: &Path) -> Option<String> {
     let (group, run) = match group_above(leaf) {
         Some(group) => (group.file_name()?, leaf.file_name()?),
@@ -236,9 +233,9 @@ fn name_of(leaf: &Path) -> Option<String> {
     Some(format!("{}/{}", group.to_str()?, run.to_str()?))
 }
 
-/// The verbs, the same for both versions. Each touches only what its version holds of a leaf.
+/// The operations that both cgroup versions implement, each on its own part of a task cgroup.
 pub trait Cgroups: std::fmt::Debug + Send + Sync {
-    /// What it serves here.
+    /// The controllers that this version provides here.
     fn controllers(&self) -> Vec<Controller>;
 
     /// Makes the agent's top directories, with `part` as their limits. Harmless when repeated.
@@ -247,7 +244,7 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The first write that the kernel refused.
     fn prepare_top(&self, part: &PartLimits) -> Result<(), IsolateError>;
 
-    /// Makes the group and leaf directories, writes `limits`, reads them back, and adds the
+    /// Makes the group and task cgroup directories, writes `limits`, reads them back, and adds the
     /// directories to `leaf`.
     ///
     /// # Errors
@@ -259,7 +256,7 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
         leaf: &mut Leaf,
     ) -> Result<(), IsolateError>;
 
-    /// Makes a leaf hold `limits`, writing only what differs; gives what was there instead.
+    /// Applies `limits`, writing only what differs. Returns the differences.
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
@@ -268,15 +265,15 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The CPUs that this agent's tasks may use at all; `None` if it does not serve them.
     fn cpus(&self) -> Option<BTreeSet<u32>>;
 
-    /// Gives the CPUs of those who have none of their own to the common directories, and to the
-    /// `leaves` that have a directory of their own for another reason.
+    /// Writes the shared CPU sets to the common cgroups, and to those of `leaves`, which have their
+    /// own cpuset but no exclusive cores.
     ///
     /// # Errors
     /// As for [`Cgroups::hold`].
     fn share(&self, common: &CommonCpus, leaves: &[&Leaf])
     -> Result<Vec<Difference>, IsolateError>;
 
-    /// Adds the directories of all leaves below the agent's top, whoever made them, by name.
+    /// Adds the directories of all task cgroups below the agent's top, whoever made them, by name.
     fn find_leaves(&self, found: &mut BTreeMap<String, Leaf>);
 
     /// Moves the calling, single-threaded process in.
@@ -285,37 +282,37 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The hierarchy that refused.
     fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError>;
 
-    /// Sends SIGKILL to every process in the leaf. One pass: repeat until [`Cgroups::populated`]
-    /// says no.
+    /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until
+    /// [`Cgroups::populated`] says no.
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
     fn kill(&self, leaf: &Leaf) -> Result<(), IsolateError>;
 
-    /// Whether any process is in the leaf; `None` if this version does not track it.
+    /// Whether any process is in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
     fn populated(&self, leaf: &Leaf) -> Result<Option<bool>, IsolateError>;
 
-    /// The processes in the leaf; `None` if this version does not track it.
+    /// The processes in the task cgroup; `None` if this version does not track it.
     ///
     /// # Errors
     /// A control file that should be there cannot be read.
     fn processes(&self, leaf: &Leaf) -> Result<Option<Vec<u32>>, IsolateError>;
 
-    /// Adds what the kernel counted to `facts`. A counter this kernel lacks stays as it is.
+    /// Reads the cgroup's counters into `facts`. Counters that this kernel lacks are unchanged.
     fn read_facts(&self, leaf: &Leaf, facts: &mut Facts);
 
-    /// Removes the leaf's own directories, and the group's if it is then empty. A directory that is
-    /// not there counts as removed.
+    /// Removes the task cgroup's own directories, and the group's if it is then empty. A directory
+    /// that is not there counts as removed.
     ///
     /// # Errors
     /// The kernel says it is busy: try again.
     fn remove(&self, leaf: &Leaf) -> Result<(), IsolateError>;
 }
 
-/// What the kernel would not do.
+/// Why a cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum IsolateError {
     /// One file or directory operation.
@@ -323,9 +320,9 @@ pub enum IsolateError {
     Io {
         /// "write 5 to", "make", "remove", "read".
         what: String,
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
@@ -338,16 +335,16 @@ pub enum IsolateError {
         /// As given.
         name: String,
     },
-    /// No place for the groups of a container runtime.
+    /// Pod cgroups cannot be created.
     #[error(transparent)]
     NoNests(#[from] NoNests),
-    /// Cores that another leaf has.
+    /// Cores that another task cgroup has.
     #[error("cores {cores} are another task's that has not ended, or could not be cleared away")]
     CoresTaken {
-        /// Which.
+        /// The cores.
         cores: String,
     },
-    /// Nobody who shares would have a CPU.
+    /// No CPU would remain for shared tasks.
     #[error(
         "cores {cores} cannot be given out: no CPU would be left for {sharing} task(s) without \
          cores of their own"
@@ -376,13 +373,13 @@ pub enum IsolateError {
 }
 
 impl IsolateError {
-    /// Whether the kernel said "busy", which passes.
+    /// Whether the error is `EBUSY`, which is transient.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::ResourceBusy)
     }
 
-    /// Whether something that should be there is not.
+    /// Whether the error is `ENOENT`.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound)

@@ -1,12 +1,12 @@
-//! Which cgroup hierarchies this host has, and where this process is in each: read from
-//! `self/mountinfo` and `self/cgroup`, never guessed from path names.
+//! Finds the host's cgroup hierarchies and this process's cgroup in each, from
+//! `/proc/self/mountinfo` and `/proc/self/cgroup`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::Controller;
 
-/// One hierarchy and the place in it below which the agent may work.
+/// A hierarchy's mount point and the agent's base directory in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home {
     /// Where it is mounted.

@@ -1,9 +1,8 @@
-//! Control groups for a container runtime, which makes one of its own for each container.
+//! Pod cgroups: the parents under which a container runtime creates a cgroup per container.
 //!
-//! The runtime is told one path for all hierarchies and makes what is missing there, also in those
-//! that mete does not use. So a nest lies at the same path in each: where this agent keeps CPUs
-//! apart, so that nobody's cores reach a container. What is in it is never wider than it is, since
-//! the kernel permits nothing else.
+//! The runtime takes one path for all hierarchies and creates it where it is missing, even in
+//! hierarchies that mete does not use. A pod cgroup therefore has the same path in each, taken from
+//! the cpuset hierarchy. The kernel keeps every container within the pod's cpuset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,27 +16,27 @@ use super::{
     check_name,
 };
 
-/// The control groups around all containers of one run.
+/// The parent cgroup of all containers of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Nest {
-    /// Their limits, and the way to what is in them.
+    /// Its directories.
     pub leaf: Leaf,
     /// The path in every hierarchy, for the container runtime.
     pub parent: String,
 }
 
-/// Where one container belongs in a nest that has cores.
+/// The CPU placement of one container in a pod with exclusive cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seat {
-    /// The same for all its attempts.
+    /// The container's name, which is the same for all its attempts.
     pub name: String,
-    /// The container runtime's, after which it names the container's control groups.
+    /// The container id, after which the runtime names the container's cgroups.
     pub id: String,
     /// None = the shared set.
     pub cores: BTreeSet<u32>,
 }
 
-/// Why no container can be kept within limits here.
+/// The agent cannot create pod cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this agent has no control groups of its own, so containers would have no limits; run it as \
@@ -45,7 +44,7 @@ pub struct Seat {
 )]
 pub struct NoNests;
 
-/// Where nests are made.
+/// Where pod cgroups are made.
 #[derive(Debug, Clone)]
 pub(super) struct NestPlace {
     /// From each mount to the agent's own directory.
@@ -55,7 +54,7 @@ pub(super) struct NestPlace {
 }
 
 impl NestPlace {
-    /// The place of CPUs where they are kept apart, else any that there is.
+    /// Uses the agent's path in the cpuset hierarchy if there is one, else in any other.
     pub(super) fn find(found: &Hierarchies, agent: &str) -> Option<Self> {
         let cpus = found.v1.get(&Controller::Cpuset);
         let home = cpus.or(found.v2.as_ref());
@@ -74,7 +73,8 @@ pub(super) fn directories(mount: &Path, inside: &Path) -> Vec<PathBuf> {
     path_down(mount, &names)
 }
 
-/// Gives `all` to a nest, and to each cgroup in it the CPUs that `cpus_of` returns for its name.
+/// Gives `all` to a pod cgroup, and to each cgroup in it the CPUs that `cpus_of` returns for its
+/// name.
 pub(super) fn confine(
     files: &dyn CgroupFiles,
     nest: &Path,
@@ -89,13 +89,13 @@ pub(super) fn confine(
         }
         Ok(())
     })?;
-    // One that had none yet was not written by anybody.
+    // A cpuset that was still empty is new, not drifted.
     found.retain(|difference| !difference.found.is_empty());
     Ok([found, own].concat())
 }
 
 impl Isolation {
-    /// Takes a container into the book, in place of an earlier one of its name; changes nothing.
+    /// Registers a container's placement, replacing any of the same name. Writes nothing.
     pub fn know_seat(&self, nest: &Nest, seat: Seat) {
         let mut book = self.book();
         let seats = book
@@ -106,8 +106,8 @@ impl Isolation {
         seats.push(seat);
     }
 
-    /// Keeps a container of a nest with cores in its place. Before its start that makes the cpuset
-    /// which the runtime would make, and would give all that the nest has.
+    /// Pins a container in a pod with exclusive cores. Called before its start, it creates the
+    /// cpuset that the runtime would otherwise fill with all of the pod's CPUs.
     ///
     /// # Errors
     /// What the kernel refused.
@@ -121,8 +121,8 @@ impl Isolation {
         self.pin(&book, &name, &book.common(&online)).map(drop)
     }
 
-    /// Gives a container these of its nest's huge pages, by size in bytes, and none of other sizes.
-    /// Container runtimes do that only when they are set up for it.
+    /// Gives a container these of its pod cgroup's huge pages, by size in bytes, and none of other
+    /// sizes. Container runtimes do that only when they are set up for it.
     ///
     /// # Errors
     /// What the kernel refused.
@@ -153,7 +153,7 @@ impl Isolation {
             .try_for_each(|setting| limits::apply(&*self.files, &at, setting).map(drop))
     }
 
-    /// The bytes of memory in a nest that the kernel gets back only by killing.
+    /// The bytes of memory in a pod cgroup that the kernel gets back only by killing.
     #[must_use]
     pub fn memory_held(&self, nest: &Leaf) -> Option<u64> {
         let (at, keys) = match nest.v1.get(&Controller::Memory) {
@@ -164,10 +164,10 @@ impl Isolation {
         keys.iter().map(|key| files::keyed(&text, key)).sum()
     }
 
-    /// Says whether nests can be made here.
+    /// Checks that pod cgroups can be created.
     ///
     /// # Errors
-    /// There are no control groups to make them in.
+    /// There are no cgroups to make them in.
     pub fn has_nests(&self) -> Result<(), NoNests> {
         match self.nests {
             Some(_) => Ok(()),
@@ -175,7 +175,7 @@ impl Isolation {
         }
     }
 
-    /// Where a nest of this name and these limits would be made.
+    /// Where a pod cgroup of this name and these limits would be made.
     ///
     /// # Errors
     /// There can be none, or it cannot have this name.
@@ -190,7 +190,8 @@ impl Isolation {
         Ok(inside.join(name.group).join(name.run))
     }
 
-    /// Makes a nest with its limits in every hierarchy used, and takes its cores from all others.
+    /// Makes a pod cgroup with its limits in every hierarchy used, and takes its cores from all
+    /// others.
     ///
     /// # Errors
     /// As for [`Isolation::create`]; or there can be none here.
@@ -214,14 +215,14 @@ impl Isolation {
             v2.map_or(Ok(()), |v2| v2.nest(inside, limits, &mut leaf))
         });
         if let Err(error) = made {
-            // The first error is the one to tell; an empty nest always goes.
+            // Report the first error. Removing an empty cgroup succeeds.
             let _told = self.remove(&leaf);
             return Err(error);
         }
         Ok(leaf)
     }
 
-    /// Removes an empty nest from every hierarchy, with what the runtime has left in it.
+    /// Removes an empty pod cgroup from every hierarchy, with what the runtime has left in it.
     ///
     /// # Errors
     /// Busy: some process is still in it, or the kernel is not done with it. Try again.
@@ -239,7 +240,7 @@ impl Isolation {
         self.remove(&nest.leaf)
     }
 
-    /// Removes what is left of the agent's own directories where only nests were.
+    /// Removes the agent's directories from hierarchies that only pod cgroups used.
     pub(super) fn remove_nest_tops(&self) {
         let Some(place) = &self.nests else { return };
         for mount in &place.mounts {

@@ -1,7 +1,8 @@
 //! Binds the memory of tasks to the NUMA nodes that [`zones`] chooses, through `cpuset.mems`.
 //!
 //! The kernel migrates a task's pages when its nodes change, and the write returns when it is done.
-//! That can take long, so this module has its own lock and never holds the book's while it writes.
+//! That can take long, so this module has its own lock and never holds the registry's while it
+//! writes.
 
 mod zones;
 
@@ -25,7 +26,8 @@ pub(super) struct Numa {
     topology: Option<Arc<Topology>>,
     /// No cpuset is restricted, so an unbound task starts without a placement.
     is_idle: bool,
-    /// Leaves that may allocate beyond the nodes of their grant, with all the nodes they may use.
+    /// Task cgroups that may allocate beyond the nodes of their grant, with all the nodes they may
+    /// use.
     pub(super) widened: BTreeMap<String, Nodes>,
 }
 
@@ -63,8 +65,8 @@ impl Isolation {
         !book.numa.capacity.is_empty() && (!book.numa.is_idle || book.has_bound_memory())
     }
 
-    /// The nodes with which a new leaf is created. On v1, naming any gives it a cpuset of its own,
-    /// which can be confined separately from the others.
+    /// The nodes with which a new task cgroup is created. On v1, naming any gives it a cpuset of
+    /// its own, which can be confined separately from the others.
     pub(super) fn initial_nodes(&self, limits: &Limits) -> Vec<u32> {
         if limits.mems.is_empty() && self.book().has_bound_memory() {
             Vec::from_iter(self.memory_nodes())
@@ -73,10 +75,11 @@ impl Isolation {
         }
     }
 
-    /// Places all memory again because a leaf is new or has new limits.
+    /// Places all memory again because a task cgroup is new or has new limits.
     ///
     /// # Errors
-    /// The leaf cannot be confined, or its grant names nodes that others cannot be moved from.
+    /// The task cgroup cannot be confined, or its grant names nodes that others cannot be moved
+    /// from.
     pub(super) fn make_room(&self, leaf: &Leaf, limits: &Limits) -> Result<(), IsolateError> {
         if !self.needs_placement() {
             return Ok(());
@@ -193,7 +196,7 @@ impl Isolation {
         cpuset::write_parent(files, at, MEMS, nodes, write_children).map(drop)
     }
 
-    /// The bytes of a leaf that the kernel cannot drop, by node.
+    /// The bytes of a task cgroup that the kernel cannot drop, by node.
     fn resident(&self, leaf: &Leaf) -> BTreeMap<u32, u64> {
         let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
         let (at, keys, unit) = match (leaf.v1.get(&Controller::Memory), &leaf.v2) {

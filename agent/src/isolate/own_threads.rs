@@ -1,7 +1,7 @@
-//! This process's own threads, kept off the cores that tasks have for themselves.
+//! Keeps the agent's own threads off exclusive cores with `sched_setaffinity`.
 //!
-//! Where every other CPU is busy, the kernel would let them run there, in front of the task. What
-//! they keep off still counts as this process's: [`allowed`] says which CPUs it may use at all.
+//! Otherwise the kernel would run them there when every other CPU is busy. [`allowed`] still
+//! includes the avoided cores, so they remain in the inventory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ type Cpus = BTreeSet<u32>;
 static LEFT: Mutex<BTreeMap<u64, Cpus>> = Mutex::new(BTreeMap::new());
 static AGENTS: AtomicU64 = AtomicU64::new(0);
 
-/// One agent's cores; when it is dropped, this process is back on them.
+/// One agent's exclusive cores. Dropping it lets the process use them again.
 #[derive(Debug)]
 pub struct OwnThreads(u64);
 
@@ -27,7 +27,7 @@ impl OwnThreads {
         Self(AGENTS.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Leaves these cores to their tasks, and comes back on those of before.
+    /// Moves all threads off `cores`, and lets them use the cores that were avoided before.
     pub(super) fn keep_off(&self, cores: Cpus) {
         let mut left = left();
         if left.get(&self.0).is_none_or(Cpus::is_empty) && cores.is_empty() {
@@ -41,7 +41,7 @@ impl OwnThreads {
         let own: Cpus = all.difference(&taken).copied().collect();
         // With no other CPU there is nowhere to go.
         let own = set(if own.is_empty() { &all } else { &own });
-        // A thread that begins meanwhile has the set of the one that began it.
+        // A thread that starts meanwhile inherits its creator's mask.
         for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten() {
             let name = thread
                 .ok()
@@ -67,12 +67,12 @@ impl Drop for OwnThreads {
     }
 }
 
-/// The CPUs that this process may use, those included that it leaves to tasks.
+/// The CPUs that this process may use, including those that it avoids.
 pub(crate) fn allowed() -> Option<Cpus> {
     with(&left())
 }
 
-/// Lets another process use them all.
+/// Sets another process's affinity to all allowed CPUs.
 pub(crate) fn share_with(process: u32) {
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
     if let (Some(process), Some(all)) = (process, allowed()) {
@@ -81,7 +81,7 @@ pub(crate) fn share_with(process: u32) {
 }
 
 fn left() -> MutexGuard<'static, BTreeMap<u64, Cpus>> {
-    // A map of sets has no half states.
+    // A map of sets stays consistent after a panic.
     LEFT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,5 +1,5 @@
-//! Which sizes of huge pages a hierarchy can limit: read from the names of its own files, so that
-//! any size of any architecture is found.
+//! Finds the huge page sizes that the hugetlb controller supports. They come from its file names,
+//! which works on any architecture.
 
 use std::path::Path;
 

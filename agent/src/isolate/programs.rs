@@ -1,5 +1,6 @@
-//! The system call by which a group is given a program: no crate wraps it without a compiler or a
-//! loader behind it, and this needs five of its commands.
+//! Loads and attaches cgroup device programs with raw bpf(2) calls.
+//!
+//! Only five commands are needed, and the crates that wrap them bring a compiler or a loader.
 
 use std::fs::File;
 use std::io;
@@ -14,20 +15,19 @@ const OPEN_BY_ID: libc::c_int = 13;
 const DESCRIBE: libc::c_int = 15;
 const QUERY: libc::c_int = 16;
 
-/// A program that is asked for devices, and the place where it is asked.
+/// `BPF_PROG_TYPE_CGROUP_DEVICE` and the attach type `BPF_CGROUP_DEVICE`.
 const KIND: u32 = 15;
 const PLACE: u32 = 6;
-/// Programs of the groups above count too.
+/// `BPF_F_ALLOW_MULTI`: the programs of ancestor cgroups also run.
 const BESIDE_OTHERS: u32 = 2;
-/// Takes the place of the named one, at once.
+/// `BPF_F_REPLACE`: replaces the given program atomically.
 const REPLACE: u32 = 4;
-/// No group of ours has more programs.
 const MOST: usize = 64;
 
-/// Room for every argument structure of this system call, newer fields included: zero is neutral.
+/// A zeroed `union bpf_attr`, with space for newer fields.
 type Arguments = [u64; 24];
 
-/// Two 32-bit fields that stand beside each other.
+/// Packs two adjacent 32-bit fields.
 fn pair(first: u32, second: u32) -> u64 {
     let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());
     u64::from_ne_bytes([a, b, c, d, e, f, g, h])
@@ -46,7 +46,7 @@ fn descriptor(file: &impl AsRawFd) -> u32 {
     u32::try_from(file.as_raw_fd()).unwrap_or(u32::MAX)
 }
 
-/// What the kernel is told of memory that it reads or writes.
+/// A pointer as a `bpf_attr` field.
 fn address<T>(of: *const T) -> u64 {
     of.expose_provenance().try_into().unwrap_or(0)
 }
@@ -144,12 +144,12 @@ fn name_of(program: &OwnedFd) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&name).into_owned())
 }
 
-/// The name of the program of ours that a group has.
+/// The name of mete's program on a cgroup.
 pub(super) fn name_on(group: &Path) -> io::Result<Option<String>> {
     Ok(present(&File::open(group)?)?.map(|(_, name)| name))
 }
 
-/// Gives a group a program in place of the one of ours that it has.
+/// Attaches a program to a cgroup, replacing mete's earlier one.
 pub(super) fn set(group: &Path, name: &str, program: &[Instruction]) -> io::Result<()> {
     let group = File::open(group)?;
     let earlier = present(&group)?;

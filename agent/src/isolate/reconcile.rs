@@ -1,4 +1,5 @@
-//! The book compared with the kernel: what somebody else has written is written back.
+//! Repairs drift: compares the desired limits with the kernel's files and rewrites those that
+//! differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,18 +8,18 @@ use super::book::Book;
 use super::{Difference, IsolateError, Isolation, Leaf, V1, cpuset, numa};
 use crate::discover::cpu::parse_list;
 
-/// What one look has found.
+/// The result of one reconciliation.
 #[derive(Debug, Default)]
 pub struct Reconciled {
-    /// What the kernel held instead, and holds no longer.
+    /// The differences that were repaired.
     pub repaired: Vec<Difference>,
     /// What could not be repaired.
     pub refused: Vec<IsolateError>,
-    /// Leaves below this agent's top that are nobody's. They are left alone, and keep their cores.
+    /// Task cgroups that belong to no known run. They are left alone and keep their cores.
     pub strangers: Vec<PathBuf>,
 }
 
-/// Grants that cannot be enforced, by the name of the leaf: `GROUP/RUN`.
+/// Grants that cannot be enforced, by the name of the task cgroup: `GROUP/RUN`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     /// Pinned runs whose cores are offline while every other CPU is exclusive.
@@ -39,7 +40,7 @@ impl Reconciled {
 }
 
 impl Isolation {
-    /// Compares what each leaf is to hold with what the kernel holds, and writes what differs.
+    /// Compares every task cgroup with its desired limits and writes what differs.
     pub fn reconcile(&self) -> Reconciled {
         let mut done = Reconciled::default();
         if let Some(v1) = &self.v1 {
@@ -49,7 +50,7 @@ impl Isolation {
         let names = self.book().names();
         let mut without_cpu = Vec::new();
         for name in &names {
-            // Held while one leaf is looked at: it is not changed or removed in between.
+            // Held while one task cgroup is looked at: it is not changed or removed in between.
             let book = self.book();
             let Some((leaf, limits)) = book.get(name) else {
                 continue;
@@ -91,12 +92,12 @@ impl Isolation {
         }
     }
 
-    /// Looks for leaves that no run knows, once all runs that are here are in the book. What an
-    /// agent has left that was killed while it made them is empty, and goes.
+    /// Removes the empty cgroups that a killed agent left behind. Call it after all runs are
+    /// registered.
     pub fn clear_strangers(&self) {
         for (name, leaf) in self.leaves() {
             if !self.book().knows(&name) {
-                // Refused for one that has processes: it keeps what it has.
+                // This fails for a cgroup with processes, which keeps its resources.
                 let _populated = self
                     .versions()
                     .try_for_each(|version| version.remove(&leaf));
@@ -112,7 +113,7 @@ impl Isolation {
         found
     }
 
-    /// Whether a leaf had directories of its own, and none of them is there.
+    /// Whether a task cgroup had directories of its own, and none of them is there.
     fn is_gone(&self, leaf: &Leaf) -> bool {
         let own = leaf.owned_v1().into_iter().chain(leaf.v2.as_deref());
         let is_missing = |at: &Path| {
@@ -124,7 +125,7 @@ impl Isolation {
 
     fn set_aside(&self, book: &mut Book) -> Vec<PathBuf> {
         let mut strangers = self.leaves();
-        // One that could not be removed may have been by somebody else since.
+        // A cgroup that the agent failed to remove may have been removed externally since.
         book.leave_gone(|name, leaf| !strangers.contains_key(name) && self.is_gone(leaf));
         strangers.retain(|name, _| !book.knows(name));
         let cores = strangers
@@ -136,12 +137,12 @@ impl Isolation {
         strangers.values().filter_map(at).collect()
     }
 
-    /// The cores that a leaf has for itself, as its own file says.
+    /// The cores that a task cgroup has for itself, as its own file says.
     fn cores_of(&self, leaf: &Leaf) -> Vec<u32> {
         let directory = cpuset::directory(leaf);
         let text = directory.and_then(|at| self.files.read(&at.join("cpuset.cpus")).ok());
         let cores = text.and_then(|text| parse_list(&text).ok());
-        // With all of them it shares.
+        // A cpuset with all CPUs is not exclusive.
         let own = cores.filter(|cores| self.cpus().as_ref() != Some(cores));
         own.into_iter().flatten().collect()
     }

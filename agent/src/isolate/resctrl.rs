@@ -1,7 +1,7 @@
-//! Parts of caches and of memory bandwidth that are a task's alone, by the kernel's resctrl.
+//! Gives tasks exclusive cache ways and memory bandwidth with the kernel's resctrl.
 //!
-//! A task whose devices come with such parts has a group of its own there. Everything else is in
-//! the default group, from which all parts that the configuration names are kept back.
+//! A task whose devices include such slices gets its own resctrl group. All other processes stay in
+//! the default group, from which every configured slice is removed.
 
 use std::collections::BTreeMap;
 use std::fs::{create_dir, read_to_string, remove_dir, write};
@@ -15,10 +15,10 @@ const SCHEMATA: &str = "schemata";
 /// Amounts by resource and domain.
 type Schemata = BTreeMap<(String, u32), Slice>;
 
-/// Leaves to everybody else what is in none of these parts.
+/// Removes these slices from the default group.
 ///
 /// # Errors
-/// The kernel refuses, for example ways that do not lie side by side.
+/// The kernel refuses, for example because the remaining ways are not contiguous.
 pub(crate) fn keep_back(root: &Path, parts: &[Slice]) -> io::Result<()> {
     let mut common = read(root)?;
     for (place, part) in sum(parts) {
@@ -39,7 +39,7 @@ pub(crate) fn group(root: &Path, run: &str) -> PathBuf {
     root.join(format!("mete.{run}"))
 }
 
-/// Makes a group with these parts; whatever they do not name is as for everybody.
+/// Creates a group with these slices. Other domains are copied from the default group.
 ///
 /// # Errors
 /// The kernel has no more groups, or refuses a part. The group may be there then.
@@ -56,7 +56,7 @@ pub(crate) fn enter(group: &Path) -> io::Result<()> {
     write(group.join("tasks"), "0")
 }
 
-/// Removes a group. Who is still in it is in the default one then.
+/// Removes a group. Its remaining processes move to the default group.
 pub(crate) fn clear(group: &Path) {
     if let Err(error) = remove_dir(group)
         && error.kind() != io::ErrorKind::NotFound
@@ -65,7 +65,7 @@ pub(crate) fn clear(group: &Path) {
     }
 }
 
-/// Several parts of one cache are one.
+/// Merges the slices of each cache.
 fn sum(parts: &[Slice]) -> Schemata {
     let mut all = Schemata::new();
     for part in parts {
@@ -161,7 +161,7 @@ mod tests {
             std::fs::read_to_string(root.join(SCHEMATA)).expect("there"),
             "L3:0=ff\n"
         );
-        // After a restart the same is kept back, not more.
+        // After a restart the same is reserved, not more.
         keep_back(root, &[slice("L3:0=f000"), slice("L3:0=f00")]).expect("held");
         assert_eq!(
             std::fs::read_to_string(root.join(SCHEMATA)).expect("there"),

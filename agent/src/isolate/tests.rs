@@ -1,4 +1,4 @@
-//! Both versions and their mix on a fake kernel that records, refuses and loses writes.
+//! Tests of cgroup v1, v2 and hybrid hosts against a fake cgroupfs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

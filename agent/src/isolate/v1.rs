@@ -1,8 +1,8 @@
-//! cgroup v1: one tree for each controller, each with its own place for us.
+//! The cgroup v1 backend, with one hierarchy per controller.
 //!
-//! Cpuset has no inheritance here, so all shared tasks use one directory and only named cores get
-//! their own. There is no group kill: the freezer holds everything still while it is signalled, and
-//! is always thawed again, whatever fails in between.
+//! v1 cpusets do not inherit, so all shared tasks use one directory and only pinned tasks get their
+//! own. v1 has no `cgroup.kill`, so a kill freezes the cgroup, signals each process and always
+//! thaws it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ impl V1 {
         }
     }
 
-    /// For a shim: knows no place, only works on leaves that exist.
+    /// For a shim: operates on existing task cgroups and creates none.
     #[must_use]
     pub fn detached(files: Arc<dyn CgroupFiles>) -> Self {
         Self::new(files, BTreeMap::new(), "")
@@ -78,7 +78,7 @@ impl V1 {
         tops
     }
 
-    /// Makes a directory hold those of the settings that are its controllers'; gives what differed.
+    /// Applies the settings that belong to the controllers `of`, and returns the differences.
     fn apply(
         &self,
         at: &Path,
@@ -120,8 +120,8 @@ impl V1 {
         limits::apply(&*self.files, directory, &setting)
     }
 
-    /// The kernel takes a CPU that goes offline out of every v1 cpuset for good: when it is back it
-    /// is written again, from the top down.
+    /// Restores CPUs that came back online, from the top down. The kernel permanently removes an
+    /// offline CPU from every v1 cpuset.
     pub(super) fn take_back_cpus(
         &self,
         part: &PartLimits,
@@ -171,7 +171,7 @@ impl V1 {
                 let setting = Setting::new(Controller::Cpuset, "cpuset.cpus", cpus);
                 limits::apply(&*self.files, &top, &setting)?;
             }
-            // What they hold already is for tasks that are in them.
+            // Keep existing values, because tasks may be running in these cgroups.
             for common in ["shared", "shims"] {
                 files::make(&*self.files, &top.join(common))?;
                 self.fill_cpuset(&top.join(common))?;
@@ -198,8 +198,9 @@ impl V1 {
         Some(cpuset::read(&*self.files, &self.top(home), cpuset::MEMS))
     }
 
-    /// Moves the processes of a leaf and of its containers back into their cpusets. When the last
-    /// CPU of a cpuset goes offline, the kernel moves them to an ancestor and leaves them there.
+    /// Moves the processes of a task cgroup and of its containers back into their cpusets. When the
+    /// last CPU of a cpuset goes offline, the kernel moves them to an ancestor and leaves them
+    /// there.
     pub(super) fn reattach(&self, leaf: &Leaf) -> Vec<Difference> {
         let mut found = Vec::new();
         let tracker = leaf.v2.as_deref().or_else(|| Self::tracker(leaf));
@@ -238,18 +239,18 @@ impl V1 {
         });
     }
 
-    /// Those sizes.
     pub(super) fn page_sizes(&self) -> &[PageSize] {
         &self.page_sizes
     }
 
-    /// The directory in which shims stay on the CPUs that are nobody's own.
+    /// The cpuset that keeps shims off exclusive cores.
     pub(super) fn shims(&self) -> Option<PathBuf> {
         let home = self.homes.get(&Controller::Cpuset)?;
         Some(self.top(home).join("shims"))
     }
 
-    /// Removes the agent's own directories if nothing is left in them; says whether they are gone.
+    /// Removes the agent's own directories if nothing is left in them; returns whether they are
+    /// gone.
     pub(super) fn remove_top(&self) -> bool {
         let mut gone = true;
         for top in self.tops() {
@@ -312,7 +313,7 @@ impl V1 {
         Ok(())
     }
 
-    /// Makes a nest at a path inside of every mount; adds its directories to `leaf`.
+    /// Makes a pod cgroup at a path inside of every mount; adds its directories to `leaf`.
     pub(super) fn nest(
         &self,
         inside: &Path,
@@ -336,8 +337,7 @@ impl V1 {
                     self.fill_cpuset(at)?;
                 }
             }
-            // The agent's own directory lies elsewhere in some hierarchies; its part holds here
-            // too.
+            // In some hierarchies the agent's top cgroup is elsewhere, so apply its share here too.
             above.truncate(above.len().saturating_sub(2));
             if let Some(top) = above.last().filter(|top| !self.tops().contains(top)) {
                 self.apply(top, &limits::top_v1(part), &controllers)?;
@@ -347,8 +347,8 @@ impl V1 {
         Ok(())
     }
 
-    /// Makes a leaf's own directory and its group's hold `limits`, as far as they are of these
-    /// controllers. In a nest the devices of each container are guarded by who makes its group.
+    /// Applies `limits` to a task cgroup and its group, for these controllers. In a pod cgroup the
+    /// container runtime controls devices.
     fn fill(
         &self,
         (directory, is_nest): (&Path, bool),
@@ -362,7 +362,7 @@ impl V1 {
             controllers,
         )?;
         if let Some(group) = group.filter(|_| controllers.contains(&Controller::Cpuset)) {
-            // Above its own what it is given now.
+            // The parent must include whatever the child is about to get.
             found.extend(self.copy_down(group, "cpuset.mems")?);
             if limits.cores.is_empty() {
                 found.extend(self.copy_down(group, "cpuset.cpus")?);
@@ -394,10 +394,10 @@ impl V1 {
         self.files.read(&path).ok()?.trim().parse().ok()
     }
 
-    /// How often a limit of this directory was reached, as far as the kernel tells.
+    /// How often the cgroup reached its memory limit.
     ///
-    /// With both limits equal it is the one with swap that is reached first. Some kernels have
-    /// stopped counting (measured on 6.18): there a peak at the limit is what is left to see.
+    /// With equal limits, memory+swap is reached first. Some kernels (6.18, for one) do not count
+    /// failures, so a peak at the limit also counts as a hit.
     fn limit_hits(&self, directory: &Path) -> u64 {
         /// The kernel charges up to so many pages at once, and so may stop that far below.
         const BATCH: u64 = 64 * 4096;
@@ -418,7 +418,7 @@ impl V1 {
         counted.max(u64::from(peak.saturating_add(BATCH) >= limit))
     }
 
-    /// The processes in a directory, and in a nest those in its containers' groups.
+    /// The processes in a directory, and in a pod cgroup those in its containers' groups.
     fn pids(&self, directory: &Path, is_nest: bool) -> Result<Vec<u32>, IsolateError> {
         let read = |at: &Path| files::read(&*self.files, &at.join("cgroup.procs"));
         let mut pids = files::pids(&read(directory)?);
@@ -625,7 +625,7 @@ impl Cgroups for V1 {
     }
 }
 
-/// The CPUs in a file of the kernel; what has no meaning is none.
+/// Parses a CPU list, treating invalid text as empty.
 fn cpus(text: &str) -> BTreeSet<u32> {
     crate::discover::cpu::parse_list(text).unwrap_or_default()
 }

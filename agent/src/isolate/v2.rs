@@ -1,5 +1,7 @@
-//! cgroup v2: one tree. Controllers are switched on from the base down to the groups; a node holds
-//! either children or processes, never both.
+//! The cgroup v2 backend.
+//!
+//! Controllers are enabled from the base down to the groups, and a cgroup holds either children or
+//! processes, never both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,7 +18,7 @@ use super::{
     PartLimits, check_name, cpuset, devices, group_above, nest,
 };
 
-/// Those of this tree that mete uses.
+/// The v2 controllers that mete uses.
 const WANTED: [Controller; 5] = [
     Controller::Cpu,
     Controller::Cpuset,
@@ -35,7 +37,7 @@ pub struct V2 {
     agent: String,
     controllers: Vec<Controller>,
     page_sizes: Vec<PageSize>,
-    /// Each run gets a program that is asked for device nodes.
+    /// Whether each run gets a BPF device program.
     guards_devices: bool,
 }
 
@@ -79,10 +81,10 @@ impl V2 {
         &self.page_sizes
     }
 
-    /// Has every run's device nodes guarded by a program, as this tree has no controller for them.
+    /// Enables device control by BPF program, since v2 has no devices controller.
     ///
     /// # Errors
-    /// The kernel takes no such program from this user.
+    /// This user cannot attach such a program.
     pub(super) fn guard_devices(&mut self) -> Result<(), IsolateError> {
         let trial = self.top().join(files::PROBE);
         files::make(&*self.files, &trial)?;
@@ -92,19 +94,18 @@ impl V2 {
         tried.map(drop)
     }
 
-    /// Says whether it has them guarded.
     pub(super) fn has_devices_guarded(&self) -> bool {
         self.guards_devices
     }
 
-    /// Where tasks without cores of their own are, if this tree serves CPUs: they have what this
-    /// directory has.
+    /// The parent of the tasks without exclusive cores, which inherit its cpuset; `None` without
+    /// the cpuset controller.
     fn shared(&self) -> Option<PathBuf> {
         let serves = self.controllers.contains(&Controller::Cpuset);
         serves.then(|| self.top().join("shared"))
     }
 
-    /// Says whether tasks without cores of their own have a directory to themselves.
+    /// Whether tasks without exclusive cores have a directory to themselves.
     pub(super) fn has_shared(&self) -> bool {
         self.shared().is_some()
     }
@@ -114,7 +115,7 @@ impl V2 {
         cpuset::read(&*self.files, &self.top(), "cpuset.mems.effective")
     }
 
-    /// Makes a nest at a path inside the mount; adds it to `leaf`.
+    /// Makes a pod cgroup at a path inside the mount; adds it to `leaf`.
     pub(super) fn nest(
         &self,
         inside: &Path,
@@ -131,7 +132,7 @@ impl V2 {
         self.hold(leaf, limits).map(drop)
     }
 
-    /// For a shim: knows no place, only works on leaves that exist.
+    /// For a shim: operates on existing task cgroups and creates none.
     #[must_use]
     pub fn detached(files: Arc<dyn CgroupFiles>) -> Self {
         let home = Home {
@@ -152,7 +153,7 @@ impl V2 {
         self.home.base.join("mete").join(&self.agent)
     }
 
-    /// Where the shims live: outside of every leaf, so that no task's end takes one with it.
+    /// Where the shims live: outside of every task cgroup, so that no task's end takes one with it.
     #[must_use]
     pub fn shims(&self) -> PathBuf {
         self.top().join("shims")
@@ -182,8 +183,9 @@ impl V2 {
         Ok(())
     }
 
-    /// A non-root node that holds processes cannot pass controllers on. If this agent is the only
-    /// one there, it moves into a leaf; others are ours to move only at the top of a container.
+    /// Moves processes out of the base cgroup, which cannot delegate controllers while it holds
+    /// any. The agent moves itself if it is alone there, and moves others only at a container's
+    /// root.
     fn leave_inner_node(&self) -> Result<(), IsolateError> {
         let base = &self.home.base;
         // The root of all has no type, and is the one inner node that may hold processes.
@@ -239,7 +241,8 @@ impl V2 {
         Ok(found)
     }
 
-    /// Removes the agent's own directories if nothing is left in them; says whether they are gone.
+    /// Removes the agent's own directories if nothing is left in them; returns whether they are
+    /// gone.
     pub(super) fn remove_top(&self) -> bool {
         for common in ["shims", "shared", files::PROBE] {
             let _kept = self.files.remove_directory(&self.top().join(common));
@@ -362,7 +365,8 @@ impl Cgroups for V2 {
         let Some(shared) = self.shared() else {
             return Ok(Vec::new());
         };
-        // The leaves below have what this directory has. An earlier agent may have had another one.
+        // The task cgroups below have what this directory has. An earlier agent may have had
+        // another one.
         let elsewhere = leaves.iter().filter_map(|leaf| leaf.v2.as_ref());
         let elsewhere = elsewhere.filter(|at| !at.starts_with(&shared));
         let mut found = limits::give_cpus(
@@ -374,7 +378,7 @@ impl Cgroups for V2 {
             .into_iter()
             .chain(elsewhere.map(|at| (at.clone(), &common.shared))),
         )?;
-        // Beside the shims it weighs what its CPUs do.
+        // Weight it by its CPU count, since it competes with the shims' cgroup.
         let cpus = u64::try_from(common.shared.len()).unwrap_or(u64::MAX);
         let weight = Limits {
             cpu_milli: cpus.saturating_mul(1000),
@@ -395,7 +399,7 @@ impl Cgroups for V2 {
     }
 
     fn enter(&self, leaf: &Leaf) -> Result<(), IsolateError> {
-        // The way for kernels before 5.7; newer ones are born inside.
+        // Only for kernels before 5.7, which lack `CLONE_INTO_CGROUP`.
         let Some(directory) = &leaf.v2 else {
             return Ok(());
         };
@@ -410,7 +414,7 @@ impl Cgroups for V2 {
             Ok(()) => Ok(()),
             Err(error) if error.is_missing() => {
                 if self.files.read(&directory.join("cgroup.procs")).is_err() {
-                    // The whole leaf is gone: so is everything that was in it.
+                    // The whole task cgroup is gone: so is everything that was in it.
                     return Ok(());
                 }
                 self.freeze_and_signal(directory)

@@ -1,4 +1,4 @@
-//! What a master says when it turns an agent away, and whether the agent ends by it.
+//! Decides whether the agent retries or exits when a master rejects its registration.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use mete_model::Code;
 use tokio::time::Instant;
 use tonic_types::StatusExt as _;
 
-/// How long an agent that was never registered waits for a name that another one has. A master
-/// takes 15 s to see that an agent is gone whose machine lost its power: one whose disk was wiped
-/// and that comes back at once must not end by its own shadow.
+/// How long an unregistered agent waits for a node name that is in use. A master needs 15 s to
+/// notice that a machine lost power, and a wiped node that returns at once must not be rejected
+/// because of its own former session.
 const NAME_PATIENCE: Duration = Duration::from_secs(25);
 
-/// A refusal that no other master and no waiting changes.
+/// A rejection that retrying or asking another master will not fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("register node '{node}' with the master at {master}: {detail}; {advice}")]
 pub struct TurnedAway {
@@ -19,15 +19,15 @@ pub struct TurnedAway {
     pub code: Code,
     /// The node's name.
     pub node: String,
-    /// Who said so.
+    /// The master's address.
     pub master: String,
-    /// In the master's words.
+    /// The master's message.
     pub detail: String,
     /// What to do.
     pub advice: &'static str,
 }
 
-/// Refusals heard so far.
+/// The retry policy for rejections.
 #[derive(Debug)]
 pub(super) struct Refusals {
     registered: bool,
@@ -35,7 +35,7 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// `registered`: a master has welcomed this agent in an earlier life.
+    /// `registered` is whether an earlier agent process has registered with this identity.
     pub(super) fn new(registered: bool) -> Self {
         Self {
             registered,
@@ -49,9 +49,9 @@ impl Refusals {
         self.name_taken_since = None;
     }
 
-    /// Takes a refusal in and says it. True if the agent is to end: it was never registered, so
-    /// nothing of it runs, and nothing changes by asking again. One that was registered keeps on:
-    /// its tasks run, and somebody may mend what is wrong. A clone always ends.
+    /// Logs a rejection and returns whether the agent must exit. A clone always exits. So does an
+    /// agent that never registered, since it has no tasks. A registered one keeps retrying, because
+    /// its tasks are running and an operator may fix the cause.
     pub(super) fn heard(&mut self, refused: &TurnedAway, now: Instant) -> bool {
         let code = refused.code;
         if code == Code::DuplicateAgent {
@@ -82,7 +82,7 @@ impl Refusals {
     }
 }
 
-/// The refusal in a master's last message of a stream, or in its answer to the first one.
+/// Builds the rejection for a master's error code, or `None` if the error is transient.
 pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option<TurnedAway> {
     let code: Code = code.parse().ok()?;
     let (detail, advice) = if code == Code::InUse {

@@ -1,4 +1,4 @@
-//! Messages of the stream, to and from the core's words.
+//! Converts between the stream's protobuf messages and the core's types.
 
 use mete_model::{AgentId, Code, GrantId, RolePath, Span, TaskSpec};
 use mete_proto::agent::v1 as wire;
@@ -14,10 +14,10 @@ use super::{Identity, ToLink};
 use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
 use crate::driver::Hello;
 
-/// Held runs of one message: with the longest names they take less than half of what one may.
+/// Held runs per message. With the longest names they fill less than half of the size limit.
 pub(super) const RUNS_OF_A_MESSAGE: usize = 5_000;
 
-/// What opens a stream: pages of held runs if they are many, then the hello with the last of them.
+/// The messages that open a stream: pages of held runs, then the hello with the last page.
 pub(super) fn opening(identity: &Identity, hello: &Hello) -> Vec<wire::AgentMessage> {
     let mut pages: Vec<Vec<wire::HeldRun>> = hello
         .held
@@ -66,8 +66,8 @@ pub(super) fn outgoing(message: ToLink) -> wire::AgentMessage {
     }
 }
 
-/// What a message of the master means. What cannot be read is said in the log and left out: the
-/// leader owes it still, and a newer agent may understand it.
+/// Converts a master's message to events. Undecodable parts are logged and skipped; the leader
+/// resends them, and a newer agent may understand them.
 pub fn incoming(message: master_message::Message) -> Vec<Event> {
     match message {
         master_message::Message::Welcome(welcome) => one(
@@ -149,9 +149,9 @@ fn read_welcome(welcome: wire::Welcome) -> Result<Event, Faults> {
 
 fn read_kill(kill: wire::KillTask) -> Result<Event, Faults> {
     let key = read_key(kill.run, "run")?;
-    // A reason of a newer master is kept as the general one: the kill itself must not fail.
+    // An unknown reason from a newer master must not make the kill fail.
     let reason: Code = kill.reason.parse().unwrap_or(Code::KilledByFramework);
-    // How a master says it that does not know `DiscardRuns`.
+    // Masters that predate `DiscardRuns` discard a run this way.
     if reason == Code::NotFound {
         return Ok(Event::Discard(key));
     }

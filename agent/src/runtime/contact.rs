@@ -1,8 +1,8 @@
-//! The one file by which an agent tells all its shims when it last heard from a leader.
+//! The file through which an agent tells all its shims when it last had contact with a leader.
 //!
-//! One write for each word of a leader, however many runs there are; a shim reads it when its run's
-//! time would be over, so about once in that time. It lies beside the runs, on a file system that
-//! does not outlive the boot; where that is a disk after all, the boot's id says what it is worth.
+//! A heartbeat costs one write, however many runs there are. A shim reads the file only when its
+//! `stop_if_silent` would expire. The file includes the boot id, in case the run directory survives
+//! a reboot.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,7 +16,7 @@ use crate::contact::BootTime;
 
 const NAME: &str = "contact";
 
-/// The file of one agent.
+/// An agent's contact file.
 #[derive(Debug, Clone)]
 pub struct ContactFile {
     directory: RunDirectory,
@@ -33,7 +33,7 @@ impl ContactFile {
         }
     }
 
-    /// The file at `path`, as a shim was told of it.
+    /// The file at `path`, as given in a shim's spec.
     #[must_use]
     pub fn at(path: &Path, boot_id: String) -> Option<Self> {
         let named = path.file_name() == Some(OsStr::new(NAME));
@@ -41,16 +41,16 @@ impl ContactFile {
         Some(Self::below(directory, boot_id))
     }
 
-    /// Where it is.
+    /// The path.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.directory.path().join(NAME)
     }
 
-    /// A leader was heard.
+    /// Records contact with a leader.
     ///
     /// # Errors
-    /// It cannot be written: runs go by what it said before.
+    /// The write failed, so runs keep using the previous time.
     pub fn write(&self, at: BootTime) -> io::Result<()> {
         let record = ContactRecord {
             version: 1,
@@ -60,17 +60,17 @@ impl ContactFile {
         self.directory.write(NAME, &record)
     }
 
-    /// When a leader was last heard in this boot; `None` = nobody has said so.
+    /// The last contact with a leader in this boot, if any is recorded.
     #[must_use]
     pub fn read(&self) -> Option<BootTime> {
         let record: ContactRecord = self.directory.read(NAME).ok()?;
         let heard = BootTime(record.heard_ms);
-        // One of another boot, or from the future, is no word.
+        // Ignore a record from another boot or from the future.
         (record.boot_id == self.boot_id && heard <= now()).then_some(heard)
     }
 }
 
-/// The clock that goes on while the machine sleeps.
+/// Reads `CLOCK_BOOTTIME`, which includes suspend.
 #[must_use]
 pub fn now() -> BootTime {
     let time = clock_gettime(ClockId::Boottime);

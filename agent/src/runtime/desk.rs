@@ -1,5 +1,5 @@
-//! What is wanted of one run: verbs arrive here from any thread and are merged until the run's own
-//! task carries them out, so the queue of a run cannot grow.
+//! Per-run mailboxes. Requests arrive from any thread and are merged until the run's async task
+//! handles them, so a mailbox is bounded.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use super::process::sessions::Request;
 use super::{Launch, Resize, RunName, Stop};
 
-/// Sessions that wait to be asked for; a shim takes them within milliseconds.
+/// The limit on queued session requests. A shim takes them within milliseconds.
 const MOST_SESSIONS: usize = 256;
-/// Signals that wait; more are the same flood.
+/// Further signals are dropped.
 const MOST_SIGNALS: usize = 16;
 /// No deadline is further away than a year.
 const FAR: Duration = Duration::from_secs(366 * 86_400);
@@ -27,16 +27,16 @@ struct Wanted {
     sessions: VecDeque<Request>,
     /// A process may exist.
     born: bool,
-    /// None may be made any more.
+    /// No process may be created any more.
     closed: bool,
     forget: bool,
-    /// Stands for a run whose leftovers are being removed.
+    /// The mailbox is a placeholder while an earlier run's records are being removed.
     tidying: bool,
     /// To be launched after that.
     next: Option<Box<Launch>>,
 }
 
-/// One run's desk.
+/// The pending requests for one run.
 #[derive(Debug, Default)]
 pub(crate) struct Desk {
     wanted: Mutex<Wanted>,
@@ -54,7 +54,7 @@ pub(crate) struct Orders {
 }
 
 impl Desk {
-    /// One that stands for a run whose leftovers are being removed.
+    /// A placeholder for a run whose records are being removed.
     pub(crate) fn for_tidying() -> Self {
         let desk = Self::default();
         desk.wanted().tidying = true;
@@ -65,7 +65,7 @@ impl Desk {
         self.wanted().tidying
     }
 
-    /// Keeps the launch until the leftovers are removed, if that is what it stands for.
+    /// Queues a launch until the clean-up is done, if this is a placeholder.
     pub(crate) fn launch_when_tidy(&self, launch: Launch) {
         let mut wanted = self.wanted();
         if wanted.tidying {
@@ -73,7 +73,7 @@ impl Desk {
         }
     }
 
-    /// The launch that was kept, and its desk with what was wanted of the run meanwhile.
+    /// Returns the queued launch, and a fresh mailbox with any stop requested meanwhile.
     pub(crate) fn after_tidying(&self) -> Option<(Launch, Self)> {
         let mut wanted = self.wanted();
         let launch = wanted.next.take()?;
@@ -86,7 +86,8 @@ impl Desk {
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // Nothing below can panic while it holds the lock, and plain data has no half states.
+        // Nothing below can panic while it holds the lock, and plain data stays consistent after a
+        // panic.
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -144,33 +145,33 @@ impl Desk {
         self.wanted().stop.is_some()
     }
 
-    /// Says whether a process may be made now: not when the run was stopped or given up before.
-    /// From then on one may exist, whatever comes of it. Making it may take long, and verbs do not
-    /// wait for that.
+    /// Returns whether a process may be created, which is false after a stop or [`Desk::close`].
+    /// After `true`, a process counts as existing. Creating it may be slow, so no lock is held for
+    /// that.
     pub(crate) fn may_be_born(&self) -> bool {
         let mut wanted = self.wanted();
         wanted.born = !wanted.closed && wanted.stop.is_none();
         wanted.born
     }
 
-    /// From now on no process is made; says whether one may exist already.
+    /// Forbids creating a process, and returns whether one may already exist.
     pub(crate) fn close(&self) -> bool {
         let mut wanted = self.wanted();
         wanted.closed = true;
         wanted.born
     }
 
-    /// Waits for a verb. One that came before is not missed.
+    /// Waits for a request. An earlier notification is not lost.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// What the framework sends to the run itself is there.
+    /// Signals that the run's secrets or projected files have arrived.
     pub(crate) fn supply(&self) {
         self.supplied.notify_one();
     }
 
-    /// The run is to have another size; the last one counts.
+    /// Requests a resize. The latest request wins.
     pub(crate) fn resize(&self, resize: Resize) {
         self.wanted().resize = Some(Box::new(resize));
         self.supply();
@@ -180,13 +181,13 @@ impl Desk {
         self.wanted().resize.take()
     }
 
-    /// Waits for supplies or a size. What came before is not missed.
+    /// Waits for secrets, files or a resize. An earlier notification is not lost.
     pub(crate) async fn supplied(&self) {
         self.supplied.notified().await;
     }
 
-    /// What was asked since the last time. After a reconnect the shim is told everything again:
-    /// call [`Desk::repeat`] first.
+    /// Takes the requests since the last call. After a reconnect, call [`Desk::repeat`] first to
+    /// resend everything.
     pub(crate) fn take(&self) -> Orders {
         let mut wanted = self.wanted();
         let new = std::mem::take(&mut wanted.stop_is_new);
@@ -212,13 +213,13 @@ impl Desk {
     }
 }
 
-/// The desks of all runs that a runtime watches.
+/// The mailboxes of all runs that a runtime supervises.
 #[derive(Debug, Default)]
 pub(crate) struct Desks(Mutex<HashMap<RunName, Arc<Desk>>>);
 
 impl Desks {
     fn all(&self) -> MutexGuard<'_, HashMap<RunName, Arc<Desk>>> {
-        // A map of handles has no half states.
+        // A map of handles stays consistent after a panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -230,8 +231,8 @@ impl Desks {
         self.all().contains_key(run)
     }
 
-    /// The run is over; its verbs do nothing from now on. To be called before the end is told:
-    /// whoever hears it may adopt, forget or launch the run at once.
+    /// Removes an ended run's mailbox. Call it before reporting the end, because the receiver may
+    /// adopt, forget or launch the run at once.
     pub(crate) fn leave(&self, run: &RunName) {
         self.all().remove(run);
     }
@@ -240,14 +241,14 @@ impl Desks {
         self.all().get(run).cloned()
     }
 
-    /// A desk that stands for a run whose leftovers are being removed.
+    /// Inserts a placeholder for a run whose records are being removed.
     pub(crate) fn enter_to_tidy(&self, run: &RunName) {
         let desk = Arc::new(Desk::for_tidying());
         self.all().entry(run.clone()).or_insert(desk);
     }
 
-    /// A desk for a launch whose run has none yet. While the leftovers of an earlier run of its
-    /// name are being removed it waits for that; else a run that is known is not launched again.
+    /// Creates the mailbox for a launch. Returns `None` if the run is already known, or if the
+    /// launch is queued until an earlier run of that name is cleaned up.
     pub(crate) fn enter_when_tidy(&self, launch: Launch) -> Option<(Arc<Desk>, Launch)> {
         let mut desks = self.all();
         if let Some(known) = desks.get(&launch.run) {
@@ -259,8 +260,7 @@ impl Desks {
         Some((desk, launch))
     }
 
-    /// The leftovers are removed: what waited for that may be launched, with what was wanted of it
-    /// meanwhile.
+    /// Ends a clean-up, and returns the launch that was waiting for it.
     pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Desk>, Launch)> {
         let mut desks = self.all();
         if !desks.get(run)?.is_tidying() {
@@ -272,7 +272,7 @@ impl Desks {
         Some((desk, launch))
     }
 
-    /// A desk for a run that has none yet.
+    /// Creates a mailbox, unless the run has one.
     pub(crate) fn enter(&self, run: &RunName) -> Option<Arc<Desk>> {
         let mut desks = self.all();
         if desks.contains_key(run) {

@@ -1,8 +1,8 @@
-//! Shims as copies of one process that has started already.
+//! The agent's side of the fork server, from which shims are cloned.
 //!
-//! To start this program takes longer than anything else of a task's start: it is large. So it is
-//! started once, as a fork server, and each shim is a copy of that. The copy is this process's own
-//! child all the same. A server that does not answer is ended, and shims are started as programs.
+//! Executing the large `mete` binary is the slowest part of a launch, so it is executed once and
+//! forked for each shim. `CLONE_PARENT` makes each shim the agent's child. If the server does not
+//! answer, it is killed and the shim is executed directly.
 
 use std::ffi::{CString, OsString};
 use std::fs::File;
@@ -26,18 +26,17 @@ use rustix::process::{
 use super::spawn::{self, Detached};
 use crate::isolate::own_threads;
 
-/// What a shim is told in place of a directory that is to be the server.
+/// The argument that starts the fork server instead of a shim.
 pub(crate) const WORD: &str = "--fork-server";
-/// Room in the server's arguments for the directory of a copy, so that people see whose it is.
+/// Padding in the server's argv, which a shim overwrites with its directory so that `ps` shows it.
 pub(crate) const ROOM: usize = 512;
 /// Longest path of a run's directory.
 pub(crate) const LONGEST: usize = 4096;
-/// Descriptors that go with an order: errors, connection, lock, and where it is born.
+/// A request's descriptors: error file, connection, lock and cgroup.
 pub(crate) const MOST_DESCRIPTORS: usize = 4;
-/// Longest wait for a copy.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The agent's side.
+/// A handle to the fork server, which starts on first use.
 #[derive(Debug)]
 pub(crate) struct ForkServer {
     program: PathBuf,
@@ -55,7 +54,7 @@ impl ForkServer {
         }
     }
 
-    /// What shims are copies of, or are started as.
+    /// The shim executable.
     pub(crate) fn program(&self) -> &Path {
         &self.program
     }
@@ -133,16 +132,15 @@ impl Running {
             cgroup: None,
         };
         let (pid, handle) = spawn::detached(&start)?;
-        // What it copies begins where it is, and not where this process still may be.
+        // Shims inherit the server's affinity, which must not be the agent's narrowed one.
         own_threads::share_with(pid);
         Ok(Self { handle, connection })
     }
 
-    /// Has a copy made, which says its number itself before it does anything.
+    /// Requests a fork. The child sends its own pid before it does anything else.
     ///
     /// # Errors
-    /// There is none, and there will be none: one that comes too late cannot say its number any
-    /// more, and leaves.
+    /// No shim exists or ever will: a late child cannot send its pid, and exits.
     fn copy(&self, shim: &Shim<'_>) -> io::Result<OwnedFd> {
         let fixed = [shim.errors.as_fd(), shim.connection, shim.lock];
         let descriptors: Vec<BorrowedFd<'_>> = fixed.into_iter().chain(shim.cgroup).collect();
@@ -156,11 +154,11 @@ impl Running {
         let order = [IoSlice::new(directory)];
         sendmsg(&self.connection, &order, &mut control, SendFlags::NOSIGNAL)?;
         let number = self.answer(RecvFlags::empty()).or_else(|_late| {
-            // From here on nothing can be said; what was said before counts.
+            // After the shutdown no pid can be sent, but one that was sent earlier is still read.
             shutdown(&self.connection, Shutdown::Read)?;
             self.answer(RecvFlags::DONTWAIT)
         })?;
-        // Nobody else waits for it: the number is its own until its handle has been used.
+        // Only this process reaps the child, so its pid cannot have been reused.
         Ok(pidfd_open(number, PidfdFlags::empty())?)
     }
 

@@ -1,7 +1,7 @@
-//! What earlier agent processes left behind, by the rules of adoption.
+//! Classifies the runs that earlier agent processes left behind.
 //!
-//! The lock says whether a shim lives, the exit record how a run ended, the boot id whether a
-//! process id means anything at all. Nothing is signalled here.
+//! The lock shows whether a shim is alive, the exit record how a run ended, and the boot id whether
+//! its pids are still meaningful. No process is signalled here.
 
 use std::path::Path;
 
@@ -41,7 +41,7 @@ pub(crate) fn inspect(directory: &RunDirectory, run: RunName, boot_id: &str) -> 
         .unwrap_or_default();
     let state = match state(directory, spec.ok().map(|spec| spec.boot_id), boot_id) {
         Ok(state) => state,
-        // Unreadable: nobody can say what became of it.
+        // The records are unreadable.
         Err(_damaged) => FoundState::Lost(Ending::Unknown),
     };
     FoundRun {

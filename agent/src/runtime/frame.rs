@@ -1,5 +1,5 @@
-//! Frames between agent and shim: a 32-bit big-endian length, then a protobuf message. Descriptors
-//! may come with the first byte of one.
+//! Message framing between agent and shim: a 32-bit big-endian length, then a protobuf message.
+//! File descriptors may accompany a frame's first byte.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -36,7 +36,7 @@ pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Sends what goes of `bytes`, with the descriptors on the first of them; says how many went.
+/// Sends as much of `bytes` as fits, with the descriptors, and returns the number of bytes sent.
 ///
 /// # Errors
 /// As write(2): `WouldBlock` when there is no room now.
@@ -63,7 +63,7 @@ pub fn send_with(
     Ok(sent?)
 }
 
-/// Receives into `bytes`, and the descriptors that came with them; says how many bytes came.
+/// Receives into `bytes`, and the descriptors that came with them; returns how many bytes came.
 ///
 /// # Errors
 /// As read(2): `WouldBlock` when there is nothing now.
@@ -88,7 +88,7 @@ pub fn receive(
     Ok(received.bytes)
 }
 
-/// What has arrived and is not yet a whole message.
+/// A buffer that reassembles frames.
 #[derive(Debug, Default)]
 pub struct Incoming {
     bytes: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Who is who: names of runs as directory names, and processes as more than a number.
+//! Unique directory names for runs, and process handles that are safe against pid reuse.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -14,7 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 /// The readable part of a name is cut here.
 const READABLE: usize = 64;
 
-/// Directory-safe name of one run, unique on this agent for ever.
+/// Directory-safe name of one run, unique on this agent forever.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunName(String);
 
@@ -68,8 +68,7 @@ impl fmt::Display for RunName {
     }
 }
 
-/// FNV-1a of 128 bits. Two names that meet by malice only make a launch fail: the directory is
-/// there.
+/// 128-bit FNV-1a. A deliberate collision only makes a launch fail, because the directory exists.
 struct Fnv128(u128);
 
 impl Fnv128 {
@@ -167,10 +166,9 @@ pub(crate) fn open(pid: u32) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// How a process ended, whoever was its parent, by a handle that was taken while it was there.
+/// The exit status of any process, through a pidfd that was opened while it was alive.
 ///
-/// `None` while it runs, until its parent has taken note, and on kernels before 6.15, which tell
-/// nobody else.
+/// Returns `None` until its parent has reaped it, and always on kernels before 6.15.
 #[expect(unsafe_code, reason = "no safe wrapper of this ioctl exists")]
 pub(crate) fn exit_of(handle: &OwnedFd) -> Option<Exit> {
     // SAFETY: all-zero is the neutral value of this plain C structure.
@@ -197,8 +195,7 @@ pub(crate) fn all_pids(procfs: &Path) -> Vec<u32> {
         .collect()
 }
 
-/// The kernel function that a process waits in, and what else is worth telling of one that will
-/// not go.
+/// Describes a process that does not exit: its state, name and wait channel.
 pub(crate) fn describe(procfs: &Path, pid: u32) -> Option<super::StuckProcess> {
     let stat = ProcessStat::read(procfs, pid)?;
     let channel = std::fs::read_to_string(procfs.join(format!("{pid}/wchan")));

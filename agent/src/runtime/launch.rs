@@ -1,4 +1,5 @@
-//! The blocking part of a launch: cgroup, directories, spec, and the birth of the shim.
+//! The blocking part of a launch: creates the cgroup and directories, writes the spec and starts
+//! the shim.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
@@ -23,16 +24,16 @@ use crate::isolate::{
 
 /// Where a task's command is looked up unless it says otherwise.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// By this variable a task finds what it was granted.
+/// The variable that holds the path of a task's grant file.
 pub(crate) const GRANT_FILE: &str = "METE_GRANT_FILE";
-/// Where the nodes of cards are that reach other machines' memory.
+/// The directory of RDMA device nodes.
 const REMOTE_MEMORY: &str = "/dev/infiniband";
-/// Among the resource limits of a task that no privilege is to carry past the limit of its disk.
+/// A pseudo resource limit that makes the shim drop the capability to exceed disk quotas.
 pub(crate) const DISK: &str = "disk";
-/// For everything in a spec that is small: names, limits, cgroups, lengths.
+/// The allowance for a spec's small fields: names, limits, cgroups and lengths.
 const ROOM: u64 = 256 << 10;
 
-/// What a launch needs to know of this agent.
+/// The agent-wide settings of a launch.
 #[derive(Debug)]
 pub(crate) struct Site {
     pub(crate) run_directory: PathBuf,
@@ -42,23 +43,23 @@ pub(crate) struct Site {
     pub(crate) own_view: bool,
 }
 
-/// A living shim.
+/// A shim that has started.
 #[derive(Debug)]
 pub(crate) struct Born {
     pub(crate) handle: OwnedFd,
     pub(crate) connection: UnixStream,
 }
 
-/// Why there is none.
+/// Why no shim was started.
 #[derive(Debug)]
 pub(crate) enum NotBorn {
     /// Stopped or given up before.
     Stopped,
-    /// This node could not: a stage and what went wrong in it.
+    /// A fault of this node: the stage and its error.
     Failed(&'static str, String),
-    /// No node could: what is wrong with the command.
+    /// The command is invalid on any node.
     NotACommand(String),
-    /// No node could: why no process fits into the memory limit.
+    /// The memory limit is too small on any node.
     MemoryTooSmall(String),
 }
 
@@ -66,7 +67,7 @@ fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> NotBorn {
     move |error| NotBorn::Failed(stage, error.to_string())
 }
 
-/// Does everything up to the birth of the shim. What fails half way is removed again.
+/// Prepares a run and starts its shim. Cleans up on failure.
 pub(crate) fn begin(
     site: &Site,
     isolation: &Isolation,
@@ -88,7 +89,7 @@ pub(crate) fn begin(
     let mut leaf = Leaf::default();
     let outcome = in_directory(site, isolation, launch, desk, &directory, &mut leaf);
     if outcome.is_err() {
-        // Nobody was born: these are empty. What will not go is shown by adoption later.
+        // No process was started, so these are empty. Adoption finds anything that remains.
         let _best_effort = isolation.remove(&leaf);
         clear(directory.spec().ok().as_ref());
         let _best_effort = directory.remove();
@@ -96,7 +97,7 @@ pub(crate) fn begin(
     outcome
 }
 
-/// What can never work, wherever it is tried.
+/// Rejects commands that cannot work on any node.
 fn check(launch: &Launch) -> Result<(), String> {
     if launch.command.first().is_none_or(String::is_empty) {
         return Err("the command is empty; name a program".to_owned());
@@ -108,7 +109,7 @@ fn check(launch: &Launch) -> Result<(), String> {
     {
         return Err("an argument holds a NUL byte, which no program can be given".to_owned());
     }
-    // All that has no bound of its own in what the shim is told.
+    // The spec's fields of unbounded size.
     let size = launch.reference.len()
         + launch.command.iter().map(String::len).sum::<usize>()
         + launch
@@ -137,7 +138,7 @@ fn check(launch: &Launch) -> Result<(), String> {
     Ok(())
 }
 
-/// A limit that the kernel would hold against the process before it is the command.
+/// Rejects a memory limit that would kill the process before it executes the command.
 fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
     let limit = launch.limits.memory_bytes;
     match limit.filter(|limit| *limit < LEAST_MEMORY) {
@@ -199,7 +200,7 @@ fn in_directory(
         .write("spec", &spec)
         .map_err(at("write the spec"))?;
     if !slices.is_empty() {
-        // Written down by now, so that it is found and removed whatever happens.
+        // The spec already names the group, so it is found and removed after any failure.
         resctrl::make(&cache_group, slices).map_err(at("give it its part of a cache"))?;
     }
     let lock = directory.lock_alive().map_err(at("lock the run"))?;
@@ -229,7 +230,7 @@ fn in_directory(
     Ok(Born { handle, connection })
 }
 
-/// Removes what was made for a run that is over, beside its control groups and records.
+/// Removes an ended run's `/tmp` and resctrl group.
 pub(crate) fn clear(spec: Option<&ShimSpec>) {
     view::clear(spec);
     if let Some(spec) = spec.filter(|spec| !spec.cache_group.is_empty()) {
@@ -237,7 +238,7 @@ pub(crate) fn clear(spec: Option<&ShimSpec>) {
     }
 }
 
-/// What the kernel is to hold: the limits, and the device nodes with their numbers of now.
+/// The launch's limits, plus rules for its device nodes with their current numbers.
 fn held(launch: &Launch) -> io::Result<Limits> {
     let mut limits = launch.limits.clone();
     for node in &launch.edits.nodes {
@@ -304,7 +305,8 @@ fn spec(
     if let Some(grant) = &launch.grant {
         environment.insert(GRANT_FILE.to_owned(), text(&grant.path));
     }
-    // By this mark processes are found that left session and cgroup; a task may not choose it.
+    // This variable identifies processes that left the session and cgroup, so a task cannot
+    // override it.
     environment.insert(MARK.to_owned(), launch.run.as_str().to_owned());
     ShimSpec {
         version: 1,
@@ -352,7 +354,7 @@ fn spec(
     }
 }
 
-/// What a task starts with whatever the agent itself was started with.
+/// The task's rlimits, which do not depend on the agent's own.
 fn limits(launch: &Launch) -> Vec<ShimLimit> {
     const DEFAULTS: [(&str, u64, u64); 14] = [
         ("cpu", u64::MAX, u64::MAX),
@@ -374,7 +376,7 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .into_iter()
         .map(|(name, soft, hard)| (name, (soft, hard)))
         .collect();
-    // Huge pages and cards that write into memory by themselves need it to stay where it is.
+    // Huge pages and RDMA need locked memory.
     let mut nodes = launch.edits.nodes.iter();
     if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(REMOTE_MEMORY)) {
         limits.insert("memlock", (u64::MAX, u64::MAX));

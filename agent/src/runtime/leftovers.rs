@@ -1,5 +1,5 @@
-//! What is left of a run whose shim is gone: found through its cgroup, its session and the mark in
-//! its environment, and ended. Used only when nobody else looks after these processes any more.
+//! Finds and kills the processes of a run whose shim has died, by cgroup, session and the
+//! `METE_RUN` environment variable.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(crate) const MARK: &str = "METE_RUN";
 /// At most this many are named.
 const MOST_NAMED: usize = 32;
 
-/// Where to look and for whom.
+/// Identifies the processes of one run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Search<'a> {
     pub(crate) procfs: &'a Path,
@@ -25,13 +25,13 @@ pub(crate) struct Search<'a> {
     pub(crate) record: &'a RunRecord,
 }
 
-/// What one pass of SIGKILL has left over, which is usually what is just dying.
+/// The processes that remain after one SIGKILL pass. Usually they are about to exit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Left {
     pub(crate) processes: Vec<StuckProcess>,
     pub(crate) total: u32,
-    /// Something lived when the pass came to it: it may have begun another process meanwhile, which
-    /// only the next pass can see.
+    /// The pass found a live process, which may have forked a child that only the next pass can
+    /// see.
     pub(crate) killed: bool,
 }
 
@@ -58,7 +58,7 @@ impl Search<'_> {
     /// Sends SIGKILL to everything of the run and says what was still there.
     pub(crate) fn kill(&self) -> Left {
         if self.leaf.tracks() {
-            // Told by what is left, pass after pass.
+            // A failure shows as remaining processes, and the next pass retries.
             let _next_pass = self.isolation.kill(self.leaf);
         }
         let mut pids = self.find_and_kill();
@@ -84,7 +84,7 @@ impl Search<'_> {
         }
     }
 
-    /// Gives those that lived.
+    /// Kills the run's live processes and returns their pids.
     fn find_and_kill(&self) -> Vec<u32> {
         let own = std::process::id();
         let mut found = Vec::new();
@@ -92,7 +92,8 @@ impl Search<'_> {
             .into_iter()
             .filter(|pid| *pid != own)
         {
-            // The handle first: what is compared afterwards is then what is signalled.
+            // Open the pidfd first, so that the process that is checked is the one that is
+            // signalled.
             let Ok(Some(handle)) = identity::open(pid) else {
                 continue;
             };
@@ -113,7 +114,7 @@ impl Search<'_> {
         let Some(stat) = ProcessStat::read(self.procfs, pid) else {
             return false;
         };
-        // Older than the run: a session or a mark that looks alike is a stranger's.
+        // A process that is older than the run cannot belong to it.
         if stat.start_ticks < self.record.start_ticks || self.record.start_ticks == 0 {
             return false;
         }

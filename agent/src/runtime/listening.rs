@@ -1,7 +1,7 @@
-//! Where a task listens: among all that listen in its network, what one of its processes holds.
+//! Finds the TCP addresses on which a task's own processes listen, from `/proc`.
 //!
-//! Processes share the network of their node, and so do many containers. Whoever may reach a task
-//! is not to reach everything else that listens there.
+//! Processes and many containers share the node's network. Port forwarding to a task must not reach
+//! the node's other listeners.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,10 +10,9 @@ use std::path::Path;
 /// `st` of a socket that takes connections, as in `/proc/net/tcp`.
 const LISTENS: &str = "0A";
 
-/// Where one of these processes takes connections to a port, as somebody on the same machine dials
-/// it. Empty: none does.
+/// The local addresses at which these processes accept connections to `port`.
 pub(crate) fn addresses(procfs: &Path, pids: &[u32], port: u16) -> Vec<SocketAddr> {
-    // One network for all: a process that has left it is somebody else's by then.
+    // Assume that the processes share one network namespace.
     let tables = pids.iter().find_map(|pid| {
         let read = |name: &str| std::fs::read_to_string(procfs.join(format!("{pid}/net/{name}")));
         let tables = [read("tcp").ok()?, read("tcp6").unwrap_or_default()];
@@ -28,7 +27,7 @@ pub(crate) fn addresses(procfs: &Path, pids: &[u32], port: u16) -> Vec<SocketAdd
     }
     let held = sockets(procfs, pids);
     listening.retain(|(_, socket)| held.contains(socket));
-    // The usual one first; a socket for both versions of the protocol is often reached by this.
+    // Try IPv4 first, which usually also reaches dual-stack sockets.
     listening.sort_by_key(|(address, _)| address.is_ipv6());
     listening
         .into_iter()
@@ -68,7 +67,7 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(host, port))
 }
 
-/// Who listens everywhere also does so where the machine reaches itself.
+/// Replaces a wildcard address with loopback.
 fn dialled(address: SocketAddr) -> SocketAddr {
     let host = match address.ip() {
         IpAddr::V4(host) if host.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

@@ -1,9 +1,8 @@
-//! Reads what a task wrote: the last lines, what came since a time, and what still comes.
+//! Reads and follows a task's rotated log files.
 //!
-//! One [`LogReader`] walks the files `log.4 … log.1 log` of one run from old to new. It knows its
-//! place by (device, inode, offset), so a rotation in between loses nothing and repeats nothing,
-//! also when the reader is made anew from a [`Position`]. It never blocks: at the end
-//! [`LogReader::read`] gives an empty batch, and whoever follows asks again a little later.
+//! A [`LogReader`] walks `log.4 … log.1 log` from oldest to newest. Its [`Position`] is a device,
+//! inode and offset, so rotation neither loses nor repeats lines, even across readers. It never
+//! waits: at the end [`LogReader::read`] returns an empty batch, and a follower polls again.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -14,15 +13,15 @@ pub mod line;
 
 pub use self::line::{LogLine, Stream};
 
-/// Name of the file that is written to; older ones have a number behind it.
+/// The current log file. Rotated files have a numeric suffix.
 pub const CURRENT: &str = "log";
-/// Below it each container of a group has a log of its own name.
+/// The directory that holds one log directory per container.
 pub const CONTAINERS: &str = "containers";
-/// Beside a log that is still empty: what the node does first, as the node API tells it.
+/// The file with launch progress, which the node API streams until the task starts.
 pub const PREPARING: &str = "preparing";
 /// No task keeps more files.
 pub const MOST_FILES: u32 = 100;
-/// Read at a time.
+/// The size of one read.
 const PIECE: usize = 64 << 10;
 /// No line is longer: 16 KiB of content and a head.
 const LONGEST_LINE: usize = 20 << 10;
@@ -162,7 +161,7 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Behind the last line given.
+    /// The position after the last line returned.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         let at = self.at.as_ref()?;

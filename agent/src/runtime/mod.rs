@@ -1,17 +1,17 @@
-//! Runs what the core decided to run, and tells how it went.
+//! The interface to task runtimes, and the built-in process runtime.
 //!
-//! The shell hands a [`Launch`] to a [`Runtime`]; everything that happens afterwards comes back as
-//! [`RuntimeEvent`]s on one bounded queue, in order for each run. No verb waits: a stuck runtime,
-//! plugin or cgroup blocks only its own run. The promises are those of any runtime of mete:
+//! The host layer passes a [`Launch`] to a [`Runtime`] and receives [`RuntimeEvent`]s on one
+//! bounded queue, in order per run. Requests never block, so a stuck runtime, plugin or cgroup
+//! delays only its own run.
 //!
-//! - nothing runs before [`Runtime::start`] (or [`Gate::Open`]) and nothing runs twice: a name
-//!   that was prepared once is refused afterwards;
-//! - [`RuntimeEvent::Ended`] means gone: no process of the run is left, its cgroup is removed or
-//!   named as one that would not go;
-//! - exit codes and signals are exact, also for runs that ended while no agent was there;
-//! - the runtime never kills a process whose identity it has not compared with its own record.
+//! Every runtime promises:
 //!
-//! It does not know why a run has these cores, who owns it, or what a broker is.
+//! - Nothing runs before [`Runtime::start`] (or [`Gate::Open`]), and nothing runs twice: a name
+//!   that was prepared once is refused afterwards.
+//! - After [`RuntimeEvent::Ended`] no process of the run is left, and its cgroup is removed or
+//!   reported as left over.
+//! - Exit codes and signals are exact, even for runs that ended while the agent was down.
+//! - A process is killed only after its identity is checked against the runtime's records.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,7 +53,7 @@ mod ulimit;
 pub use self::identity::RunName;
 pub use self::session::Sessions;
 
-/// How a run of the `process` runtime waits between "ready" and its first instruction.
+/// Whether a prepared run waits before it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gate {
     /// Starts as soon as it is prepared.
@@ -86,7 +86,7 @@ pub struct ResourceLimit {
     pub hard: u64,
 }
 
-/// What a run was granted, for the run itself.
+/// The file that describes a run's grant to the task itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GrantFile {
     /// Where it is written.
@@ -98,9 +98,9 @@ pub struct GrantFile {
 /// Everything needed to run one task once.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// Directory-safe name, unique for ever on this agent.
+    /// Directory-safe name, unique forever on this agent.
     pub run: RunName,
-    /// Opaque: returned with every found run, so that the caller knows its own again.
+    /// Opaque bytes that are returned with a found run, so that the caller can identify it.
     pub reference: Vec<u8>,
     /// argv, never empty; the first is looked up in the task's `PATH` unless it holds a slash.
     pub command: Vec<String>,
@@ -115,7 +115,7 @@ pub struct Launch {
     pub user: Option<TaskUser>,
     /// Where `log`, `log.1` … are written; made when absent.
     pub log_directory: PathBuf,
-    /// Size at which a log file is put aside.
+    /// The size at which the log rotates.
     pub log_file_bytes: u64,
     /// How many log files are kept, the current one included; at least 1.
     pub log_files: u32,
@@ -125,26 +125,24 @@ pub struct Launch {
     pub cores: Vec<u32>,
     /// What comes with its devices. Their nodes need not be named in `limits`.
     pub edits: Edits,
-    /// Made for the run and removed with its records: what it sees as `/tmp`, where it has a view
-    /// of its own. None: the host's.
+    /// The directory that is mounted as the run's private `/tmp` and removed with its records.
+    /// `None` uses the host's.
     pub tmp: Option<PathBuf>,
-    /// Where the volumes of its containers are that are on the disk. Made for the run and removed
-    /// with its end.
+    /// The directory for the containers' disk volumes, removed when the run ends.
     pub volumes: PathBuf,
     /// Written for the run, which finds it by `METE_GRANT_FILE`.
     pub grant: Option<GrantFile>,
-    /// Over the defaults of the runtime.
+    /// Overrides of the default rlimits.
     pub resource_limits: Vec<ResourceLimit>,
     /// SIGTERM to SIGKILL unless the stop says otherwise, milliseconds.
     pub kill_grace_ms: u64,
-    /// The same for what is left when the command itself has ended; 0: 2 s.
+    /// The grace period for processes left after the command exits; 0 means 2 s.
     pub rest_grace_ms: u64,
-    /// All steps up to "ready" together, milliseconds.
+    /// The timeout for all of the preparation, in milliseconds.
     pub prepare_timeout_ms: u64,
-    /// From start to a stop that the shim begins by itself; 0: none.
+    /// The time limit from the start, which the shim enforces; 0 means none.
     pub time_limit_ms: u64,
-    /// The longest time without word from a leader, until a stop that the shim begins by itself,
-    /// milliseconds; 0: none.
+    /// The shim stops the run after this many milliseconds without leader contact; 0 means never.
     pub stop_if_silent_ms: u64,
     /// Whether to wait for [`Runtime::start`].
     pub gate: Gate,
@@ -157,8 +155,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// A command that begins at once with what is usual, and has its files below a directory of its
-    /// own.
+    /// A launch with default settings that starts at once and keeps its files below `own`.
     #[must_use]
     pub fn usual(run: RunName, command: Vec<String>, own: &Path) -> Self {
         Self {
@@ -214,19 +211,19 @@ pub enum Ending {
         stage: String,
         /// The kernel's number, 0 where there is none.
         errno: i32,
-        /// For people.
+        /// The error message.
         text: String,
     },
-    /// Its memory limit is less than a process needs to come into being; code `OUT_OF_MEMORY`.
+    /// Its memory limit is too small to start a process; code `OUT_OF_MEMORY`.
     MemoryTooSmall {
-        /// For people.
+        /// The error message.
         text: String,
     },
     /// Something on this node failed before the gate: cgroup, disk, shim.
     PrepareFailed {
-        /// What was tried.
+        /// The operation that failed.
         stage: String,
-        /// For people.
+        /// The error message.
         text: String,
     },
     /// Not ready within [`Launch::prepare_timeout_ms`]; code `LAUNCH_TIMEOUT`.
@@ -241,30 +238,30 @@ pub enum Ending {
     Abandoned,
     /// The shim died alone and its task with it; code `SUPERVISOR_LOST`.
     SupervisorLost,
-    /// The end was not seen by anybody; code `EXIT_UNKNOWN`.
+    /// The exit status is unknown; code `EXIT_UNKNOWN`.
     Unknown,
     /// The machine was booted since; code `NODE_REBOOTED`.
     Rebooted,
 }
 
-/// The whole story of a run's end.
+/// Everything known about the end of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
-    /// How.
+    /// How it ended.
     pub ending: Ending,
     /// Unix milliseconds of execve; 0 when it never started.
     pub started_ms: u64,
-    /// Unix milliseconds; 0 when nobody saw it.
+    /// Unix milliseconds; 0 if unknown.
     pub ended_ms: u64,
     /// What it used.
     pub facts: Facts,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
-    /// The run's own time limit asked for the stop.
+    /// The run's time limit caused the stop.
     pub time_limit: bool,
     /// The time limit that was in force at the end; 0: none, or unknown.
     pub time_limit_ms: u64,
-    /// That no leader was heard asked for the stop.
+    /// `stop_if_silent` caused the stop.
     pub out_of_contact: bool,
     /// SIGKILL was needed.
     pub forced: bool,
@@ -276,7 +273,7 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// An end of which nothing but the way is known.
+    /// An end with no details beyond `ending`.
     #[must_use]
     pub fn bare(ending: Ending) -> Self {
         Self {
@@ -308,42 +305,42 @@ pub struct StuckProcess {
     pub command: String,
 }
 
-/// What a runtime tells. For each run in this order, each at most once except `Stuck`:
-/// `Prepared`, `Started`, `Stopping`, `Stuck`, `Ended`; any but the last may be absent.
+/// A runtime's report about a run. The order per run is `Prepared`, `Started`, `Stopping`, `Stuck`,
+/// `Ended`. Only `Stuck` repeats, and only `Ended` is guaranteed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
     /// Everything is ready and no user instruction has run.
     Prepared {
-        /// Which.
+        /// The run.
         run: RunName,
         /// The main process; 0 where the runtime has none yet.
         pid: u32,
     },
     /// The command runs.
     Started {
-        /// Which.
+        /// The run.
         run: RunName,
         /// Unix milliseconds.
         at_ms: u64,
     },
     /// A new size is in force.
     Resized {
-        /// Which.
+        /// The run.
         run: RunName,
-        /// That of the [`Resize`].
+        /// The number of the [`Resize`].
         number: u64,
     },
     /// A stop is under way.
     Stopping {
-        /// Which.
+        /// The run.
         run: RunName,
-        /// Unix milliseconds of the force.
+        /// When SIGKILL will be sent, in Unix milliseconds.
         force_at_ms: u64,
     },
-    /// Force did not help within 10 s; told again when the list changes. Nobody on the list: what
-    /// was made for the run cannot be removed.
+    /// SIGKILL did not end the run within 10 s. Repeated when the list changes. An empty list means
+    /// that the run's files or cgroup cannot be removed.
     Stuck {
-        /// Which.
+        /// The run.
         run: RunName,
         /// What is left, at most 32.
         processes: Vec<StuckProcess>,
@@ -352,9 +349,9 @@ pub enum RuntimeEvent {
     },
     /// Over, and nothing of it is left.
     Ended {
-        /// Which.
+        /// The run.
         run: RunName,
-        /// How.
+        /// How it ended.
         ended: Ended,
     },
 }
@@ -374,27 +371,28 @@ impl RuntimeEvent {
     }
 }
 
-/// Another size for a run that goes on.
+/// A new size for a running task.
 #[derive(Debug, Clone)]
 pub struct Resize {
-    /// Told back when it is in force.
+    /// Echoed in [`RuntimeEvent::Resized`].
     pub number: u64,
     /// As the run would be launched with that size.
     pub launch: Launch,
-    /// Containers that begin anew if their size changes.
+    /// The containers that restart if their size changes.
     pub restart: std::collections::BTreeSet<String>,
 }
 
-/// What a run left behind by an earlier agent process is now.
+/// The state of a run that an earlier agent process left behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FoundState {
     /// Its shim lives; after [`Runtime::adopt`] its events come, beginning with the present state.
     Alive,
-    /// It ended; the record says how. [`Runtime::adopt`] tells it as an event.
+    /// It has ended. [`Runtime::adopt`] reports that as an event.
     Ended(Ended),
     /// Nothing of the command ever ran, and nothing will: may be forgotten and prepared again.
     NeverStarted,
-    /// No shim, no exit record; [`Runtime::adopt`] ends what is left and tells `Ended`.
+    /// There is neither a shim nor an exit record. [`Runtime::adopt`] kills what is left and
+    /// reports `Ended`.
     Lost(Ending),
 }
 
@@ -405,22 +403,22 @@ pub struct FoundRun {
     pub run: RunName,
     /// [`Launch::reference`], empty when even the description is unreadable.
     pub reference: Vec<u8>,
-    /// What it is now.
+    /// Its state.
     pub state: FoundState,
 }
 
-/// The end of the queue that a runtime fills.
+/// The receiver of a runtime's events.
 pub type Events = mpsc::Receiver<RuntimeEvent>;
 
 /// Why a runtime could not be made ready or listed.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {path}: {source}")]
 pub struct RuntimeError {
-    /// What was tried.
+    /// The operation that failed.
     pub what: &'static str,
     /// On which file or directory.
     pub path: PathBuf,
-    /// What the kernel said.
+    /// The underlying error.
     #[source]
     pub source: std::io::Error,
 }
@@ -436,14 +434,14 @@ impl RuntimeError {
     }
 }
 
-/// The verbs of a runtime. All return at once; what becomes of them are events. Verbs for one run
-/// are carried out in order; verbs for a run that is over or unknown do nothing.
+/// A task runtime. Requests return at once, and their results arrive as events. Requests for one
+/// run are handled in order; those for an ended or unknown run are ignored.
 pub trait Runtime: Send + Sync + fmt::Debug {
-    /// Makes everything ready for `launch` and stops before its first instruction.
+    /// Prepares `launch` and stops before its first instruction.
     ///
-    /// Ends in `Prepared` (and `Started` with [`Gate::Open`]) or in `Ended`. A name that is
-    /// already there is answered by `Ended` with [`Ending::PrepareFailed`] only if it is not
-    /// watched by this runtime; if it is, nothing happens: a launch is never done twice.
+    /// Results in `Prepared` (and `Started` with [`Gate::Open`]) or in `Ended`. A name that this
+    /// runtime already supervises is ignored. One that only has old records ends with
+    /// [`Ending::PrepareFailed`].
     fn prepare(&self, launch: Launch);
 
     /// Opens the gate; `environment` is added to the task's own.
@@ -455,8 +453,8 @@ pub trait Runtime: Send + Sync + fmt::Debug {
     /// Ends the run, at whatever stage it is.
     fn stop(&self, run: &RunName, stop: Stop);
 
-    /// All runs that left traces here, by the rules of adoption. Blocks on the file system; call
-    /// it once, before anything else.
+    /// Lists the runs that have records here. Blocks on the file system; call it before anything
+    /// else.
     ///
     /// # Errors
     /// The directory of records cannot be read. A single bad record is a `Lost` run, not an error.

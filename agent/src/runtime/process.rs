@@ -1,8 +1,8 @@
-//! The built-in runtime: commands of this machine, each under a shim of its own.
+//! The process runtime: runs each command under its own shim.
 //!
-//! It needs no daemon and no root. Each run has one task on the agent's async runtime that talks to
-//! the run's shim; a stuck one holds up nobody else. After a restart of the agent the directory of
-//! records and the shims' locks say what is what.
+//! It needs neither a daemon nor root. Each run has one async task that talks to its shim, so a
+//! stuck run delays no other. After a restart, the agent recovers runs from their records and the
+//! shims' locks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -27,12 +27,12 @@ use crate::isolate::Isolation;
 
 pub(crate) mod sessions;
 
-/// Events that wait for the shell. When it is behind, runs wait; nothing is dropped.
+/// The event queue's capacity. Runs wait while it is full; no event is dropped.
 const EVENTS: usize = 1024;
 /// Runs that block on the file system at one time.
 const MOST_BLOCKED: usize = 64;
 
-/// Where the runtime keeps what, and how it starts a shim.
+/// The settings of the process runtime.
 #[derive(Debug, Clone)]
 pub struct ProcessConfig {
     /// For the records of runs: on a tmpfs, of this agent alone. Made when absent.
@@ -45,10 +45,9 @@ pub struct ProcessConfig {
     pub shim_program: PathBuf,
     /// Before the directory.
     pub shim_arguments: Vec<OsString>,
-    /// Between two comparisons of what runs are to hold with what the kernel holds.
+    /// The interval between cgroup reconciliations.
     pub reconcile: Duration,
-    /// Runs have a view of the machine of their own; [`super::view::enforcement`] says whether they
-    /// can.
+    /// Whether runs get their own namespaces; see [`super::view::enforcement`].
     pub own_view: bool,
 }
 
@@ -129,7 +128,7 @@ impl ProcessRuntime {
         Ok((Self { shared, handle }, events))
     }
 
-    /// The beginning of the queue that it fills: another runtime of the same agent may fill it too.
+    /// The sender of the event queue, which another runtime of the same agent may share.
     #[must_use]
     pub fn sender(&self) -> mpsc::Sender<RuntimeEvent> {
         self.shared.events.clone()
@@ -190,11 +189,11 @@ impl Runtime for ProcessRuntime {
 
     fn forget(&self, run: &RunName) {
         match self.shared.desks.get(run) {
-            // Told a moment ago and not yet left: it tidies up when it does.
+            // The run's task is still finishing, and cleans up when it does.
             Some(desk) => desk.forget(),
             None => {
                 let shared = Arc::clone(&self.shared);
-                // Nobody launches a run of the same name in what is being removed.
+                // Block launches of the same name during the removal.
                 shared.desks.enter_to_tidy(run);
                 let run = run.clone();
                 self.handle.spawn(async move {

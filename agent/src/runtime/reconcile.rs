@@ -1,5 +1,5 @@
-//! What runs are to hold, compared with the kernel every few seconds: somebody else may write
-//! there, and a CPU that was offline comes back without its tasks.
+//! Periodically repairs the runs' cgroups. Other programs may write to them, and the kernel does
+//! not restore a CPU that comes back online.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,10 +11,10 @@ use super::process::Shared;
 use super::records::{held_from_wire, leaf_from_wire};
 use crate::isolate::Reconciled;
 
-/// Lines about one look; more of them say the same.
+/// The maximum log lines of each kind per pass.
 const MOST_LINES: usize = 16;
 
-/// Tells the isolation what a run of an earlier agent process holds, as its spec says.
+/// Registers the cgroup and limits of an earlier agent process's run, from its spec.
 pub(crate) fn know(shared: &Shared, run: &RunName) {
     let Ok(spec) = shared.directory(run).spec() else {
         return;

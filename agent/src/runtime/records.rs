@@ -1,14 +1,14 @@
-//! The directory of one run on a file system that does not outlive the boot: what agent and shim
-//! leave for each other, each file written new and renamed.
+//! The per-run directory through which agent and shim exchange state. It lasts for one boot, and
+//! records are replaced atomically by rename.
 //!
 //! ```text
 //! <run directory>/<run name>/
-//!     spec      what the shim is to do (agent, before the shim starts)
-//!     alive     locked for as long as the shim lives
+//!     spec      the shim's instructions (written by the agent before the shim starts)
+//!     alive     locked while the shim is alive
 //!     control   the shim's socket
-//!     run       the run record (shim, before the gate opens)
-//!     exit      the exit record (shim, when nothing is left of the run)
-//!     errors    what the shim had to complain about; normally empty
+//!     run       the run record (written by the shim before the gate opens)
+//!     exit      the exit record (written by the shim when no process is left)
+//!     errors    the shim's stderr; normally empty
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -29,7 +29,7 @@ use super::{Ended, Ending, RunName};
 use crate::isolate::{Controller, DeviceRule, Facts, Leaf, LeafV1, Limits};
 use crate::removal;
 
-/// A record is small; more is damage, and is not written either.
+/// The maximum size of a record, for reading and writing.
 pub(crate) const MOST_BYTES: u64 = 4 << 20;
 
 /// One run's directory.
@@ -59,7 +59,7 @@ impl RunDirectory {
         DirBuilder::new().mode(0o700).create(&self.path)
     }
 
-    /// Where it is.
+    /// The path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -147,7 +147,7 @@ impl RunDirectory {
         }
     }
 
-    /// The file for the shim's complaints.
+    /// Opens the file for the shim's stderr.
     ///
     /// # Errors
     /// It cannot be made.
@@ -159,7 +159,7 @@ impl RunDirectory {
             .open(self.path.join("errors"))
     }
 
-    /// What the shim complained about, shortened.
+    /// The shim's stderr, truncated.
     #[must_use]
     pub fn errors(&self) -> String {
         let mut text = Vec::new();
@@ -207,7 +207,7 @@ fn optional<M>(read: io::Result<M>) -> io::Result<Option<M>> {
     }
 }
 
-/// A leaf as the shim is told of it.
+/// Encodes a task cgroup for a shim's spec.
 #[must_use]
 pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
     let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -225,7 +225,7 @@ pub fn leaf_to_wire(leaf: &Leaf) -> ShimCgroups {
     }
 }
 
-/// And back; controllers of a newer version are left alone.
+/// Decodes a task cgroup, ignoring unknown controllers.
 #[must_use]
 pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
     Leaf {
@@ -248,7 +248,7 @@ pub fn leaf_from_wire(wire: &ShimCgroups) -> Leaf {
     }
 }
 
-/// What a leaf is to hold, for a later agent process.
+/// Encodes a task's limits, for a restarted agent.
 #[must_use]
 pub fn held_to_wire(limits: &Limits) -> ShimHeld {
     let access = |rule: &DeviceRule| {
@@ -279,7 +279,7 @@ pub fn held_to_wire(limits: &Limits) -> ShimHeld {
     }
 }
 
-/// And back.
+/// Decodes a task's limits.
 #[must_use]
 pub fn held_from_wire(wire: &ShimHeld) -> Limits {
     Limits {
@@ -309,7 +309,7 @@ pub fn held_from_wire(wire: &ShimHeld) -> Limits {
     }
 }
 
-/// What the kernel counted, for an exit record.
+/// Encodes cgroup counters for an exit record.
 #[must_use]
 pub fn facts_to_wire(facts: &Facts) -> LeafFacts {
     LeafFacts {
@@ -337,7 +337,7 @@ fn facts_from_wire(wire: &LeafFacts) -> Facts {
     }
 }
 
-/// An exit record as the runtime tells it.
+/// Decodes an exit record.
 #[must_use]
 pub fn ended_from_wire(record: &ExitRecord) -> Ended {
     let ending = match &record.how {

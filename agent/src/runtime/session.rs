@@ -1,8 +1,7 @@
-//! People and programs at a running task: a command beside it, its own input and output, its ports.
+//! The interface for interactive sessions with a running task: exec, attach and port forwarding.
 //!
-//! A session never holds up its run: its queues are bounded, and a run that ends ends its sessions.
-//! A command waits for who does not read what it writes; a task does not, and who is attached to it
-//! then misses something.
+//! A session never blocks its run, and ends when the run does. A slow reader applies backpressure
+//! to an exec command, but loses output when it is attached to the task itself.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,13 +15,13 @@ use tokio::sync::mpsc;
 
 use super::RunName;
 
-/// Pieces on their way in one direction at the most.
+/// The maximum queued chunks per direction.
 pub const MOST_PIECES: usize = 16;
 
-/// End of input, as a terminal hears it at the beginning of a line: Ctrl-D.
+/// Ctrl-D, which a terminal treats as end of input at the start of a line.
 pub(crate) const END_OF_TRANSMISSION: u8 = 4;
 
-/// The longest piece, in bytes.
+/// The maximum chunk size in bytes.
 pub const LONGEST_PIECE: usize = 64 << 10;
 
 /// The size of a terminal.
@@ -34,27 +33,27 @@ pub struct WindowSize {
     pub rows: u16,
 }
 
-/// A command to run beside a task, in what the task sees and within its limits.
+/// A command to run inside a task's namespaces and limits.
 #[derive(Clone, Debug, Default)]
 pub struct Exec {
     /// Which container of the group; empty = the task itself.
     pub container: String,
     /// argv, never empty; never passed through a shell.
     pub command: Vec<String>,
-    /// Over the task's own variables.
+    /// Overrides of the task's environment.
     pub environment: BTreeMap<String, String>,
-    /// It gets an input; else that is empty.
+    /// Whether the client sends stdin; otherwise stdin is empty.
     pub stdin: bool,
     /// Input and output are a terminal of this size; stderr goes with stdout.
     pub terminal: Option<WindowSize>,
 }
 
-/// To a session.
+/// A message to a session.
 #[derive(Clone, Debug)]
 pub enum SessionInput {
     /// For the command's input.
     Stdin(Bytes),
-    /// No more of that.
+    /// Closes stdin.
     EndOfStdin,
     /// The terminal has another size.
     Resize(WindowSize),
@@ -62,14 +61,14 @@ pub enum SessionInput {
     Signal(u8),
 }
 
-/// From a session. The last one is `Ended`.
+/// A message from a session. The last one is `Ended`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionOutput {
     /// What the command wrote.
     Stdout(Bytes),
     /// What it wrote to its standard error.
     Stderr(Bytes),
-    /// Over. `None`: nobody knows how, or the run itself has ended.
+    /// The session has ended. `None` if the exit status is unknown or the run itself has ended.
     Ended(Option<Exit>),
 }
 
@@ -82,27 +81,27 @@ pub struct Session {
     pub output: mpsc::Receiver<SessionOutput>,
 }
 
-/// Why there is no session.
+/// Why a session could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct NoSession {
-    /// The stable code: `NOT_FOUND`, `ALREADY_TERMINAL`, `EXEC_FAILED`, `UNSUPPORTED`, `BUSY`;
-    /// `PREPARE_FAILED` for what is this node's fault, `UNREACHABLE` for a port, or for
-    /// whoever watches over the task.
+    /// The reason code: `NOT_FOUND`, `ALREADY_TERMINAL`, `EXEC_FAILED`, `UNSUPPORTED` or `BUSY`;
+    /// `PREPARE_FAILED` for a fault of this node; `UNREACHABLE` for a port, shim or container
+    /// runtime that does not answer.
     pub code: Code,
-    /// What was tried, the facts, what to do.
+    /// The error message.
     pub detail: String,
 }
 
 impl NoSession {
-    /// A code with its sentence.
+    /// Builds an error from a code and a message.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         let detail = detail.into();
         Self { code, detail }
     }
 
-    /// Why a task that is being stopped gets no other time limit.
+    /// The error for changing the time limit of a task that is being stopped.
     pub(crate) fn stopping(by_time_limit: bool) -> Self {
         if by_time_limit {
             Self::new(
@@ -115,25 +114,24 @@ impl NoSession {
     }
 }
 
-/// Bytes to and from a port.
+/// A byte stream to a port.
 pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Pipe for T {}
 
-/// What takes a moment and may fail.
+/// The future that a session request returns.
 pub type Opening<T> = Pin<Box<dyn Future<Output = Result<T, NoSession>> + Send>>;
 
-/// What a runtime lets people do at a running task. Every verb returns at once; what it gives is
-/// ready within 30 s or says why not.
+/// A runtime's session operations. Each returns at once, and its future completes within 30 s.
 pub trait Sessions: Send + Sync + fmt::Debug {
-    /// Runs a command beside the task.
+    /// Runs a command inside the task.
     fn exec(&self, run: &RunName, exec: Exec) -> Opening<Session>;
 
     /// The input and output of a container, or of the task itself if `container` is empty, from now
     /// on. Input reaches it only where its spec asks for `stdin`.
     fn attach(&self, run: &RunName, container: &str) -> Opening<Session>;
 
-    /// Connects to a TCP port on which the task listens, as if from beside it.
+    /// Connects to a TCP port on which the task listens.
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>>;
 
     /// Gives the task another time limit, counted from its start; 0 = none.

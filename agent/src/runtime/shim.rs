@@ -1,15 +1,13 @@
-//! The parent of one run: outlives the agent, so that an exit code is never lost with it.
+//! The shim: a per-run supervisor process that outlives the agent, so no exit status is lost.
 //!
-//! The binary calls [`main`] when it was started as `mete __shim <run directory>`. One thread, no
-//! async runtime, no framework's protocol: it reads the spec, makes the child, waits at the gate,
-//! keeps the log, ends the run when told or when its time is over, and leaves an exit record once
-//! nothing of the run is left. An agent may come and go on the control socket meanwhile, and have
-//! further commands started beside the run's own.
+//! The binary calls [`main`] when started as `mete __shim <run directory>`. The shim is
+//! single-threaded and has no async runtime. It reads the spec, forks the child, waits for the
+//! gate, writes the log, enforces stops and time limits, and writes an exit record when no process
+//! is left. Agents connect to its control socket to follow the run and to open sessions.
 //!
-//! Where a run has a view of the machine of its own, a keeper is the first process in it.
-//!
-//! The child dies with the shim (parent-death signal); everything below it comes to the shim
-//! (subreaper). The shim decides nothing about why a run is, and touches no process outside of it.
+//! The child dies with the shim (parent-death signal). Orphans are reparented to the shim
+//! (subreaper), or to an init process if the run has its own namespaces. The shim signals no
+//! process outside its run.
 
 pub(super) use self::child::resource;
 
@@ -32,8 +30,8 @@ mod silence;
 mod supervisor;
 mod system;
 
-/// Runs the shim of the run directory that `arguments` name (what follows `__shim`). Returns the
-/// exit code of this process, which nobody needs: what happened is in the records.
+/// Runs the shim for the run directory in `arguments` (what follows `__shim`), and returns the
+/// process's exit code. The run's outcome is in its records.
 #[must_use]
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
@@ -61,7 +59,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         PathBuf::from(directory)
     };
     match run(directory) {
-        // All is written; to tidy up a copy's memory would only copy more of it.
+        // Everything is written. Running destructors would only trigger copy-on-write faults.
         Ok(()) => super::spawn::leave(0),
         Err(error) => {
             complain(&error.to_string());
@@ -83,7 +81,7 @@ fn run(path: PathBuf) -> io::Result<()> {
     supervisor::Supervisor::new(directory, spec)?.run()
 }
 
-/// Descriptor 2 is the run's file of errors, which the agent quotes.
+/// Writes to stderr, which is the run's `errors` file that the agent quotes.
 fn complain(text: &str) {
     let _nobody_listens = writeln!(io::stderr(), "{text}");
 }

@@ -1,8 +1,8 @@
-//! The one place where processes are made: `clone3` straight into a control group, with a handle.
+//! Creates processes with `clone3`, directly in a cgroup and with a pidfd.
 //!
-//! Entering a cgroup by being born in it costs a fraction of moving there. Two callers: the agent
-//! (many threads and much memory: its child borrows the memory and may only make system calls until
-//! it executes) and the shim (one thread, little memory: its child is a copy).
+//! `CLONE_INTO_CGROUP` costs a fraction of moving a process afterwards. The agent is large and
+//! multi-threaded, so its child shares its memory, as with vfork, and may only make system calls
+//! until it executes. The shim is small and single-threaded, so it forks normally.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -24,12 +24,12 @@ pub enum Forked {
         pid: u32,
         /// Handle on the child.
         handle: OwnedFd,
-        /// Whether the child was born in the wanted cgroup.
+        /// Whether the child started in the requested cgroup.
         born_inside: bool,
     },
     /// The child.
     Child {
-        /// Whether this process was born in the wanted cgroup.
+        /// Whether this process started in the requested cgroup.
         born_inside: bool,
     },
 }
@@ -56,7 +56,7 @@ pub unsafe fn fork_into(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
     unsafe { clone3(0, None) }
 }
 
-/// Makes a process that is a copy of this one and, like it, a child of its parent.
+/// Forks with `CLONE_PARENT`, so that the new process is a sibling of this one.
 ///
 /// # Errors
 /// As for [`fork_into`].
@@ -79,8 +79,7 @@ pub unsafe fn fork_sibling(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked>
     }
 }
 
-/// Makes a child process that is the first of namespaces of its own: processes, mounts, and what is
-/// shared between processes by name.
+/// Forks a child into new PID, mount and IPC namespaces.
 ///
 /// # Errors
 /// This user may not, or the kernel refuses.
@@ -146,7 +145,7 @@ pub struct Detached<'a> {
     pub connection: BorrowedFd<'a>,
     /// Descriptor 4: kept open for its lock.
     pub lock: BorrowedFd<'a>,
-    /// Where it is born.
+    /// The cgroup in which it starts.
     pub cgroup: Option<BorrowedFd<'a>>,
 }
 
@@ -154,11 +153,11 @@ pub struct Detached<'a> {
 /// connection.
 pub const EXEC_FAILED: u32 = u32::MAX;
 
-/// Asks the program for an allocator that touches few pages: each is paid for again by each of the
-/// three copies that a run takes.
+/// Asks the program for an allocator that touches few pages, because each of a run's three forks
+/// pays for every page again.
 const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP=1";
 
-/// Everything the child of [`detached`] needs, made before it is born.
+/// Everything that the child of [`detached`] needs, prepared before the fork.
 struct Becoming<'a> {
     program: &'a CStr,
     argv: &'a [*const libc::c_char],
@@ -168,8 +167,7 @@ struct Becoming<'a> {
     parent: u32,
 }
 
-/// Starts a program in a session of its own, with none of our variables and all signals blocked:
-/// it says itself which it takes.
+/// Starts a program in its own session, with a minimal environment and all signals blocked.
 ///
 /// # Errors
 /// The process cannot be made. A failure of execve itself comes through the connection.
@@ -236,8 +234,7 @@ fn restore_signals(before: &libc::sigset_t) {
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before, std::ptr::null_mut()) };
 }
 
-/// The birth of [`detached`]: a child that borrows this process's memory until it executes, so that
-/// an agent of any size starts a program in the same time.
+/// Starts the child of [`detached`] like vfork, so the cost does not depend on the agent's size.
 ///
 /// # Safety
 /// As for [`fork_into`]; all signals are blocked.
@@ -259,8 +256,7 @@ unsafe fn born(
     unsafe { borrow_memory(None, becoming) }
 }
 
-/// The same with a copy of this process's memory, on machines for which nobody has written the few
-/// instructions of the other way.
+/// The fallback with an ordinary fork, for architectures without the assembly below.
 #[cfg(not(target_arch = "x86_64"))]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
 unsafe fn born(
@@ -415,7 +411,7 @@ fn close_from(first: libc::c_uint) {
     }
 }
 
-/// Whether a process can be born in the cgroup `directory`: tried with one that leaves at once.
+/// Tests whether `CLONE_INTO_CGROUP` works for `directory`, with a child that exits at once.
 ///
 /// # Errors
 /// No process can be made at all.
@@ -436,7 +432,7 @@ pub(crate) fn can_be_born_in(directory: &File) -> io::Result<bool> {
     }
 }
 
-/// Whether this user may give tasks a view of their own: tried with a process that leaves at once.
+/// Tests whether this user can give tasks their own namespaces, with a child that exits at once.
 ///
 /// # Errors
 /// What was refused.
@@ -459,7 +455,7 @@ pub(crate) fn can_see_apart() -> io::Result<()> {
     }
 }
 
-/// All that a task's own view takes, in a process that has namespaces of its own.
+/// Tries every operation that a task's namespaces need. Runs in new namespaces.
 fn try_view() -> rustix::io::Result<()> {
     let quiet = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     mount_change(c"/", quiet)?;

@@ -1,4 +1,4 @@
-//! One run from the agent's side: from launch or adoption to its end, as one async task.
+//! The agent's async task for one process run, from launch or adoption to its end.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,11 +24,11 @@ use super::{
 };
 use crate::isolate::Leaf;
 
-/// An empty cgroup that will not go is given up after this long.
+/// How long to retry removing an empty cgroup.
 const REMOVE: Duration = Duration::from_secs(60);
-/// A shim that does not obey is ended itself after this long.
+/// A shim that ignores a stop is killed after this long.
 const DEAF: Duration = Duration::from_secs(20);
-/// What is left of a lost run is told as stuck after this long.
+/// The remaining processes of a lost run are reported as stuck after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
@@ -43,10 +43,10 @@ struct Run {
     shim: Option<OwnedFd>,
     /// When it must be ready.
     ready_by: Option<Instant>,
-    /// When a shim that was told to stop at once counts as deaf.
+    /// When a shim that ignores a stop is killed.
     deaf_at: Option<Instant>,
     timed_out: bool,
-    /// Told already; a reconnect repeats what is so far.
+    /// Whether `Prepared`, `Started` and `Stopping` were sent; the shim replays them on reconnect.
     told: [bool; 3],
     /// Why the shim could not even begin.
     broken: Option<String>,
@@ -56,13 +56,13 @@ struct Run {
     adopted: bool,
 }
 
-/// How a conversation with a shim ended.
+/// How a connection to a shim ended.
 enum Talk {
     Ended(Ended),
     Closed,
 }
 
-/// A launch from the beginning.
+/// Supervises a new run.
 pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launch) {
     let mut run = Run::new(shared, desk, launch.run.clone());
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(NEVER);
@@ -76,7 +76,8 @@ pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
             }
         }
         Err(mut ended) => {
-            // What was made is removed by who made it; a directory that was there is another's.
+            // The failed launch cleaned up after itself, and an existing directory belongs to
+            // another run.
             run.own = false;
             ended.stop_asked = run.desk.is_stopped();
             ended
@@ -85,7 +86,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, desk: Arc<Desk>, launch: Launc
     run.end(ended).await;
 }
 
-/// A run of an earlier agent process.
+/// Supervises a run of an earlier agent process.
 pub(crate) async fn adopted(shared: Arc<Shared>, desk: Arc<Desk>, name: RunName) {
     let mut run = Run::new(shared, desk, name);
     run.adopted = true;
@@ -117,7 +118,7 @@ pub(crate) async fn forgotten(shared: Arc<Shared>, name: RunName) {
     run.tidy().await;
 }
 
-/// The control groups of a run.
+/// The cgroups of a run.
 pub(crate) fn leaf(directory: &RunDirectory) -> Leaf {
     let spec = directory.spec().ok();
     spec.and_then(|spec| spec.cgroups)
@@ -168,8 +169,8 @@ impl Run {
         let _going_down = self.shared.events.send(event).await;
     }
 
-    /// The blocking part. When a stop or the deadline comes before anything is born, it is given up
-    /// and removes what it has made; until then what the run was granted is not free.
+    /// Runs the blocking part of the launch. If a stop or the deadline comes before the shim
+    /// starts, waits for the clean-up, because the grant is not free until then.
     async fn begin(&mut self, launch: Launch) -> Result<Born, Ended> {
         let shared = Arc::clone(&self.shared);
         let turn = self.unless_given_up(shared.blocking.acquire()).await?;
@@ -185,7 +186,7 @@ impl Run {
             }
         };
         drop(turn);
-        // What was asked meanwhile is not lost with the wake-up it came with.
+        // The wait may have consumed the notification of a request, so raise it again.
         self.desk.repeat();
         match outcome {
             Some(Ok(born)) => Ok(born),
@@ -205,7 +206,7 @@ impl Run {
         }
     }
 
-    /// Waits for `work` until the run is given up with nothing born.
+    /// Waits for `work`, unless the run is stopped or times out before its shim starts.
     async fn unless_given_up<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
         tokio::pin!(work);
         let ready_by = self.ready_by.unwrap_or_else(|| Instant::now() + NEVER);
@@ -227,7 +228,7 @@ impl Run {
         }
     }
 
-    /// Waits for what was given up, and says so when that takes long.
+    /// Waits for a cancelled launch to clean up, and reports it as stuck if that takes long.
     async fn until_removed(&self, mut work: impl Future + Unpin) {
         if tokio::time::timeout(STUCK_AFTER, &mut work).await.is_err() {
             let (run, processes) = (self.name.clone(), Vec::new());
@@ -286,8 +287,8 @@ impl Run {
                 // It lives and does not listen yet, or its lock cannot be read: again, more slowly.
                 self.deadlines().await;
                 sleep(pause).await;
-                // By a quarter: most shims listen within some tens of milliseconds, and a run is
-                // told as running that much later than it runs.
+                // Back off gently: most shims listen within tens of milliseconds, and any overshoot
+                // delays the `Running` status.
                 pause = (pause + pause / 4).min(Duration::from_millis(500));
             }
             self.desk.repeat();
@@ -302,7 +303,7 @@ impl Run {
         ended
     }
 
-    /// One conversation.
+    /// Exchanges messages over one connection.
     async fn talk(&mut self, mut stream: UnixStream) -> Talk {
         let mut incoming = Incoming::default();
         let mut bytes = vec![0_u8; 4096];
@@ -348,7 +349,7 @@ impl Run {
             .unwrap_or(far)
     }
 
-    /// What has become due: not ready in time, or told to stop at once and still there.
+    /// Handles the launch timeout and the deadline for an unresponsive shim.
     async fn deadlines(&mut self) {
         let now = Instant::now();
         let late = !self.told[0] && self.ready_by.is_some_and(|at| at <= now);
@@ -403,7 +404,7 @@ impl Run {
         Ok(())
     }
 
-    /// Passes an event on; the end is kept back until cgroup and directories are in order.
+    /// Passes an event on; the end is reserved until cgroup and directories are in order.
     async fn heard(&mut self, event: ShimEvent) -> Option<Ended> {
         let run = self.name.clone();
         match event.what? {
@@ -432,7 +433,7 @@ impl Run {
                 }
             }
             shim_event::What::Stuck(stuck) => {
-                // It hears well enough; the kernel does not let go.
+                // The shim is responsive; it is the kernel that cannot end the processes.
                 self.deaf_at = None;
                 let processes = stuck
                     .processes
@@ -532,7 +533,7 @@ impl Run {
         }
     }
 
-    /// Removes the empty cgroup, tells the end, and takes the shim from the table of processes.
+    /// Removes the empty cgroup, reports the end and reaps the shim.
     async fn end(mut self, mut ended: Ended) {
         if self.own {
             ended.cgroup_left = self.remove_cgroup().await;

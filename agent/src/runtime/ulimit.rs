@@ -1,4 +1,4 @@
-//! Resource limits of processes as people write them: `nofile=1024:65536`, `memlock=unlimited`.
+//! Parses and formats resource limits such as `nofile=1024:65536` and `memlock=unlimited`.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Looks up the user a task is to run as, in the host's own files.
+//! Looks up a task's user and groups in `/etc/passwd` and `/etc/group`.
 
 use std::path::Path;
 

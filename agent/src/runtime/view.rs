@@ -1,8 +1,7 @@
-//! What a run sees of the machine: processes, device nodes, `/tmp` and named memory of its own, or
-//! all that its agent sees.
+//! Plans a run's view of the machine: either its own PID, mount and IPC namespaces, or the agent's.
 //!
-//! This side says what it is to be; the shim's keeper makes it so. Everything else of the host's
-//! files is seen as it is: a command that works on the host works in a task.
+//! The shim's init process sets the namespaces up. Apart from `/dev`, `/proc` and `/tmp`, the
+//! host's files stay visible, so a command that works on the host works in a task.
 
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
@@ -20,17 +19,16 @@ use crate::removal;
 /// What tasks of an agent see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum View {
-    /// Processes, `/dev`, `/tmp` and named memory of their own, where this user may give them some.
+    /// Their own processes, `/dev`, `/tmp` and IPC objects, if this user may create namespaces.
     #[default]
     Own,
     /// What the agent sees.
     Host,
 }
 
-/// Where programs put what they need for a moment only.
 const TMP: &str = "/tmp";
 
-/// Whether tasks have a view of their own here, for the master and for people.
+/// Reports whether tasks get their own namespaces on this host.
 #[must_use]
 pub fn enforcement(wanted: View) -> Enforcement {
     let (level, fact, fix) = match (wanted, can_see_apart()) {
@@ -56,7 +54,7 @@ pub fn enforcement(wanted: View) -> Enforcement {
     }
 }
 
-/// What the keeper is to make for a launch. Its `/tmp` is made here.
+/// The mounts and device nodes for a launch's namespaces. Also creates its `/tmp` directory.
 ///
 /// # Errors
 /// `/tmp` cannot be made.
@@ -90,8 +88,7 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
     })
 }
 
-/// Says why a launch cannot have what comes with its devices, if it sees the machine as its agent
-/// does: then everything is where it is.
+/// Explains why a launch cannot run without namespaces: a device path would have to be remapped.
 pub(crate) fn missing(launch: &Launch) -> Option<String> {
     let nodes = launch
         .edits
@@ -121,13 +118,13 @@ fn make_tmp(path: &Path) -> io::Result<()> {
         .mode(0o700)
         .create(path)
         .map_err(named)?;
-    // Apart from the making, which the umask takes from.
+    // Set separately, because the umask applies at creation.
     let everybodys = std::fs::Permissions::from_mode(0o1777);
     std::fs::set_permissions(path, everybodys).map_err(named)
 }
 
-/// What of the host's `/tmp` a launch names itself: it stays where it is, with all that is beside
-/// it in the same directory below `/tmp`.
+/// The entries of the host's `/tmp` that contain the launch's working directory, program or grant
+/// file. They stay visible in its private `/tmp`.
 fn kept_of_tmp(launch: &Launch) -> BTreeSet<PathBuf> {
     if launch.tmp.is_none() {
         return BTreeSet::new();

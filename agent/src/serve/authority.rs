@@ -1,13 +1,11 @@
-//! Connections whose client calls us by the path of our socket, made fit for our server.
+//! Rewrites the HTTP/2 `:authority` header on incoming Unix socket connections.
 //!
-//! Some clients send that path as the HTTP/2 `:authority`, where a path is not permitted, and our
-//! server refuses them before any of our code runs. [`Mended`] stands between: of each header block
-//! that comes in, the authority becomes `AUTHORITY`; everything else passes as it is, and so does
-//! all that goes out.
+//! Some gRPC clients send the socket's path as the authority, which `h2` rejects. [`Mended`]
+//! replaces the value in each incoming header block and passes everything else through.
 //!
-//! Nothing is decompressed for it. Both ends of HTTP/2's header compression keep a table of fields
-//! that were sent, counted from the newest. Ours gets the same fields in the same order, one of
-//! them shorter; so it holds at least what the client believes, under the same numbers.
+//! It does not decompress HPACK. The server's dynamic table receives the same fields in the same
+//! order as the client's, with one of them shorter, so every index that the client uses stays
+//! valid.
 
 use std::io;
 use std::pin::Pin;
@@ -19,17 +17,17 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
-/// What takes the place of every authority. One byte: never longer than what was there.
+/// The replacement authority. One byte is never longer than the original.
 const AUTHORITY: u8 = b'a';
 /// `:authority`, as it is and in HTTP/2's Huffman code.
 const NAMES: [&[u8]; 2] = [
     b":authority",
     &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f],
 ];
-/// Its number among the fields that every end knows.
+/// The index of `:authority` in HPACK's static table.
 const NUMBER: u64 = 1;
 
-/// What a client says before its first frame.
+/// The length of the client's connection preface.
 const PREFACE: usize = 24;
 const FRAME_HEAD: usize = 9;
 const HEADERS: u8 = 1;
@@ -37,24 +35,24 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// A header block at the most: what one frame holds.
+/// A header block at most: what one frame holds.
 const MOST_HEADERS: usize = 16 << 10;
-/// Read at a time.
+/// The size of one read.
 const PIECE: usize = 16 << 10;
-/// The size of the table of fields unless a client says less.
+/// The default size of HPACK's dynamic table.
 const TABLE: u64 = 4096;
 
-/// The connections to a socket, mended.
+/// Accepts connections and rewrites their authority.
 pub fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Mended<UnixStream>>> {
     UnixListenerStream::new(listener).map(|stream| stream.map(Mended::new))
 }
 
-/// See the module.
+/// A stream whose incoming `:authority` headers are rewritten.
 #[derive(Debug)]
 pub struct Mended<S> {
     stream: S,
     mender: Mender,
-    /// Mended and not read yet, from `taken` on.
+    /// Rewritten bytes, unread from `taken` on.
     ready: Vec<u8>,
     taken: usize,
 }
@@ -133,15 +131,14 @@ impl Connected for Mended<UnixStream> {
 #[derive(Debug, PartialEq, Eq)]
 struct Malformed(&'static str);
 
-/// The bytes of one client, mended as they come.
+/// The incremental rewriter for one connection.
 #[derive(Debug)]
 struct Mender {
-    /// Of the preface or of a frame that is not about headers: these pass.
+    /// The bytes left to pass through of the preface or a non-header frame.
     passing: usize,
-    /// Not whole yet.
+    /// An incomplete frame.
     held: Vec<u8>,
-    /// The header block that is under way: flags and stream of its first frame, what goes before
-    /// the fields, the fields.
+    /// The header block that is being assembled.
     block: Option<Block>,
     /// Size of the client's table.
     table: u64,
@@ -192,7 +189,7 @@ impl Mender {
         Ok(())
     }
 
-    /// What is held is a frame's head, or a whole frame about headers.
+    /// Processes `held`, which is a frame header or a complete HEADERS or CONTINUATION frame.
     fn whole(&mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let [a, b, c, kind, flags, stream @ ..] = self.held.as_slice() else {
             return Ok(());
@@ -266,7 +263,7 @@ fn opened(flags: u8, stream: [u8; 4], payload: &[u8]) -> Result<Block, Malformed
     })
 }
 
-/// Header fields (RFC 7541, 6) with another authority.
+/// Replaces the authority in a block of header fields (RFC 7541, section 6).
 fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     let mut out = Vec::with_capacity(fields.len());
     let mut rest = fields;
@@ -305,8 +302,8 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     Ok(out)
 }
 
-/// A field that is too large for the table empties it: the client's has to be kept there, as ours
-/// is, or neither.
+/// Whether the original and the shortened field are either both added to the table or both too
+/// large. An oversized field empties the table.
 fn fits_alike(length: usize, table: u64) -> bool {
     // A letter of the shortest code has five bits.
     let longest = u64::try_from(length).unwrap_or(u64::MAX).saturating_mul(8) / 5;
@@ -319,7 +316,7 @@ fn copy(out: &mut Vec<u8>, from: &[u8], to: &[u8]) {
     out.extend_from_slice(from.get(..length).unwrap_or_default());
 }
 
-/// A number whose first byte has so many bits for it.
+/// Decodes an HPACK integer with a prefix of `bits` bits.
 fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
     const BAD: Malformed = Malformed("a number in the headers");
     let (first, mut tail) = rest.split_first().ok_or(BAD)?;
@@ -341,7 +338,7 @@ fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
     Ok(value)
 }
 
-/// The bytes of a text, Huffman's or plain.
+/// Reads an HPACK string without decoding it.
 fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(number(rest, 7)?).unwrap_or(usize::MAX);
     let parts = rest.split_at_checked(length);

@@ -1,5 +1,5 @@
-//! What frameworks ask for their groups of containers: how they are, their files, streams to them
-//! in the container runtime's own protocol, what they use.
+//! `GroupService`, the node API for container groups: container states, secrets and projected
+//! files, tunnels to the runtime's streaming server, and usage.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,7 +31,7 @@ use crate::runtime::records::now_ms;
 use crate::runtime::session::MOST_PIECES;
 use crate::shell::run_name;
 
-/// What a framework sends at one time: secrets and settings have a megabyte each at the most.
+/// The request size limit. A secret or config map has at most one megabyte.
 const MOST_SUPPLIES: usize = 16 << 20;
 
 /// The service of one agent.
@@ -66,7 +66,7 @@ impl GroupApi {
     }
 }
 
-/// An entry of the board with the name of its run, if it is one of a framework's.
+/// A status cache entry with its run filled in, if the run belongs to `framework`.
 fn named(entry: &Entry, framework: FrameworkId) -> Option<GroupState> {
     let run = CheckpointRun::decode(&*entry.reference).ok()?.run?;
     let key = read_key(Some(run), "run").ok()?;
@@ -142,7 +142,7 @@ impl GroupService for GroupApi {
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(tunnel_request::What::Data(bytes)) => bytes,
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 Some(tunnel_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
@@ -181,7 +181,7 @@ impl GroupService for GroupApi {
     }
 }
 
-/// Tells what changes until the reader is gone, or the one run is over.
+/// Streams state changes until the client disconnects or the selected run ends.
 async fn tell(
     board: &Arc<crate::cri::Board>,
     framework: FrameworkId,
@@ -225,7 +225,7 @@ fn node_use(procfs: &Path) -> Option<ResourceUse> {
     let stat = std::fs::read_to_string(procfs.join("stat")).ok()?;
     let times = stat.lines().next()?.split_whitespace().skip(1);
     let times: Vec<u64> = times.filter_map(|time| time.parse().ok()).collect();
-    // Of user, nice, system, idle, waiting, interrupts, stolen: all that was work.
+    // All fields but idle and iowait.
     let busy = [0, 1, 2, 5, 6, 7].map(|at| times.get(at).copied().unwrap_or(0));
     let memory = std::fs::read_to_string(procfs.join("meminfo")).ok()?;
     let of = |name: &str| {

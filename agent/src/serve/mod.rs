@@ -1,5 +1,5 @@
-//! What an agent serves to others: logs, its ledger and sessions at running tasks, straight to
-//! those who ask; who has which device, as a kubelet would say it.
+//! The agent's gRPC services: logs, the ledger, sessions and container groups for mete's clients,
+//! and the kubelet's pod resources API and log layout for monitoring tools.
 
 pub mod authority;
 pub mod node_api;

@@ -1,8 +1,8 @@
-//! The node API: log bytes, the ledger and sessions at running tasks, from the agent itself;
-//! nothing passes a master.
+//! `NodeService`: serves logs, the ledger and sessions directly from the agent, bypassing the
+//! masters.
 //!
-//! A log stream goes on over rotations, can be taken up again where it stopped, and always ends
-//! with a word of why. Sessions have a room of their own (`sessions.rs`).
+//! A log stream continues across rotations, can be resumed, and always ends with a reason.
+//! `sessions.rs` implements the sessions.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -39,10 +39,8 @@ use crate::shell::{END_FILE, log_directory, run_name, task_directory};
 /// How often a follower looks for more.
 const FOLLOW: Duration = Duration::from_millis(50);
 
-/// Chunks on their way to one reader at the most.
 const MOST_CHUNKS: usize = 8;
 
-/// Readers of logs at a time.
 const MOST_READERS: usize = 1000;
 
 /// The service of one agent.
@@ -56,7 +54,7 @@ pub struct NodeApi {
 }
 
 impl NodeApi {
-    /// Serves what is below `state_directory`; the loop answers `questions`, the runtime opens
+    /// Serves the logs below `state_directory`. The loop answers `questions`, and the runtime opens
     /// `sessions`.
     #[must_use]
     pub fn new(
@@ -79,7 +77,7 @@ impl NodeApi {
         log_directory(&self.state_directory, run)
     }
 
-    /// The run that a session is wanted at, as the agent has it.
+    /// The ledger row of a run, which must be running for a session to open.
     pub(super) async fn running(&self, run: Option<RunRef>) -> Result<LedgerRow, Status> {
         let key = read_key(run, "run").map_err(|faults| invalid(&faults))?;
         let rows = self.ask().await?.rows;
@@ -270,7 +268,7 @@ impl NodeService for NodeApi {
     }
 }
 
-/// A name that can only be one directory.
+/// Validates a container name, so that it is safe as a path component.
 fn container(name: &str) -> Result<&str, Status> {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.len() <= 63 && name.bytes().all(plain) {

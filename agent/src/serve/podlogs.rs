@@ -1,12 +1,12 @@
-//! Links to the logs of pods, where collectors of logs look for them.
+//! Maintains symlinks to pod logs in the kubelet's layout, where log collectors expect them.
 //!
 //! ```text
 //! pods/NAMESPACE_POD_UID/CONTAINER/0.log
 //! containers/POD_NAMESPACE_CONTAINER-ID.log
 //! ```
 //!
-//! All attempts of a container write one log, so its links keep their first names. Whatever does
-//! not lead into this agent's directory is left alone.
+//! All attempts of a container write one log, so its links keep their first names. Links that point
+//! outside this agent's state directory are left alone.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,10 +24,9 @@ use crate::records::read_description;
 use crate::runtime::logs::{CONTAINERS, CURRENT};
 use crate::shell::{log_directory, run_name};
 
-/// Between two looks for new containers.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Links outlast their pod at least by this, for its last lines.
+/// Links outlive their pod by at least this long, so that collectors can read the last lines.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// The log of one container, and its names below the root.
@@ -37,7 +36,7 @@ struct Log {
     of_container: PathBuf,
 }
 
-/// Keeps the links below `root` for an agent with the state directory `home`; for ever.
+/// Maintains the links below `root` for the agent with the state directory `home`.
 pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<Board>) {
     let home = std::path::absolute(&home).unwrap_or(home);
     let mut links = Links {
@@ -72,7 +71,7 @@ pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<Board>) {
 struct Links {
     root: PathBuf,
     home: PathBuf,
-    /// Were of no pod that runs at the last sweep.
+    /// Links that belonged to no running pod at the last sweep.
     stale: BTreeSet<PathBuf>,
 }
 
@@ -144,7 +143,7 @@ impl Links {
             .filter(|it| it.starts_with(&self.home))
     }
 
-    /// Removes what is none of these for the second time.
+    /// Removes links that were not in `live` for two sweeps in a row.
     fn sweep(&mut self, live: &[Log]) {
         let live: BTreeSet<&PathBuf> = live.iter().map(|log| &log.file).collect();
         let (pods, before) = (self.root.join("pods"), std::mem::take(&mut self.stale));

@@ -1,8 +1,7 @@
-//! Who has which cores and devices, as a kubelet tells it to monitoring agents of its node.
+//! The kubelet's pod resources API, which tells monitoring tools who has which cores and devices.
 //!
-//! Made from the agent's ledger at each call, so it cannot say anything else. A task that is a
-//! pod carries its names as labels; any other task is a pod of its own, in a
-//! namespace that bears its framework's name.
+//! Every answer is computed from the agent's ledger. A pod's name and namespace come from its
+//! task's labels. Any other task appears as a pod in a namespace named after its framework.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -70,7 +69,7 @@ pub async fn serve(
     served.map_err(io::Error::other)
 }
 
-/// The same for an agent that goes on without it.
+/// Like [`serve`], but only logs a failure.
 pub async fn serve_or_say(
     socket: PathBuf,
     questions: mpsc::Sender<Question>,
@@ -174,8 +173,8 @@ fn pods(
     pods.into_iter().map(pod).collect()
 }
 
-/// Those that run side by side; a process counts as one. Memory is the group's, and told with the
-/// first.
+/// A run's long-lived containers; a process counts as one. The first reports the whole group's
+/// memory.
 fn containers(
     row: &LedgerRow,
     inventory: &Inventory,
@@ -210,7 +209,7 @@ fn cpu_ids(cores: &CpuSet) -> Vec<i64> {
     cores.iter().map(i64::from).collect()
 }
 
-/// One entry for each device, as a kubelet has it: each lies somewhere else.
+/// One entry per device, as a kubelet reports them, since each has its own topology.
 fn devices(shares: &[DeviceShare], inventory: &Inventory) -> Vec<ContainerDevices> {
     let known: BTreeMap<&DeviceId, &Device> = inventory
         .devices
@@ -218,7 +217,7 @@ fn devices(shares: &[DeviceShare], inventory: &Inventory) -> Vec<ContainerDevice
         .map(|device| (&device.id, device))
         .collect();
     let device = |share: &DeviceShare| {
-        // One of the configuration has no plugin and no resource: its class says what it is.
+        // A configured device has no plugin resource, so its class stands in.
         let own = || (share.class.as_str(), share.id.as_str());
         let is_plugins = known
             .get(&share.id)

@@ -1,5 +1,5 @@
-//! Refusals of the node API as gRPC statuses: the stable code, and the fields at fault, travel with
-//! them as they do from a master.
+//! Builds the node API's gRPC errors. Like a master's, they carry a reason code and the invalid
+//! fields.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The domain of every `ErrorInfo` of ours.
 const DOMAIN: &str = "mete";
 
-/// Fields that are named at the most: details travel in a header, and clients refuse large ones.
+/// Error details travel in a header, and clients reject large ones.
 const MOST_FIELDS: usize = 20;
 
-/// Characters of one text at the most, for the same reason.
+/// The maximum characters per text, for the same reason.
 const LONGEST: usize = 500;
 
-/// When a call may come again that met an agent which is stopping.
+/// The retry delay of a `BUSY` error.
 const COME_AGAIN: Duration = Duration::from_secs(1);
 
 /// A refusal with a code and a sentence.

@@ -1,9 +1,7 @@
-//! Sessions at running tasks over the node API: commands beside them, their own input and output,
-//! their ports.
+//! Relays exec, attach and port forwarding between gRPC streams and a runtime.
 //!
-//! Nothing here knows how tasks run. Both directions wait for who does not read: the queues are
-//! short, and gRPC's windows do the rest. Whoever leaves ends what they had started, and every end
-//! says why.
+//! Short queues and gRPC flow control apply backpressure in both directions. A client that
+//! disconnects ends its session, and every session ends with a reason.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -34,10 +32,10 @@ use crate::runtime::session::{
 use crate::runtime::{RunName, Sessions};
 use crate::shell::run_name;
 
-/// Sessions of all tasks together.
+/// The limit for all tasks together.
 const MOST: usize = 1_000;
 
-/// From the call to its first message.
+/// The timeout for a call's first message.
 const BEGIN: Duration = Duration::from_secs(30);
 
 /// Characters of a command in the log.
@@ -49,7 +47,7 @@ pub(crate) type SessionStream = Pin<Box<dyn Stream<Item = Result<SessionOutput, 
 /// What comes from a port.
 pub(crate) type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardOutput, Status>> + Send>>;
 
-/// Opens sessions, so many at a time.
+/// Opens sessions, up to the node's limit.
 #[derive(Clone, Debug)]
 pub(super) struct Hosting {
     sessions: Arc<dyn Sessions>,
@@ -106,7 +104,7 @@ fn size(size: WindowSize) -> Size {
     }
 }
 
-/// Whoever opens a session is in the log: nothing more is known of them.
+/// Logs a session with the client's address, which is all that is known of the client.
 fn note(what: &str, run: &RunName, from: Option<SocketAddr>, detail: &str) {
     let from = from.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
     let detail: String = detail.chars().take(LONGEST_SAID).collect();
@@ -172,7 +170,7 @@ impl Hosting {
         let run = run_name(&row.key);
         let group = row.spec.containers.as_ref();
         let first = group.and_then(|group| group.containers.first());
-        // Only the task itself has an input, which of a group is the first.
+        // Only the task itself has stdin; in a group that is the first container.
         let is_the_task = begin.container.is_empty()
             || first.is_some_and(|container| container.name == begin.container);
         let begun = SessionBegun {
@@ -224,7 +222,7 @@ impl Hosting {
         let bytes = requests.map(|request| {
             Ok(match request?.what {
                 Some(forward_request::What::Data(bytes)) => bytes,
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 Some(forward_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
@@ -314,7 +312,7 @@ fn end(exit: Option<Exit>) -> SessionEnd {
     }
 }
 
-/// Ends when the caller is gone; not when it only has nothing more to say.
+/// Forwards the client's input. Returns when the client disconnects, not when it half-closes.
 async fn take<T: Incoming>(
     mut requests: Streaming<T>,
     inputs: mpsc::Sender<Input>,
@@ -329,14 +327,14 @@ async fn take<T: Incoming>(
                 Some(session_input::What::Signal(number)) => {
                     Input::Signal(u8::try_from(number).unwrap_or(0))
                 }
-                // Of a newer release.
+                // Ignore messages of a newer release.
                 None => continue,
             },
             Ok(None) => break,
             Err(_gone) => return,
         };
         if inputs.send(input).await.is_err() {
-            // It reads no more: neither is the caller read.
+            // The command has stopped reading, so stop reading from the client.
             std::future::pending::<()>().await;
         }
     }

@@ -1,4 +1,4 @@
-//! What the runtime saw, in the core's words.
+//! Converts a runtime's report of a run's end to the core's types and to status messages.
 
 use mete_model::{Bytes, Span, Timestamp, Usage};
 
@@ -57,7 +57,8 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
     }
 }
 
-/// The kernel answers a touch of a page that is not there with this signal, and counts it.
+/// The kernel sends SIGBUS, and counts a limit hit, when a task faults on a huge page beyond its
+/// limit.
 fn is_out_of_pages(ended: &Ended) -> bool {
     let bus = u32::try_from(libc::SIGBUS).unwrap_or(0);
     ended.ending == Ending::Signal(bus) && ended.facts.pages_limit_hits > 0

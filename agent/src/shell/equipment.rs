@@ -1,5 +1,5 @@
-//! Devices between the core's word and the runtime's: what a run gets with its devices is there
-//! before it is launched, and they are cleaned up before its end is told.
+//! Manages the devices of each run: allocates them before the launch, reports failures, and cleans
+//! them up before the end is reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -24,37 +24,35 @@ use crate::driver::Question;
 use crate::records::{Folded, given_devices};
 use crate::serve::{podlogs, podresources};
 
-/// Words on their way to the loop at the most.
 const QUEUE: usize = 64;
-/// Between two lists that the broker hears of, at the least and at the most: each takes back what
-/// is on offer on this node, and a plugin may change its mind without end.
+/// The minimum and maximum interval between device list updates. Each update rescinds the node's
+/// offers, and a plugin may flap.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// What has come of something that took time.
+/// The result of a background device operation.
 #[derive(Debug)]
 pub(super) enum Word {
-    /// The core has to know.
+    /// An event for the core.
     Happened(Event),
-    /// A run can be launched with this, or has ended before.
+    /// Allocation has finished, with the run's edits or the reason why it cannot start.
     Equipped(Box<StartTask>, Result<Edits, Ending>),
-    /// These are the devices now.
+    /// The current device list.
     Listed(Vec<Listed>),
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Equipment {
     devices: Devices,
     memory: SharedMemory,
-    /// What runs have that are not over.
+    /// The devices of live runs.
     held: BTreeMap<RunKey, Vec<DeviceShare>>,
-    /// Those of them that are to end with any of their devices.
+    /// The runs that end when any of their devices fails.
     fragile: BTreeSet<RunKey>,
-    /// Of which failed devices the core knows.
+    /// The failed devices that were reported to the core.
     failed: BTreeMap<RunKey, Vec<DeviceId>>,
-    /// Runs whose devices are being asked for.
+    /// Runs whose allocation is in progress.
     under_way: BTreeMap<RunKey, AbortHandle>,
-    /// Devices that are being cleaned up: nobody begins with a share of them before that is done.
+    /// Devices whose clean-up is in progress. No run starts with them until it is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
     /// Events that [`Equipment::next`] returns before anything else.
     pending: VecDeque<Event>,
@@ -63,7 +61,7 @@ pub(super) struct Equipment {
 }
 
 impl Equipment {
-    /// For runs that an earlier agent has launched nothing is asked.
+    /// The `found` runs keep their devices without a new allocation.
     pub(super) fn new(devices: Devices, memory: SharedMemory, found: &[Found]) -> Self {
         let (to_loop, words) = mpsc::channel(QUEUE);
         let mut equipment = Self {
@@ -83,14 +81,12 @@ impl Equipment {
         equipment
     }
 
-    /// What the agent must not forget.
     pub(super) fn memory(&self) -> SharedMemory {
         self.memory.clone()
     }
 
-    /// Serves plugins in a directory, and what else is looked for at a kubelet: who has which
-    /// device, and the logs of pods below `home`. Tells the loop of each change of the devices. For
-    /// ever.
+    /// Serves device plugins in `directory`, the pod resources API and the pod log links, and
+    /// reports device changes to the loop. Never completes.
     pub(super) fn serve(
         &self,
         directory: Option<PathBuf>,
@@ -102,7 +98,7 @@ impl Equipment {
         let home = home.to_owned();
         let telling = tell(devices.clone(), memory, self.to_loop.clone());
         Box::pin(async move {
-            // Also where none can register: who waits for one is told so.
+            // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
             let always = async { tokio::join!(telling, drivers, devices.watch_parts()) };
             let Some(directory) = directory else {
@@ -132,7 +128,7 @@ impl Equipment {
         }
     }
 
-    /// Begins to ask for the devices of a run. Returned at once: one that has none.
+    /// Starts allocating a run's devices. A run without devices is returned at once.
     pub(super) fn equip(&mut self, start: StartTask) -> Option<StartTask> {
         if start.resources.devices.is_empty() {
             return Some(start);
@@ -154,7 +150,7 @@ impl Equipment {
         None
     }
 
-    /// Gives up a run that is not launched yet. `false`: it is the runtime's.
+    /// Cancels a run's allocation. Returns `false` if none is in progress.
     pub(super) fn give_up(&mut self, key: &RunKey) -> bool {
         let Some(task) = self.under_way.remove(key) else {
             return false;
@@ -164,7 +160,7 @@ impl Equipment {
         true
     }
 
-    /// The next word; may be dropped and called again without loss.
+    /// Waits for the next event. Cancel-safe.
     pub(super) async fn next(&mut self) -> Word {
         if let Some(event) = self.pending.pop_front() {
             return Word::Happened(event);
@@ -174,7 +170,7 @@ impl Equipment {
                 // One sender is this value's own.
                 return std::future::pending().await;
             };
-            // Of one that was given up nothing is to be heard any more.
+            // Ignore the result of a cancelled allocation.
             if let Word::Equipped(start, _) = &word
                 && self.under_way.remove(&start.key).is_none()
             {
@@ -184,7 +180,7 @@ impl Equipment {
         }
     }
 
-    /// A run is over. Its end is told at once, or when its devices are ready for others.
+    /// Returns a run's end event, or defers it until its devices are cleaned up.
     pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
         let mut shares = self.held.remove(&key).unwrap_or_default();
         // A device that others have a share of is in use.
@@ -212,8 +208,8 @@ impl Equipment {
         self.held.remove(key);
     }
 
-    /// What failed devices mean for the runs that have them: some end with theirs, the others are
-    /// told of it.
+    /// The events for runs with failed devices: a kill if the run ends with its device, else a
+    /// health update.
     pub(super) fn failed(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         self.failed.retain(|key, _| self.held.contains_key(key));
@@ -247,7 +243,7 @@ impl Equipment {
     }
 }
 
-/// Everything before a launch. What plugins gave is durable before it is used.
+/// Allocates a run's devices. Plugin replies are checkpointed before they are used.
 async fn ask(
     devices: &Devices,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
@@ -331,7 +327,7 @@ pub(super) fn directory(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// Tells the loop of each change of the devices; for ever.
+/// Checkpoints each change of the device list and reports it to the loop.
 async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word>) {
     let mut changes = devices.changes();
     let mut kept = Vec::new();

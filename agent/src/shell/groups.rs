@@ -1,8 +1,7 @@
-//! The agent's own control groups: told apart by the agent's identity, removed when nothing is in
-//! them any more.
+//! Names the agent's top cgroup, and removes it when it is empty.
 //!
-//! A node's name alone is unique in its cluster only. Agents of two clusters on one machine may
-//! have the same name, and must not write their limits over each other's.
+//! The name includes the agent's id, because agents of two clusters on one machine may have the
+//! same node name and must not overwrite each other's limits.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,13 +15,12 @@ use crate::isolate::{Isolation, PartLimits};
 /// Longest time for the last shims to leave.
 const LEAVE: Duration = Duration::from_secs(1);
 
-/// Between two tries.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Longest beginning of a name that is kept, in bytes: a directory's name has 255 at the most.
+/// The node name is truncated to this many bytes, because a file name has at most 255.
 const MOST_NAME: usize = 200;
 
-/// What the directories of an agent are called: readable first, then the beginning of its identity.
+/// The name of an agent's top cgroup: the node name and a prefix of the agent's id.
 pub(super) fn name(node: &str, agent: Uuid) -> String {
     let id = agent.simple().to_string();
     let end = node.floor_char_boundary(MOST_NAME);
@@ -30,7 +28,7 @@ pub(super) fn name(node: &str, agent: Uuid) -> String {
     format!("{node}-{id}")
 }
 
-/// Removes them unless something is left in them; waits a little for shims that are just leaving.
+/// Removes the agent's cgroups if they are empty, waiting briefly for exiting shims.
 pub(super) async fn leave(isolation: &Isolation) {
     let until = Instant::now() + LEAVE;
     while !isolation.remove_top() && Instant::now() < until {
@@ -38,10 +36,10 @@ pub(super) async fn leave(isolation: &Isolation) {
     }
 }
 
-/// Removes those that an agent which is gone, and whose tasks are, has left on this machine.
+/// Removes the cgroups of a stopped agent whose tasks have ended.
 ///
-/// `node` is its name, `state_directory` what it kept its state in; without a readable checkpoint
-/// there they cannot be told and stay.
+/// Does nothing unless `state_directory` has a readable checkpoint, which holds the id in their
+/// name.
 pub async fn remove_groups(procfs: &Path, state_directory: &Path, node: &str) {
     let Some(agent) = Checkpoint::identity(state_directory) else {
         return;

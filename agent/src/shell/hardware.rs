@@ -1,7 +1,7 @@
-//! The machine as it is now: looked at again and again, and described anew when it has changed.
+//! Watches the hardware and rebuilds the inventory when it changes.
 //!
-//! A look reads a few files. Only when they differ from what was described is all of it discovered
-//! again; and only what tasks would notice raises the topology's epoch.
+//! A poll reads a few files, and only a difference triggers a full discovery. The topology epoch
+//! rises only if the reported inventory changes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,10 +19,9 @@ use crate::discover::part::Part;
 use crate::discover::{self, Glance, Roots};
 use crate::isolate::{Enforcement, Isolation};
 
-/// Between two looks.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What the broker was told of this machine, and what it is told next.
+/// The last reported inventory, and the inputs of the next one.
 #[derive(Debug)]
 pub(super) struct Hardware {
     config: Config,
@@ -37,8 +36,8 @@ pub(super) struct Hardware {
 }
 
 impl Hardware {
-    /// Describes the machine, and goes on looking at it. `granted` are huge pages that tasks hold
-    /// already, `strangers` those that others are known to use.
+    /// Builds the first inventory and starts polling. `granted` is the huge pages of existing
+    /// tasks, and `strangers` those of other programs.
     pub(super) fn new(
         config: &Config,
         machine: &discover::Inventory,
@@ -66,7 +65,7 @@ impl Hardware {
         }
     }
 
-    /// What was told last.
+    /// The last reported inventory.
     pub(super) fn told(&self) -> &Inventory {
         &self.told
     }
@@ -80,8 +79,7 @@ impl Hardware {
         isolation.set_numa_nodes(&self.told);
     }
 
-    /// The CPUs that tasks without cores of their own may share: what is offered, less what the
-    /// kernel keeps its own work off.
+    /// The offered CPUs that are not isolated, which tasks without exclusive cores share.
     fn shared_cpus(&self) -> BTreeSet<u32> {
         let kubelets = &self.machine.kubelets_cpus;
         let is_shared = |core: &&discover::Core| !core.isolated && !kubelets.contains(&core.cpu);
@@ -94,7 +92,7 @@ impl Hardware {
         cores.map(|core| core.cpu).filter(is_ours).collect()
     }
 
-    /// Waits until the machine is no longer as it was; may be dropped and called again.
+    /// Waits for a hardware change. Cancel-safe.
     pub(super) async fn changed(&mut self) -> discover::Inventory {
         match self.looks.recv().await {
             Some(machine) => machine,
@@ -106,7 +104,7 @@ impl Hardware {
     /// Takes the machine as it is now.
     pub(super) fn see(&mut self, mut machine: discover::Inventory) {
         machine.memory.settle(&self.machine.memory);
-        // What tasks have written is no matter of the disk's size.
+        // Keep the disk size from startup, because what tasks have written is part of their grants.
         machine.disk = self.machine.disk;
         tell_of_kubelet(&machine, &self.machine.kubelets_cpus);
         self.machine = machine;
@@ -132,12 +130,12 @@ impl Hardware {
         }
     }
 
-    /// There may be something to tell.
+    /// Whether the inventory may have changed.
     pub(super) fn has_news(&self) -> bool {
         self.has_news
     }
 
-    /// What is to be told, at the next epoch, if anything is.
+    /// The new inventory with the next epoch, or `None` if nothing changed.
     pub(super) fn tell(&mut self, granted: &Local) -> Option<Inventory> {
         self.has_news = false;
         let machine = &self.machine;
@@ -162,7 +160,7 @@ impl Hardware {
     }
 }
 
-/// Two that give out the same cores are somebody's mistake, or his intention: he has to know.
+/// Warns when a kubelet also assigns exclusive cores on this machine.
 fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
     let now = &machine.kubelets_cpus;
     if now != before && !now.is_empty() {
@@ -175,7 +173,7 @@ fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
     }
 }
 
-/// Looks until nobody wants to know any more.
+/// Polls until the receiver is dropped.
 async fn watch(
     roots: Roots,
     home: PathBuf,

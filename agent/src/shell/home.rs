@@ -1,4 +1,5 @@
-//! Whether a state directory is an agent's: nobody's else is written into.
+//! The small files in the state directory, and the check that keeps an agent from using a directory
+//! that holds other data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use crate::device::dra;
 use crate::discover::Disk;
 use crate::driver::AgentState;
 
-/// What an agent makes there, and what file systems put at their roots.
+/// The entries that an agent creates, and those that file systems put at their roots.
 const OURS: [&str; 7] = [
     "lock",
     "tasks",
@@ -21,7 +22,7 @@ const OURS: [&str; 7] = [
     "lost+found",
 ];
 
-/// There once a master has welcomed the agent; it holds the agent's id, for people.
+/// Created at the first registration. It holds the agent's id, for information.
 const REGISTERED: &str = "registered";
 
 /// The agent's identity, as in its checkpoint.
@@ -33,8 +34,8 @@ const DISK: &str = "disk";
 /// What every name of the checkpoint begins with.
 const CHECKPOINT: &str = "checkpoint";
 
-/// Says whether an agent may keep its state in `directory`: it holds a checkpoint, or nothing that
-/// an agent would not have made.
+/// Whether an agent may keep its state in `directory`: it holds a checkpoint, or nothing that an
+/// agent would not have made.
 ///
 /// # Errors
 /// The directory cannot be read, or the first thing found in it that is somebody else's.
@@ -64,13 +65,13 @@ pub(super) fn identity(directory: &Path) -> Option<Uuid> {
     text.trim().parse().ok()
 }
 
-/// Notes it. One that is cut is noted anew at the next start.
+/// Writes the identity file. A truncated one is rewritten at the next start.
 pub(super) fn note_identity(directory: &Path, identity: Uuid) -> io::Result<()> {
     std::fs::write(directory.join(IDENTITY), format!("{identity}\n"))
 }
 
-/// The disk as it is to be offered. What running tasks have written is a part of their grants, and
-/// must not be missing from the whole as well.
+/// The disk space to offer. What running tasks have written is part of their grants, so it must not
+/// reduce the total as well.
 pub(super) fn disk(directory: &Path, mut disk: Disk, has_tasks: bool) -> Disk {
     let file = directory.join(DISK);
     if has_tasks {
@@ -83,18 +84,18 @@ pub(super) fn disk(directory: &Path, mut disk: Disk, has_tasks: bool) -> Disk {
     disk
 }
 
-/// Says whether a master has welcomed this agent in an earlier life.
+/// Whether an earlier agent process has registered.
 pub(super) fn was_registered(directory: &Path) -> bool {
     directory.join(REGISTERED).exists()
 }
 
-/// The id that a master gave to this agent in an earlier life; empty if it could not be noted.
+/// The id from an earlier registration; empty if it could not be written.
 pub(crate) fn registered(directory: &Path) -> Option<String> {
     let id = std::fs::read_to_string(directory.join(REGISTERED)).ok()?;
     Some(id.trim().to_owned())
 }
 
-/// Notes that a master has welcomed the agent, once one has; never ends.
+/// Writes the `registered` file after the first welcome. Never returns.
 pub(super) async fn note_registered(directory: PathBuf, mut state: watch::Receiver<AgentState>) {
     if let Ok(state) = state
         .wait_for(|state| state.linked)
@@ -103,7 +104,7 @@ pub(super) async fn note_registered(directory: PathBuf, mut state: watch::Receiv
         && !was_registered(&directory)
     {
         let id = state.agent.map(|id| id.to_string()).unwrap_or_default();
-        // Without it the agent only gives up where it might keep on: no reason to stop here.
+        // Without the file, a restarted agent only exits on rejections that it could have retried.
         if let Err(error) = tokio::fs::write(directory.join(REGISTERED), id + "\n").await {
             tracing::warn!(%error, "that this agent is registered could not be noted");
         }

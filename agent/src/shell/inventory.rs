@@ -1,4 +1,4 @@
-//! What of this machine is offered: the part that is this agent's, less what is reserved.
+//! Builds the inventory that the agent offers: its share of the machine minus reserved resources.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::discover::part::{LEAST_MEMORY_BYTES, Part};
 use crate::discover::{self, Core};
 use crate::isolate::{self, EnforcementLevel};
 
-/// Memory that is kept back for the host unless the configuration says otherwise.
+/// Memory that is reserved for the host unless the configuration says otherwise.
 const RESERVED_MEMORY: u64 = 1 << 30;
 
-/// What is kept back of a whole machine cannot be.
+/// The reserved resources do not fit this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum ReserveError {
     /// CPUs that this machine does not have.
@@ -28,9 +28,9 @@ pub enum ReserveError {
          it has"
     )]
     NoSuchCpu {
-        /// Those that are not there.
+        /// The reserved CPUs that do not exist.
         strange: String,
-        /// Those that are.
+        /// The CPUs that exist.
         present: String,
     },
     /// No CPU would be offered.
@@ -39,32 +39,32 @@ pub enum ReserveError {
          offer; leave one at least"
     )]
     NoCpu {
-        /// Those that are kept back.
+        /// The reserved CPUs.
         reserved: String,
-        /// Those that there are for it.
+        /// The CPUs that the agent may use.
         usable: String,
     },
-    /// No memory to speak of would be offered.
+    /// Too little memory would be offered.
     #[error(
         "reserved_memory keeps back {reserved} of {usable}: {left} would be left to offer, and \
          {least} is the least; reserve {most} at most"
     )]
     NoMemory {
-        /// What is kept back.
+        /// The reserved memory.
         reserved: Bytes,
-        /// What there is for the agent.
+        /// The memory that the agent may use.
         usable: Bytes,
         /// What would be offered.
         left: Bytes,
-        /// What has to be.
+        /// The minimum to offer.
         least: Bytes,
-        /// What may be kept back.
+        /// The maximum that may be reserved.
         most: Bytes,
     },
 }
 
-/// Says whether something is left of the machine when what is reserved is kept back. An agent that
-/// has only a part of it reserves nothing.
+/// Checks that the reservations leave something to offer. They apply only to an agent with the
+/// whole machine.
 pub(crate) fn check_reserved(
     config: &Config,
     machine: &discover::Inventory,
@@ -106,10 +106,10 @@ pub(crate) fn check_reserved(
     }
 }
 
-/// What an agent of this configuration would offer of a machine on which nothing runs for it.
+/// The inventory that this configuration would offer on an idle machine.
 ///
 /// # Errors
-/// What is to be reserved cannot be.
+/// The reserved resources do not fit the machine.
 pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Inventory, ReserveError> {
     check_reserved(config, machine)?;
     let mut strangers = Strangers::default();
@@ -119,8 +119,7 @@ pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Invento
     Ok(describe(config, machine, &[], (pages, &devices), 1))
 }
 
-/// Describes the agent to the broker, as it is at this epoch, with the huge pages and the devices
-/// that its tasks may have.
+/// Builds the inventory for this epoch, with the huge pages and devices that tasks may use.
 pub(super) fn describe(
     config: &Config,
     machine: &discover::Inventory,
@@ -144,7 +143,7 @@ pub(super) fn describe(
         .collect();
     devices.sort();
     let mut local = layout::memory(&config.part, machine, memory);
-    // No part says which huge pages it has.
+    // A share of a machine has no huge pages.
     if config.part == Part::Whole {
         local.add(&pages);
     }
@@ -185,7 +184,7 @@ fn level(level: EnforcementLevel) -> Enforcement {
     }
 }
 
-/// Milli-CPU in all, and the cores that may be named.
+/// The total milli-CPUs, and the cores that can be granted exclusively.
 fn cpus(config: &Config, machine: &discover::Inventory) -> (u64, CpuSet) {
     let (all, kubelets) = (&machine.cores, &machine.kubelets_cpus);
     match &config.part {

@@ -1,4 +1,5 @@
-//! A start of the core as a launch of the runtime: directories, environment, limits.
+//! Converts the core's [`StartTask`] to a runtime's [`Launch`]: directories, environment and
+//! limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,12 +16,12 @@ use crate::isolate::{DiskLimit, Limits};
 use crate::records;
 use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, RunName, user};
 
-/// What of a launch is the node's, where the task does not say it.
+/// The node's defaults and capabilities that affect a launch.
 #[derive(Clone, Debug)]
 pub(super) struct Usual {
-    /// Exclusive cores are held by cpusets here.
+    /// Whether cpusets enforce exclusive cores.
     pub(super) cpusets: bool,
-    /// The disk of the state directory holds limits of directories.
+    /// Whether the state directory's file system has project quotas.
     pub(super) disk_limits: bool,
     /// Size of a log file.
     pub(super) log_file_bytes: u64,
@@ -28,16 +29,16 @@ pub(super) struct Usual {
     pub(super) log_files: u32,
     /// Most processes and threads.
     pub(super) pids_limit: u32,
-    /// For what is left when the command itself has ended.
+    /// The grace period for processes left after the command exits.
     pub(super) rest_grace: Span,
     pub(super) ulimits: Vec<ResourceLimit>,
     /// What every task finds in its environment.
     pub(super) variables: BTreeMap<String, String>,
 }
 
-/// As it is set; else so that a task which forks without end leaves half to all others.
+/// The configured limit, or half of the kernel's, so that a fork bomb leaves room for others.
 pub(super) fn pids_limit(set: u32) -> u32 {
-    /// Of a kernel that nobody has tuned.
+    /// The kernel's default.
     const USUAL: u32 = 32_768;
     if set > 0 {
         return set;
@@ -76,10 +77,10 @@ pub fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
     task_directory(state_directory, run).join("log")
 }
 
-/// Everything the runtime needs.
+/// Builds the launch of a run.
 ///
 /// # Errors
-/// What cannot be used, as a sentence: the user is unknown or may not be taken on.
+/// The task's user is unknown, or the agent cannot switch to it.
 pub(super) fn launch(
     state_directory: &Path,
     start: &StartTask,
@@ -162,8 +163,7 @@ fn limits(start: &StartTask, usual: &Usual, own: &Path) -> Limits {
     }
 }
 
-/// What the task was granted, for itself: amounts in the units of its environment, names as the
-/// kernel has them.
+/// The `grant.json` file, which tells a task what it was granted.
 fn grant(start: &StartTask, own: &Path) -> GrantFile {
     let resources = &start.resources;
     let local = resources.local.iter().map(|(of, amount)| match of.page {

@@ -1,6 +1,7 @@
-//! How the parts of this agent's machine lie to each other, and what of its memory lies where.
+//! Builds the topology that the agent reports: cores, NUMA nodes, device locality and memory per
+//! node.
 //!
-//! An agent that was given a part of a machine describes that part alone.
+//! An agent with a share of a machine describes only that share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,8 @@ use crate::discover::{Inventory, NumaNode};
 /// The attribute of a device that says to which NUMA nodes it is close, such as `0` or `0-1`.
 const NODE_ATTRIBUTE: &str = "numa_node";
 
-/// How the machine lies, with `named` as the CPUs that are offered by name. Nothing is known of a
-/// share: its tasks run wherever there is room.
+/// The topology, where `named` is the CPUs that can be granted exclusively. A fractional share has
+/// none, because its tasks may run on any CPU.
 pub(super) fn topology(
     part: &Part,
     machine: &Inventory,
@@ -68,7 +69,7 @@ fn cores(machine: &Inventory, is_ours: impl Fn(u32) -> bool) -> Vec<Core> {
             kind: cpu.kind,
             isolated: false,
         });
-        // A thread beside an isolated one would disturb it.
+        // A core is isolated if any of its threads is, because a sibling would disturb it.
         core.isolated |= cpu.isolated;
     }
     cores.into_values().collect()
@@ -90,8 +91,7 @@ fn nodes(machine: &Inventory, is_here: impl Fn(&NumaNode) -> bool) -> Vec<Node> 
     all.iter().filter(|node| is_here(node)).map(node).collect()
 }
 
-/// To which NUMA nodes devices are close, as far as it is known: what their plugins or they
-/// themselves say, else what the bus says of an address.
+/// The NUMA nodes of each device, from its plugin, its `numa_node` attribute or its PCI address.
 fn places(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32>> {
     let place = |Listed { device, nodes }: &Listed| {
         if !nodes.is_empty() {
@@ -112,7 +112,7 @@ fn places(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32
     devices.iter().filter_map(place).collect()
 }
 
-/// Devices of one kind, one resource and one link group, two by two.
+/// Pairs up devices with the same top-level class, resource and link group.
 fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
     let mut groups: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
     for Listed { device, .. } in devices {
@@ -134,8 +134,8 @@ fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
         .collect()
 }
 
-/// `memory` bytes over the NUMA nodes on which this agent has CPUs, as their own memory is; nothing
-/// on a machine of one node.
+/// Divides `memory` bytes among this agent's NUMA nodes in proportion to their sizes. Empty if
+/// there is only one node.
 pub(super) fn memory(part: &Part, machine: &Inventory, memory: u64) -> Local {
     let is_here = |node: &&NumaNode| match part {
         Part::Whole => true,

@@ -1,4 +1,4 @@
-//! What the agent must not forget: its checkpoint, and what of it is live.
+//! The agent's durable state: the checkpoint file, and its live records in memory for compaction.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use crate::checkpoint::{Checkpoint, Record};
 use crate::core::RunKey;
 use crate::records::Folded;
 
-/// A [`Memory`] that several use in turn.
+/// A shared handle to the [`Memory`].
 #[derive(Clone, Debug)]
 pub(super) struct SharedMemory(Arc<Mutex<Memory>>);
 
@@ -20,10 +20,10 @@ impl SharedMemory {
         Self(Arc::new(Mutex::new(memory)))
     }
 
-    /// Does something that may wait for the disk.
+    /// Runs `work` on a blocking thread.
     ///
     /// # Errors
-    /// An earlier write ended in the middle: nobody knows what is kept.
+    /// An earlier call panicked, so the checkpoint's state is unknown.
     pub(super) async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Memory) -> T + Send + 'static,
@@ -38,11 +38,10 @@ impl SharedMemory {
     }
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Memory {
     checkpoint: Checkpoint,
-    /// Everything that was given to keep, also what is not durable yet: for compactions.
+    /// All live records, including those that are not durable yet.
     folded: Folded,
 }
 
@@ -56,13 +55,13 @@ impl Memory {
         self.folded.pages()
     }
 
-    /// What plugins gave for the devices of a run.
+    /// The plugins' `Allocate` replies for a run.
     pub(super) fn allocations(&self, key: &RunKey) -> Vec<DeviceAllocation> {
         self.folded.allocations(key)
     }
 
-    /// Makes the records durable, all or none. When there is no room for more, what is live is
-    /// written anew in the space that is kept for that.
+    /// Makes the records durable, atomically. On a full disk it compacts into the preallocated
+    /// space.
     ///
     /// # Errors
     /// They are not durable. After `StorageFull` [`Self::keep_again`] may be tried.
@@ -85,7 +84,7 @@ impl Memory {
         }
     }
 
-    /// Writes what is live anew, with all that [`Self::keep`] was given.
+    /// Compacts the checkpoint, including every record passed to [`Self::keep`].
     ///
     /// # Errors
     /// The file is as it was.

@@ -1,5 +1,5 @@
-//! What one agent has to itself on its machine. A start takes it; a check goes through the same
-//! steps and only looks.
+//! Acquires what an agent needs exclusively: its state directory, its share of the machine and its
+//! run directory. `mete agent check` reuses the steps without acquiring anything.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,14 +18,14 @@ use crate::discover::{self, Inventory};
 use crate::records::Folded;
 use crate::runtime::records::RunDirectory;
 
-/// Where the records of containers are, beside those of processes: no run can have this name.
+/// The directory of container run records inside the run directory. No run can have this name.
 pub(super) const CONTAINER_RUNS: &str = ".containers";
 
-/// How often a lock that is held is looked at again, and after how long.
+/// The number and interval of attempts to lock the state directory.
 const LOOKS: u32 = 20;
 const LOOK: Duration = Duration::from_millis(25);
 
-/// What one agent has to itself for as long as it runs.
+/// The directories and locks that an agent holds while it runs.
 pub(super) struct Place {
     /// The state directory.
     pub home: PathBuf,
@@ -34,7 +34,7 @@ pub(super) struct Place {
     pub machine: Inventory,
     /// Where this agent keeps the records of its runs.
     pub runs: PathBuf,
-    // Given back in this order: the part, then the directory.
+    // Dropped in this order: the share, then the directory lock.
     _part: PartClaim,
     _lock: DirectoryLock,
 }
@@ -78,10 +78,10 @@ impl Place {
         })
     }
 
-    /// The checkpoint, and what an earlier life of this agent wrote into it.
+    /// Opens and replays the checkpoint.
     pub(super) fn remembered(&self) -> Result<(Checkpoint, Recovered, Folded), StartError> {
-        // The node's identity is made at the first start and kept for ever. It is noted beside the
-        // checkpoint too: with that alone the agent would be lost, and its tasks with it.
+        // The node's identity is created at the first start and never changes. It has its own file
+        // too, so that losing the checkpoint does not lose the node and its tasks.
         let boot = Uuid::try_parse(&self.machine.boot_id).unwrap_or_default();
         let noted = home::identity(&self.home);
         let identity = noted.unwrap_or_else(Uuid::new_v4);
@@ -102,8 +102,8 @@ impl Place {
     }
 }
 
-/// Locks the state directory. What an agent had just begun when it was killed holds its files for a
-/// moment longer, so a start right after it looks more than once.
+/// Locks the state directory. Retries briefly, because a child that a killed agent had just forked
+/// holds the lock a moment longer.
 fn lock(home: &Path) -> Result<DirectoryLock, LockError> {
     for _ in 0..LOOKS {
         match DirectoryLock::take(home, "mete agent") {
@@ -121,22 +121,22 @@ pub(crate) fn name_on(config: &Config, machine: &Inventory) -> Result<String, St
     Ok(name.clone())
 }
 
-/// What this agent shares with the others of its machine.
+/// The runtime directory that the machine's agents share.
 pub(crate) fn shared_directory(config: &Config) -> PathBuf {
     let chosen = config.run_directory.clone();
     chosen.unwrap_or_else(part::runtime_directory)
 }
 
-/// Says whether tasks of an agent of this machine run, whether it is there itself or not.
+/// Whether an agent of this machine has live tasks, even if the agent is down.
 pub(crate) fn has_tasks(config: &Config, agent: &str) -> bool {
     let runs = run_directory(config, agent);
-    // Those of containers are no run's: nothing there is locked.
+    // The directory of container runs has no shim lock, so it is checked separately.
     let mut entries = std::fs::read_dir(&runs).into_iter().flatten().flatten();
     let lives = |run: PathBuf| RunDirectory::at(run).shim_lives().unwrap_or(true);
     entries.any(|run| lives(run.path())) || clock::has_containers(&runs.join(CONTAINER_RUNS))
 }
 
-/// Where the records of runs are kept: a place that was chosen is kept to.
+/// The directory of run records. A configured location is used even if it is on a disk.
 pub(crate) fn run_directory(config: &Config, name: &str) -> PathBuf {
     let shared: &Path = &shared_directory(config);
     if config.run_directory.is_some() {

@@ -1,5 +1,4 @@
-//! One door to everything that runs tasks on this node: commands in processes of their own, and
-//! containers. Each verb goes where its run is.
+//! Dispatches each request to the runtime that owns the run: processes or containers.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +7,6 @@ use crate::runtime::process::ProcessRuntime;
 use crate::runtime::session::{Exec, Opening, Pipe, Session};
 use crate::runtime::{FoundRun, Launch, RunName, Runtime, RuntimeError, Sessions, Stop};
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub(super) struct Runtimes {
     pub(super) processes: ProcessRuntime,
@@ -32,7 +30,8 @@ impl Runtimes {
         }
     }
 
-    /// The agent is going down: lets go of what was there for runs, if there are none.
+    /// At shutdown, releases the container runtime's resources if no run is left. Returns whether
+    /// none is.
     pub(super) fn leave(&self) -> bool {
         let is_idle = self.processes.watched() == 0 && self.containers.watched() == 0;
         if is_idle {
@@ -63,7 +62,8 @@ impl Runtime for Runtimes {
     }
 
     fn list(&self) -> Result<Vec<FoundRun>, RuntimeError> {
-        // Containers first: afterwards every control group that nobody has named is a stranger's.
+        // Containers first, because the process runtime then treats every unregistered cgroup as an
+        // orphan.
         let mut found = self.containers.list()?;
         found.extend(self.processes.list()?);
         Ok(found)

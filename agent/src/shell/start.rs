@@ -1,4 +1,5 @@
-//! From a configuration to a running agent: lock, machine, checkpoint, adoption, loop.
+//! Starts a Linux agent: locks the state directory, discovers the hardware, replays the checkpoint,
+//! adopts runs and enters the event loop.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -51,7 +52,7 @@ use crate::serve::node_api::{NodeApi, routes};
 /// Old task directories are looked for this often.
 const SWEEP: Duration = Duration::from_secs(600);
 
-/// Messages between loop and link at the most.
+/// Messages between loop and link at most.
 const QUEUE: usize = 256;
 
 /// Why an agent could not start, or had to stop.
@@ -69,7 +70,7 @@ pub enum StartError {
     /// The machine's other agents have what this one was given.
     #[error(transparent)]
     Part(#[from] PartError),
-    /// Nothing would be left to offer, or what is kept back is not there.
+    /// Nothing would be left to offer, or what is reserved is not there.
     #[error(transparent)]
     Reserved(#[from] ReserveError),
     /// The machine cannot be described.
@@ -81,15 +82,15 @@ pub enum StartError {
     /// A file or directory of the agent's own state.
     #[error("{what} {path}: {source}; check that the directory exists and may be written")]
     State {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// The cluster does not take it in.
+    /// A master rejected the registration.
     #[error(transparent)]
     TurnedAway(#[from] TurnedAway),
     /// The node API.
@@ -119,13 +120,13 @@ pub(super) fn state(what: &'static str, path: &Path) -> impl FnOnce(std::io::Err
     move |source| StartError::State { what, path, source }
 }
 
-/// Longest time for what never started to leave no trace.
+/// How long to wait for the records of runs that never started to be removed.
 const TRACES_GONE: Duration = Duration::from_secs(5);
 
-/// The runs that the runtime knows to be here, in the core's words.
+/// Lists the runs that the runtime finds on this machine.
 ///
-/// What was made ready and never started is removed first: a run that is recorded is then made
-/// ready anew, and must not meet its own old directory.
+/// Runs that were prepared but never started are removed first, so that preparing one again does
+/// not collide with its old directory.
 async fn found_here(
     runtime: Arc<dyn Runtime>,
     isolation: &Isolation,
@@ -158,8 +159,8 @@ async fn list(
     Ok(listed.map_err(|error| state("list runs in", home)(std::io::Error::other(error)))??)
 }
 
-/// Of what somebody types each letter goes at once. A machine that has vanished is noticed, a
-/// client that is only stopped for a while keeps its sessions.
+/// Sets `TCP_NODELAY` for interactive sessions, and keepalives, which detect a vanished machine
+/// without dropping a suspended client.
 fn make_ready(stream: &TcpStream) {
     const SILENT: Duration = Duration::from_secs(60);
     const BETWEEN: Duration = Duration::from_secs(20);
@@ -170,8 +171,8 @@ fn make_ready(stream: &TcpStream) {
         .and_then(|()| Ok(sockopt::set_socket_keepalive(stream, true)?));
 }
 
-/// Sessions take several descriptors each, and the usual limit is meant for a shell. Tasks have
-/// limits of their own.
+/// Raises the soft limit on open files, because each session needs several. Tasks get their own
+/// limits.
 fn allow_descriptors() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -202,13 +203,12 @@ async fn serve(
     }
 }
 
-/// Runs a real agent until `shutdown`. Tasks are left alone.
+/// Runs a Linux agent until `shutdown`. Tasks keep running afterwards.
 ///
-/// `listener` is where the node API is served; `changes` is told of every change of state.
+/// The node API is served on `listener`, and `changes` receives every change of state.
 ///
 /// # Errors
-/// [`StartError`]: what was tried, the facts, what to do. After the start only a lost checkpoint
-/// ends it.
+/// Startup failed, a checkpoint write failed, or a master rejected the agent.
 pub async fn run(
     config: Config,
     listener: Option<TcpListener>,
@@ -308,7 +308,7 @@ async fn run_until(
     result
 }
 
-/// What is held of a grant here, and what that means for a launch.
+/// The host's enforcement levels, and the launch defaults that follow from them.
 fn held(
     config: &Config,
     isolation: &Isolation,
@@ -333,7 +333,7 @@ fn held(
     (groups.chain([disk, view]).collect(), usual)
 }
 
-/// Who the agent is; one that has runs was registered, whatever else it remembers.
+/// The agent's identity. An agent with runs counts as registered.
 fn identity(agent: Uuid, place: &Place, has_runs: bool) -> Identity {
     Identity {
         node_key: NodeKey(agent),
@@ -358,7 +358,7 @@ fn isolation(config: &Config, place: &Place, agent: Uuid) -> Isolation {
     isolation
 }
 
-/// Leaves the parts of caches that are offered to nobody but the tasks that get them.
+/// Removes the configured cache slices from the default resctrl group.
 fn keep_caches(config: &Config) {
     let parts = config.device_settings.parts.values().flatten();
     let slices: Vec<Slice> = parts.filter_map(device::Part::slice).cloned().collect();
@@ -446,7 +446,7 @@ fn runtimes(
     Ok((runtimes, events))
 }
 
-/// A found run in the core's words; one that does not say what it is stays where it is.
+/// Converts a found run for the core. A run without a readable description is left alone.
 fn read_found(found: runtime::FoundRun) -> Option<Found> {
     let described = CheckpointRun::decode(found.reference.as_slice())
         .map_err(|error| error.to_string())

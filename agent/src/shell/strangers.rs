@@ -1,9 +1,8 @@
-//! Huge pages that others than this agent's tasks use.
+//! Estimates the huge pages that other programs use, so that they are not offered.
 //!
-//! The kernel tells only how many are in use. A task that has not touched its pages yet uses none
-//! of them, so of what is in use while tasks hold pages as much belongs to others as did before, if
-//! that can be. An agent that is started again must know what did: it is noted beside the records
-//! of its runs, which are as old as the boot at the most.
+//! The kernel reports only the total in use, and a task uses none of its pages until it touches
+//! them. While tasks hold pages, the estimate therefore stays at its previous value as far as the
+//! total allows. It is saved for the current boot, so it survives an agent restart.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +14,7 @@ use crate::note::Note;
 
 const NAME: &str = "pages-of-others";
 
-/// What others have, and where it is noted.
+/// The huge pages of other programs, by NUMA node and size.
 #[derive(Debug, Default)]
 pub(super) struct Strangers {
     pages: BTreeMap<NodeMemory, u64>,
@@ -23,7 +22,7 @@ pub(super) struct Strangers {
 }
 
 impl Strangers {
-    /// As an earlier process of this agent has noted them in this boot.
+    /// Loads the estimate that an earlier agent process saved in this boot.
     pub(super) fn remembered(runs: &Path, boot_id: &str) -> Self {
         let note = Note::read(runs, NAME, boot_id);
         let pool = |line: &String| {
@@ -36,7 +35,7 @@ impl Strangers {
         }
     }
 
-    /// The pages that tasks may have in all, those included that they were `granted`.
+    /// Updates the estimate and returns the pages available to tasks, including the `granted` ones.
     pub(super) fn leave(
         &mut self,
         machine: &discover::Memory,
@@ -73,7 +72,7 @@ impl Strangers {
                 let of = NodeMemory::pages(pool.node, *size);
                 self.pages.get(&of).copied().unwrap_or(0)
             });
-            // Programs of the host use what is kept for them.
+            // Pages that other programs use count towards the reservation.
             keep_back(reserved.saturating_sub(strange.sum()), *size, &mut left);
         }
         left.into_iter().collect()

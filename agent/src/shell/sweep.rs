@@ -1,4 +1,4 @@
-//! Task directories of runs that are long over: removed by age, and by number.
+//! Deletes the directories of finished tasks by age and by count.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use mete_model::Span;
 
 use crate::removal;
 
-/// Directories kept whatever their age; beyond it the oldest go first.
+/// Beyond this many directories, the oldest are deleted regardless of age.
 const MOST_DIRECTORIES: usize = 20_000;
 
 /// Removes what is old, except the runs that are still known. Returns how many are gone.
@@ -20,7 +20,7 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
         .flatten()
         .filter(|entry| !known.contains(entry.file_name().to_string_lossy().as_ref()))
         .filter_map(|entry| {
-            // Only what has its word of an end: anything else may still be somebody's.
+            // Only directories with an end file; any other may still be in use.
             let end = entry.path().join(super::END_FILE);
             let when = std::fs::metadata(end)
                 .and_then(|found| found.modified())

@@ -1,5 +1,5 @@
-//! For the tests of the runtime: the shim as `mete __shim` runs it, and a small agent that can be
-//! killed for real.
+//! The helper binary of the runtime tests: the shim as `mete __shim` runs it, and a small agent
+//! that tests can kill.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

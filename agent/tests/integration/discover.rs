@@ -1,5 +1,4 @@
-//! Machines of other shapes, written out as directory trees, and the parts several agents take of
-//! one.
+//! Tests hardware discovery on fixture directory trees, and dividing a machine among agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

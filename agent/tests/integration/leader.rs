@@ -1,5 +1,5 @@
-//! One leader for one agent: gives it work, remembers what it was told, and says what is owed again
-//! when the agent comes back. As strict as a real one about what a run may do.
+//! A fake leader for one agent. It sends work, records statuses and resends pending requests on
+//! reconnect. It checks status order as strictly as a real leader.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -295,7 +295,7 @@ impl AgentService for Leader {
     }
 }
 
-/// Waits until `condition` holds; says how things stand when it does not.
+/// Waits until `condition` holds; returns how things stand when it does not.
 pub(crate) async fn until(leader: &Leader, what: &str, condition: impl Fn(&Truth) -> bool) {
     let begun = std::time::Instant::now();
     while !condition(&leader.truth()) {

@@ -1,4 +1,4 @@
-//! A device plugin that does what it is told, also what a well-behaved one never does.
+//! A scriptable device plugin, which can also misbehave.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;

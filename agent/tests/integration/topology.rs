@@ -1,4 +1,4 @@
-//! Machines of many shapes: what an agent tells of them, and what tasks get there.
+//! Tests the inventory and the grants of agents on machines with various topologies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

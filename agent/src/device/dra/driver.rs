@@ -1,4 +1,5 @@
-//! One DRA driver on the wire: the versions that it speaks, its two calls, its stream of health.
+//! The gRPC client of one DRA driver: version negotiation, prepare, unprepare and the health
+//! stream.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,20 +24,20 @@ use crate::kubelet::dra::{
 };
 use crate::kubelet::pluginregistration::PluginInfo;
 
-/// Services as drivers name them when they register, the best first.
+/// The service names that drivers register with, in order of preference.
 const CLAIMS: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
 const HEALTH: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
 
-/// For one call: drivers are written for a kubelet, which waits as long.
+/// The same timeout as a kubelet's, which drivers are written for.
 const ANSWER: Duration = Duration::from_secs(45);
-/// Before a stream that has ended is asked for again.
+/// The delay before the health stream is reopened.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Seconds for which a report holds if it does not say, and at the most.
+/// The default and maximum lifetime of a health report, in seconds.
 const HOLDS: (u64, u64) = (30, 366 * 86_400);
-/// Bytes of a driver's words that are passed on: the status of a pod takes no more.
+/// Driver messages are truncated to what a pod status can hold.
 const LONGEST_TEXT: usize = 1024;
 
-/// By `POOL/DEVICE`, each with the moment at which it is too old.
+/// Health reports by `POOL/DEVICE`, with their expiry times.
 type Reports = BTreeMap<String, (DeviceHealth, Instant)>;
 
 /// A driver that is registered.
@@ -51,7 +52,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Begins to listen to it, unless it speaks nothing that is spoken here.
+    /// Picks an API version and starts watching device health. Fails if no version is supported.
     pub(super) fn follow(socket: &Path, info: &PluginInfo) -> Result<Self, String> {
         let spoken = &info.supported_versions;
         let speaks = |service: &&str| spoken.iter().any(|it| it == service);
@@ -85,7 +86,7 @@ impl Driver {
         })
     }
 
-    /// What it has said of a device, while that holds.
+    /// The device's health, if there is an unexpired report.
     pub(super) fn health(&self, device: &str) -> Option<DeviceHealth> {
         let reports = locked(&self.reports);
         let (health, until) = reports.get(device)?;
@@ -106,7 +107,6 @@ pub(super) struct Line {
     service: &'static str,
 }
 
-/// Why an answer is none.
 const SILENT: &str = "its answer says nothing of this claim";
 
 impl Line {
@@ -172,7 +172,7 @@ async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
     Ok(client)
 }
 
-/// Listens for as long as the driver is registered. Without a stream nothing is known.
+/// Follows the health stream while the driver is registered. Reports are dropped when it ends.
 async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
     loop {
         let end = listen(&endpoint, service, &reports).await;
@@ -199,7 +199,7 @@ async fn listen(endpoint: &Path, service: &str, reports: &Mutex<Reports>) -> Res
     Ok(())
 }
 
-/// A device that a message does not name stays as it is until its report is too old.
+/// Merges a health message. Devices that it omits keep their reports until those expire.
 fn hear(reports: &mut Reports, message: WatchResponse, now: Instant) {
     reports.retain(|_, (_, until)| now < *until);
     for report in message.devices {

@@ -1,8 +1,8 @@
-//! Which runs hold which ResourceClaims, what their drivers have heard, and which call is due.
-//! Plain data.
+//! The state machine of DRA ResourceClaims: which runs hold them and which driver call is due. It
+//! does no I/O.
 //!
-//! A claim that its last run has left is unprepared before anything else happens to it or to its
-//! devices: the scheduler may have given both away already.
+//! When its last run ends, a claim is unprepared before anything else happens to it or its devices,
+//! because the scheduler may already have reassigned both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use crate::kubelet::dra::{Device, Prepared};
 
-/// After a call that failed: doubled with each one up to the most.
+/// The minimum and maximum of the exponential backoff after a failed call.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A driver that has not unprepared so many claims is given no more.
+/// A driver with this many claims left to unprepare gets no new ones.
 const MOST_LEFT: usize = 1_024;
 
 /// One driver's part of one claim.
@@ -62,10 +62,10 @@ enum Stage {
     /// The driver knows nothing of it.
     #[default]
     New,
-    /// It was asked to prepare it, and may have done some of that.
+    /// Prepare was called and may have partly succeeded.
     Issued,
     Prepared(Prepared),
-    /// It has to unprepare it.
+    /// The driver must unprepare it.
     Left,
 }
 
@@ -74,7 +74,7 @@ struct Entry {
     stage: Stage,
     /// Those that the driver was asked for.
     devices: Vec<String>,
-    /// Who holds it, and with which devices.
+    /// The devices of each run that holds it.
     runs: BTreeMap<String, Vec<String>>,
     /// Other claims may have them too.
     shares: bool,
@@ -89,12 +89,11 @@ struct Failed {
     pause: Duration,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Ledger(BTreeMap<Key, Entry>);
 
 impl Ledger {
-    /// As it was written down; nobody holds anything yet.
+    /// Decodes a stored ledger. No run holds a claim in it yet.
     pub(super) fn read(bytes: &[u8]) -> io::Result<Self> {
         let mut kept = IssuedClaims::decode(bytes)?;
         if kept
@@ -170,7 +169,7 @@ impl Ledger {
         }
     }
 
-    /// Gives what the run has held.
+    /// Releases a run's claims and returns them.
     pub(super) fn release(&mut self, run: &str) -> Vec<Key> {
         let all = self.0.iter_mut();
         let held = all.filter_map(|(key, entry)| entry.runs.remove(run).map(|_| key.clone()));
@@ -179,7 +178,7 @@ impl Ledger {
         held
     }
 
-    /// What nobody holds is to be unprepared, or forgotten if its driver knows nothing of it.
+    /// Marks claims without a holder for unpreparing, or forgets them if the driver never saw them.
     pub(super) fn sweep(&mut self) {
         self.0.retain(|_, entry| match entry.stage {
             Stage::New => entry.is_busy || !entry.runs.is_empty(),
@@ -193,7 +192,8 @@ impl Ledger {
         });
     }
 
-    /// The calls to make now, each until [`Ledger::tried`], and when the next is due.
+    /// Returns the calls that are due, and when the next one is. A claim stays busy until
+    /// [`Ledger::tried`].
     pub(super) fn take_due(&mut self, now: Instant) -> (Vec<(Key, Call)>, Option<Instant>) {
         let (mut due, mut later) = (Vec::new(), Vec::new());
         for (key, entry) in self.0.iter_mut().filter(|(_, entry)| !entry.is_busy) {
@@ -213,8 +213,8 @@ impl Ledger {
         (due, later.into_iter().min())
     }
 
-    /// The driver is about to be asked to prepare it; `false` = nobody wants that any more. The
-    /// error says what has to be unprepared first.
+    /// Marks a claim as sent to its driver, or returns `false` if no run wants it any more. The
+    /// error names what must be unprepared first.
     pub(super) fn issue(&mut self, key: &Key) -> Result<bool, String> {
         let entry = self.0.get(key).filter(|entry| entry.stage != Stage::Left);
         let Some(own) = entry else { return Ok(false) };
@@ -266,7 +266,7 @@ impl Ledger {
         self.hurry(&key.driver);
     }
 
-    /// A call is over.
+    /// Records the result of a call.
     pub(super) fn tried(&mut self, key: &Key, fault: Option<String>, at: Instant) {
         if let Some(entry) = self.0.get_mut(key) {
             let last = entry.failed.as_ref().map_or(Duration::ZERO, |it| it.pause);
@@ -277,7 +277,7 @@ impl Ledger {
         self.sweep();
     }
 
-    /// What has failed with a driver may work now.
+    /// Cancels the backoff of a driver's failed calls.
     pub(super) fn hurry(&mut self, driver: &str) {
         let of_driver = self.0.iter_mut().filter(|(key, _)| key.driver == driver);
         for failed in of_driver.filter_map(|(_, entry)| entry.failed.as_mut()) {
@@ -296,7 +296,7 @@ impl Ledger {
         entry.is_some_and(|entry| entry.stage == Stage::Left && entry.failed.is_none())
     }
 
-    /// Whether all that a run holds is prepared, or why not; `None` = it is under way.
+    /// Whether all of a run's claims are prepared, or why not; `None` while calls are in progress.
     pub(super) fn outcome(&self, run: &str) -> Option<Result<(), String>> {
         let mut outcome = Some(Ok(()));
         for (key, entry) in self.0.iter().filter(|(_, it)| it.runs.contains_key(run)) {
@@ -322,7 +322,7 @@ impl Ledger {
         })
     }
 
-    /// What a container gets of a claim, as CDI names it.
+    /// The CDI devices that a container gets from a claim.
     pub(super) fn cdi_names(
         &self,
         claim: &DriverClaim,

@@ -1,9 +1,10 @@
-//! Drivers of Dynamic Resource Allocation (DRA): they prepare the devices of a ResourceClaim before
-//! the first run that uses it begins, unprepare them after the last, and say how they are.
+//! The kubelet's side of Kubernetes Dynamic Resource Allocation (DRA).
 //!
-//! Runs only say what they hold. `ledger` knows which call is due, [`Drivers::serve`] makes it, and
-//! `driver` is the wire. So no call is given up half way with a run, and no end waits for a driver
-//! that is away. That a driver may have heard of a claim is on the disk before it is called.
+//! Drivers prepare a ResourceClaim's devices before the first run that uses it, unprepare them
+//! after the last, and report their health. Runs only declare which claims they hold: `ledger`
+//! decides which call is due and [`Drivers::serve`] makes it. A call is therefore never cancelled
+//! with its run, and an absent driver does not block a run's end. A claim is written to disk before
+//! its driver is called.
 
 mod driver;
 mod ledger;
@@ -29,10 +30,10 @@ use crate::kubelet::pluginregistration::PluginInfo;
 
 /// The ledger in the agent's state directory.
 pub(crate) const FILE: &str = "resource-claims";
-/// The longest that the end of a run waits for drivers that are at work.
+/// How long the end of a run waits for drivers to unprepare its claims.
 const UNPREPARE: Duration = Duration::from_secs(5);
 
-/// The DRA drivers of this node. Clones are the same.
+/// A shared handle to the DRA drivers of this node.
 #[derive(Clone, Debug, Default)]
 pub struct Drivers(Arc<Shared>);
 
@@ -60,7 +61,7 @@ impl Drivers {
         }))
     }
 
-    /// Keeps the ledger in a state directory, and takes over what an earlier agent has left there.
+    /// Loads the ledger from the state directory and stores it there from then on.
     pub(crate) fn remember(&self, home: &Path) {
         let path = home.join(FILE);
         let read = std::fs::read(&path).and_then(|bytes| Ledger::read(&bytes));
@@ -75,20 +76,20 @@ impl Drivers {
         *locked(&self.0.file) = Some(path);
     }
 
-    /// A run needs these claims until it is released. Runs of an earlier agent say so before
-    /// drivers are served.
+    /// Marks claims as held by a run until it is released. Call it for adopted runs before
+    /// [`Drivers::serve`].
     pub(crate) fn hold(&self, run: &str, claims: &[DriverClaim]) {
         if !claims.is_empty() {
             self.0.ledger.send_modify(|all| all.hold(run, claims));
         }
     }
 
-    /// Nobody knows which claims a run has: none of those that are prepared goes before it.
+    /// Holds every prepared claim for a run whose own claims are unknown.
     pub(crate) fn hold_all(&self, run: &str) {
         self.0.ledger.send_modify(|all| all.hold_all(run));
     }
 
-    /// Waits until the claims of a run are prepared, or something else than `known` is in the way.
+    /// Waits until a run's claims are prepared, or fail with an error other than `known`.
     pub(crate) async fn prepared(&self, run: &str, known: &str) -> Result<(), String> {
         let mut ledger = self.0.ledger.subscribe();
         loop {
@@ -116,7 +117,7 @@ impl Drivers {
         Ok(edits)
     }
 
-    /// Nothing of a run is left. What its drivers do not unprepare now they are asked for later.
+    /// Releases a run's claims and waits briefly for their drivers. Failed calls are retried later.
     pub(crate) async fn release(&self, run: &str) {
         let mut left = Vec::new();
         self.0.ledger.send_if_modified(|ledger| {
@@ -128,12 +129,12 @@ impl Drivers {
         let _later = timeout(UNPREPARE, tried).await.is_err();
     }
 
-    /// Says whether a run holds any claim.
+    /// Whether a run holds any claim.
     pub(crate) fn serves(&self, run: &str) -> bool {
         self.0.ledger.borrow().devices(run).next().is_some()
     }
 
-    /// How the devices of a run are, by `DRIVER/POOL/DEVICE`, as far as that is known now.
+    /// The known health of a run's devices, by `DRIVER/POOL/DEVICE`.
     pub(crate) fn health(&self, run: &str) -> BTreeMap<String, DeviceHealth> {
         let ledger = self.0.ledger.borrow();
         let known = ledger.devices(run).filter_map(|(driver, device)| {
@@ -143,7 +144,7 @@ impl Drivers {
         known.collect()
     }
 
-    /// Takes in the driver that was found at a socket; else says why not, for its author.
+    /// Registers the driver found at `socket`. The error is sent back to the driver.
     pub(super) fn take_in(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
         let driver = Driver::follow(socket, info)?;
         tracing::info!(driver = info.name, "a DRA driver came");
@@ -165,7 +166,7 @@ impl Drivers {
         all.filter(|driver| driver.name == name).cloned().collect()
     }
 
-    /// Makes the calls that are due, one at a time for each claim. For ever.
+    /// Makes the calls that are due, one at a time per claim. Never returns.
     pub(crate) async fn serve(&self) {
         self.0.ledger.send_modify(Ledger::sweep);
         let mut changes = self.0.ledger.subscribe();
@@ -214,7 +215,7 @@ impl Drivers {
             }
             Call::Unprepare => {
                 let line = self.reach(&key.driver).await?;
-                // No later agent may take it for prepared.
+                // A restarted agent must not consider the claim prepared.
                 self.save().await?;
                 line.unprepare(key).await?;
                 ledger.send_modify(|ledger| ledger.unprepared(key));
@@ -239,7 +240,7 @@ impl Drivers {
         Err(why)
     }
 
-    /// Has the ledger as it is now outlive a power cut.
+    /// Writes and syncs the ledger.
     async fn save(&self) -> Result<(), String> {
         let shared = Arc::clone(&self.0);
         let written = spawn_blocking(move || {

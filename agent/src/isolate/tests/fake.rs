@@ -1,4 +1,4 @@
-//! A kernel's control groups in memory, that records, refuses and loses writes.
+//! An in-memory cgroupfs that can record, fail and drop writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

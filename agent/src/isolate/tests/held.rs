@@ -1,4 +1,4 @@
-//! What tasks hold: cores, huge pages and devices, and that it stays so.
+//! Tests that limits on cores, huge pages and devices are applied and repaired.
 
 use super::*;
 
@@ -111,7 +111,7 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
     }
 }
 
-/// Another agent process on the same control groups.
+/// Another agent process on the same cgroups.
 fn with_the_same(fake: &Arc<Fake>, version: u32) -> Isolation {
     let home = |mount: &str| Home {
         mount: mount.into(),

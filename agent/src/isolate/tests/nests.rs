@@ -1,4 +1,4 @@
-//! Groups in which a container runtime makes its own.
+//! Tests of pod cgroups.
 
 use super::*;
 

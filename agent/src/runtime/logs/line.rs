@@ -1,8 +1,7 @@
-//! One line of a log file, in the form that CRI runtimes write:
-//! `<time> <stdout|stderr> <F|P> <bytes>`, where `P` says that the line goes on.
+//! The CRI log line format: `<time> <stdout|stderr> <F|P> <bytes>`.
 //!
-//! What a task wrote comes out again byte for byte: a `P` adds nothing, an `F` adds the line end. A
-//! last line without line end is a `P`.
+//! `F` marks a full line and `P` a partial one, including a last line without a newline. The task's
+//! output can be reconstructed byte for byte.
 
 use std::io::Write;
 
@@ -81,7 +80,7 @@ pub fn head(at_ns: u64, stream: Stream, whole: bool) -> Vec<u8> {
     bytes
 }
 
-/// All whole lines in `bytes` and how many bytes they take. Lines without meaning are passed over.
+/// Parses the complete lines in `bytes`, skipping invalid ones, and returns the bytes consumed.
 #[must_use]
 pub fn parse_lines(bytes: &[u8]) -> (Vec<LogLine>, usize) {
     let mut lines = Vec::new();
@@ -118,8 +117,7 @@ fn parse(line: &[u8]) -> Option<LogLine> {
     })
 }
 
-/// A time in UTC, "2026-01-31T23:59:59.000000001Z", or in the zone of who wrote it, with
-/// "+02:00" at its end.
+/// Parses an RFC 3339 time, in UTC or with an offset such as `+02:00`.
 fn parse_time(text: &str) -> Option<u64> {
     let (text, ahead) = match text.strip_suffix('Z') {
         Some(text) => (text, 0),

@@ -1,4 +1,4 @@
-//! Reader and writer of logs together, across rotations.
+//! Tests the log reader against the writer, across rotations.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
-//! Sessions at runs of the process runtime, from the agent's side.
+//! The agent's side of exec, attach and port forwarding for the process runtime.
 //!
-//! The agent makes the pipes and the run's shim starts the command on them: the bytes pass no third
-//! process. Over the session's own line the shim tells how it goes. Whatever ends the agent closes
-//! all of that, and with it the command, never the task.
+//! The agent creates the pipes and the run's shim starts the command on them, so an exec's data
+//! bypasses the shim. The shim reports progress on a control socket per session. If the agent
+//! exits, the sockets close, which ends the command but never the task.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,14 +35,12 @@ use crate::runtime::session::{
 };
 use crate::runtime::{RunName, listening, supervise};
 
-/// A session begins within this time or not at all.
 const OPEN: Duration = Duration::from_secs(30);
-/// A connection to a port of this machine.
 const CONNECT: Duration = Duration::from_secs(10);
-/// What the command left behind may still hold its output open: after its end, and after so long
-/// without a byte, nothing more is waited for.
+/// Leftover processes may keep the output open, so after the command exits, reading stops at the
+/// first pause of this length.
 const QUIET: Duration = Duration::from_millis(100);
-/// And at most so much of it is shown.
+/// The maximum bytes that are forwarded after the command exits.
 const MOST_AFTERWARDS: usize = 4 << 20;
 /// Asks a shim for a session.
 #[derive(Debug)]
@@ -128,7 +126,7 @@ fn not_here() -> NoSession {
     NoSession::new(Code::NotFound, "the task does not run on this node")
 }
 
-/// Not `BUSY`: the command may have begun, and nobody may repeat it unasked.
+/// Not `BUSY`, which clients retry: the command may already have started.
 fn late() -> NoSession {
     let text = format!(
         "the task's shim did not answer within {} s; its node may be overloaded",
@@ -227,8 +225,7 @@ async fn begin_attach(desk: &Desk) -> Result<Session, NoSession> {
     let (stdout, to_stdout) = pipe_pair()?;
     let (stderr, to_stderr) = pipe_pair()?;
     for writing in [&to_stdout, &to_stderr] {
-        // The task waits for nobody who looks on, so there is room for bursts where that is
-        // allowed.
+        // The task never waits for an attached client, so enlarge the pipe for bursts if permitted.
         let _smaller = rustix::pipe::fcntl_setpipe_size(writing, 1 << 20);
         rustix::io::ioctl_fionbio(writing, true)
             .map_err(io::Error::from)
@@ -268,7 +265,8 @@ fn receiver(end: OwnedFd) -> Result<pipe::Receiver, NoSession> {
         .map_err(broken)
 }
 
-/// Has the shim begin a session. Gives its line, and the descriptor that came if one did.
+/// Asks the shim to open a session. Returns its control socket and any descriptor that the shim
+/// sent.
 async fn ask(
     desk: &Desk,
     what: shim_session::What,
@@ -303,7 +301,7 @@ async fn ask(
     answer(own).await
 }
 
-/// The shim's first words on a line.
+/// Waits for the shim to accept or refuse the session.
 async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession> {
     let mut line = Line {
         stream: Arc::new(stream),
@@ -343,7 +341,7 @@ fn over() -> NoSession {
     NoSession::new(Code::AlreadyTerminal, "the task ended in this moment")
 }
 
-/// Agent and shim about one session.
+/// The control socket of one session.
 #[derive(Debug)]
 struct Line {
     stream: Arc<UnixStream>,
@@ -376,7 +374,7 @@ impl Line {
 #[derive(Debug, Default)]
 struct Ends {
     input: Option<pipe::Sender>,
-    /// Else it is a terminal whose size may be told, and nothing more.
+    /// If false, `input` is a terminal that is used only for resizing.
     takes_input: bool,
     stdout: Option<pipe::Receiver>,
     stderr: Option<pipe::Receiver>,
@@ -384,7 +382,7 @@ struct Ends {
     is_the_tasks: bool,
 }
 
-/// Carries bytes both ways until the session is over or nobody wants it any more.
+/// Forwards bytes both ways until the session ends or the client leaves.
 fn begin(line: Line, ends: Ends) -> Session {
     let (input, inputs) = mpsc::channel(MOST_PIECES);
     let (outputs, output) = mpsc::channel(MOST_PIECES);
@@ -414,7 +412,7 @@ fn begin(line: Line, ends: Ends) -> Session {
     Session { input, output }
 }
 
-/// The way to the command.
+/// Forwards input to the command.
 struct Feeding {
     line: Arc<UnixStream>,
     input: Option<pipe::Sender>,
@@ -456,7 +454,7 @@ impl Feeding {
             self.input = None;
         }
         if self.is_the_tasks {
-            // The shim has the last end of it.
+            // The shim holds the last write end.
             let what = shim_session_request::What::EndOfInput(true);
             return self.ask(what).await;
         }
@@ -483,7 +481,7 @@ fn winsize(size: WindowSize) -> rustix::termios::Winsize {
     }
 }
 
-/// The way from the command: its output, its error output, and how it ends.
+/// Forwards the command's output and exit status.
 struct Showing {
     line: Line,
     streams: [Option<pipe::Receiver>; 2],
@@ -491,10 +489,10 @@ struct Showing {
     output: mpsc::Sender<SessionOutput>,
 }
 
-/// What comes next of one of the streams; for ever nothing of one that is closed.
+/// Reads from a stream; never completes if the stream is closed.
 async fn read(from: &mut Option<pipe::Receiver>, into: &mut [u8]) -> usize {
     match from {
-        // A terminal that nobody has open any more is an error to read.
+        // Reading a terminal fails once its other side is closed.
         Some(from) => from.read(into).await.unwrap_or(0),
         None => std::future::pending().await,
     }
@@ -541,7 +539,7 @@ impl Showing {
         let _left = self.output.send(SessionOutput::Ended(exit)).await;
     }
 
-    /// Passes on what was read of a stream, or closes it. False when nobody is there any more.
+    /// Forwards what was read from a stream, or closes it. Returns false if the client is gone.
     async fn show(&mut self, at: usize, size: usize) -> bool {
         let read = self.buffers.get(at).and_then(|buffer| buffer.get(..size));
         let bytes = Bytes::copy_from_slice(read.unwrap_or_default());

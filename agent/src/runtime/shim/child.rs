@@ -1,5 +1,5 @@
-//! What the child does between its birth and the command: everything that must hold before the
-//! first instruction. Runs in a copy of the single-threaded shim.
+//! Sets up a task's process between fork and exec: cgroups, limits, namespaces, user and streams.
+//! Runs in a fork of the single-threaded shim.
 
 use std::collections::BTreeMap;
 use std::ffi::{CString, NulError};
@@ -42,14 +42,14 @@ pub(super) enum Streams {
     Terminal { size: ShimWindow, to: OwnedFd },
 }
 
-/// The child's ends of everything.
+/// The child's ends of its pipes and sockets.
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) streams: Streams,
     /// None: it begins at once.
     pub(super) gate: Option<OwnedFd>,
     pub(super) report: OwnedFd,
-    /// To the run's own view, if it has one.
+    /// The run's namespaces, if it has its own.
     pub(super) door: Option<Door>,
 }
 
@@ -61,7 +61,7 @@ fn at(stage: impl Into<String>) -> impl FnOnce(io::Error) -> Failed {
     move |error| (stage, error)
 }
 
-/// Becomes the command, or reports why not. Never returns.
+/// Executes the command, or reports why that failed. Never returns.
 pub(super) fn become_command(
     spec: &ShimSpec,
     leaf: &Leaf,
@@ -148,8 +148,8 @@ fn prepare(
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     let parent = parent.and_then(|pid| u32::try_from(pid).ok());
     if parent != Some(shim_pid) && !has_view {
-        // It died before the line above. From within a view it has no number; then its end of the
-        // gate is closed.
+        // The shim died before the signal was set. Inside a PID namespace the shim has no pid, and
+        // its death closes the gate instead.
         spawn::leave(127);
     }
     spawn::close_on_exec_from(3);
@@ -178,7 +178,7 @@ fn redirect(spec: &ShimSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a terminal, which becomes this session's, and gives its other end away.
+/// Creates a controlling terminal and sends its master side over `to`.
 fn terminal(size: ShimWindow, to: &OwnedFd) -> io::Result<()> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let other_end = rustix::pty::openpt(flags)?;
@@ -201,7 +201,7 @@ fn terminal(size: ShimWindow, to: &OwnedFd) -> io::Result<()> {
     frame::send_with(to, &frame::encode(&event)?, &[other_end.as_fd()]).map(drop)
 }
 
-/// What a child that never became its command said of it; `None` if it said nothing of the kind.
+/// Decodes the failure in a child's report, if it has one.
 pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailure> {
     let (&FAILED, rest) = reported.split_first()? else {
         return None;
@@ -254,7 +254,7 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed> {
             maximum: unlimited(limit.hard),
         };
         if rustix::process::setrlimit(resource, wanted).is_err() {
-            // Without root a hard limit cannot be raised: as near as this user may come.
+            // Only root can raise a hard limit, so clamp to the current one.
             let own = rustix::process::getrlimit(resource);
             let least = |one: Option<u64>, other: Option<u64>| match (one, other) {
                 (Some(one), Some(other)) => Some(one.min(other)),
@@ -270,11 +270,11 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed> {
     Ok(())
 }
 
-/// A limit on a disk is passed by whoever may pass all limits: not even a command of root's.
+/// Drops `CAP_SYS_RESOURCE`, with which even a root task could exceed its disk quota.
 fn heed_disk_limit() -> io::Result<()> {
     let all_limits = CapabilitySet::SYS_RESOURCE;
     match remove_capability_from_bounding_set(all_limits) {
-        // Who may not give it up does not have it.
+        // A process that may not drop the capability does not have it.
         Ok(()) | Err(rustix::io::Errno::PERM) => Ok(()),
         Err(errno) => Err(errno.into()),
     }

@@ -1,5 +1,6 @@
-//! The control socket: agents come and go, requests come in, events go out. Nothing here blocks,
-//! and an agent that does not read loses its connection, not the run its shim.
+//! The shim's non-blocking control socket, which receives requests and broadcasts events.
+//!
+//! An agent that stops reading is disconnected, so it cannot stall the shim.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -14,16 +15,15 @@ use super::system;
 use crate::runtime::frame::{self, Incoming};
 use crate::runtime::records::RunDirectory;
 
-/// One agent, and one more while it restarts; nobody needs many.
+/// An agent needs one connection, and a second while it restarts.
 const MOST_CONNECTIONS: usize = 4;
-/// An agent that leaves more than this unread is not reading.
+/// A connection with more unsent bytes than this is closed.
 const MOST_UNREAD: usize = 256 << 10;
 
-/// With so many descriptors at hand the requests they belong to are carried out before more is
-/// read.
+/// Reading pauses at this many queued descriptors until their requests are handled.
 const MOST_WAITING: usize = 16 * frame::MOST_DESCRIPTORS;
 
-/// One agent, or the line of one session with it.
+/// An agent's connection, or a session's control socket.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) stream: UnixStream,
@@ -93,7 +93,7 @@ impl Connection {
         }
     }
 
-    /// Takes what was asked. What is not understood is not an agent of ours.
+    /// Reads the pending requests. An undecodable frame closes the connection.
     pub(super) fn read<M: Message + Default>(&mut self, requests: &mut Vec<M>) {
         let mut bytes = [0_u8; 4096];
         while !self.closed {
@@ -136,7 +136,7 @@ impl Connection {
     }
 }
 
-/// All of them.
+/// The listener and its connections.
 #[derive(Debug)]
 pub(super) struct Control {
     pub(super) listener: UnixListener,
@@ -159,7 +159,7 @@ impl Control {
         })
     }
 
-    /// Takes who waits at the door and tells each what is so far.
+    /// Accepts pending connections and replays the run's events to each.
     pub(super) fn accept(&mut self, so_far: &[ShimEvent]) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() >= MOST_CONNECTIONS {
@@ -174,7 +174,7 @@ impl Control {
         }
     }
 
-    /// Takes what was asked, sends what waits, and drops who is gone.
+    /// Reads requests, flushes events and drops closed connections.
     pub(super) fn turn(&mut self) -> Vec<Asked> {
         let mut asked = Vec::new();
         for connection in &mut self.connections {
@@ -188,7 +188,7 @@ impl Control {
         asked
     }
 
-    /// Tells everybody.
+    /// Sends an event to every connection.
     pub(super) fn tell(&mut self, event: &ShimEvent) {
         self.connections
             .iter_mut()

@@ -1,4 +1,4 @@
-//! How a run ended, from the pieces that the shim saw.
+//! Builds a run's exit record from what the shim observed.
 
 use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record};
 use rustix::process::WaitStatus;
@@ -54,7 +54,7 @@ pub(super) struct Ending {
 impl Ending {
     /// The record, once nothing is left.
     pub(super) fn record(self, spec: &ShimSpec, mut facts: Facts, dropped: u64) -> ExitRecord {
-        // Where no cgroup counts, the children that were waited for are what is known.
+        // Without cgroup counters, fall back to the rusage of the reaped children.
         let (cpu_ns, memory_bytes) = system::children_usage();
         if facts.cpu_ns == 0 {
             facts.cpu_ns = cpu_ns;

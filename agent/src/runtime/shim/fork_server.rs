@@ -1,4 +1,4 @@
-//! The side of the fork server: waits for orders, and is copied for each.
+//! The fork server process: forks one shim for each request from the agent.
 
 use std::ffi::OsStr;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -17,7 +17,7 @@ use super::system;
 use crate::runtime::fork_server::{LONGEST, MOST_DESCRIPTORS, ROOM, WORD};
 use crate::runtime::spawn::{self, Forked, fork_sibling};
 
-/// Whether a shim was told to be the server.
+/// Whether the argument selects the fork server.
 pub(super) fn is_meant(argument: &OsStr) -> bool {
     let bytes = argument.as_bytes();
     bytes
@@ -31,11 +31,11 @@ struct Order {
     cgroup: Option<OwnedFd>,
 }
 
-/// Serves until the agent is gone. Returns in a copy as well: that is to be the shim of the run
-/// directory that is returned.
+/// Serves until the agent disconnects. Also returns in each child, with the run directory that the
+/// child is to supervise.
 ///
 /// # Errors
-/// An order that cannot be read, or a copy whose agent has given it up.
+/// A request is unreadable, or the agent has given up on this child.
 pub(super) fn serve() -> io::Result<Option<PathBuf>> {
     let Some(agent) = system::inherited_connection() else {
         return Err(io::Error::other("only an agent starts this"));
@@ -45,7 +45,7 @@ pub(super) fn serve() -> io::Result<Option<PathBuf>> {
         match fork(order.cgroup.as_ref()) {
             Ok(Forked::Child { .. }) => {
                 let number = rustix::process::getpid().as_raw_nonzero().get();
-                // From here on the agent knows it, or it is not to be.
+                // If the agent cannot receive the pid, this child must exit.
                 say(&agent, number)?;
                 rustix::process::setsid()?;
                 // Its number is taken over; everything else is closed.
@@ -58,7 +58,7 @@ pub(super) fn serve() -> io::Result<Option<PathBuf>> {
                 return Ok(Some(order.directory));
             }
             Ok(Forked::Parent { .. }) => {}
-            // The agent tries another way, and hears why from that.
+            // The agent falls back to executing the shim, which reports the error.
             Err(_) => say(&agent, 0)?,
         }
     }
@@ -110,7 +110,7 @@ fn receive(agent: &UnixStream) -> io::Result<Option<Order>> {
     }))
 }
 
-/// The memory of this process's last argument, which others see as a part of its command line.
+/// The memory of this process's last argument, which `ps` shows.
 #[derive(Clone, Copy)]
 struct Shown {
     end: usize,

@@ -1,9 +1,9 @@
-//! The first process of a run's own view: makes its `/dev`, `/tmp` and `/proc`, and then waits for
-//! what is orphaned in there. When it ends, so does every process of the run.
+//! The init process (PID 1) of a run's namespaces: mounts `/dev`, `/tmp` and `/proc`, then reaps
+//! orphans. When it exits, the kernel kills every process of the run.
 //!
-//! It is outside of the run's cgroup: what it makes is no memory of the task's, and no limit of the
-//! task's ends it. The command is the shim's own child and joins the view, so that its exit status
-//! comes from the kernel and not through this process.
+//! It stays outside the run's cgroup, so its mounts are not charged to the task and the task's
+//! limits cannot kill it. The command is the shim's own child and joins the namespaces, so the shim
+//! gets its exit status straight from the kernel.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,25 +24,25 @@ use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 use super::system;
 use crate::runtime::spawn::{self, Forked, fork_apart};
 
-/// The keeper says this when the view is made; anything else is why not.
+/// The byte that reports success. Any other report is an error message.
 const MADE: u8 = b'V';
 
-/// The shim's hold on a keeper.
+/// The shim's handle to the init process.
 #[derive(Debug)]
 pub(super) struct Keeper {
     pub(super) pid: u32,
     handle: OwnedFd,
 }
 
-/// What the command's process needs to join the view.
+/// What a process needs to join the run's namespaces.
 #[derive(Debug)]
 pub(super) struct Door {
     handle: OwnedFd,
-    /// None: the view is made.
+    /// `None` if the mounts are already set up.
     report: Option<File>,
 }
 
-/// What was tried, and what came of it.
+/// A stage and its error.
 type Failed = (String, io::Error);
 
 fn at<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failed {
@@ -51,7 +51,7 @@ fn at<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failed {
 }
 
 impl Keeper {
-    /// Starts one, and has all later children of this process be born among its processes.
+    /// Starts the init process, and makes the shim's later children start in its PID namespace.
     #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
     pub(super) fn start(view: &ShimView) -> io::Result<(Self, Door)> {
         let (report, theirs) = super::supervisor::pipe()?;
@@ -70,7 +70,7 @@ impl Keeper {
         }
     }
 
-    /// To the view that is made, for one more process.
+    /// A handle for one more process to join the namespaces.
     pub(super) fn door(&self) -> io::Result<Door> {
         Ok(Door {
             handle: self.handle.try_clone()?,
@@ -96,7 +96,7 @@ fn waitid_of(handle: &OwnedFd) -> io::Result<()> {
 }
 
 impl Door {
-    /// Moves the calling process, which has one thread, into the view once that is made.
+    /// Waits for the mounts, then moves the calling single-threaded process into the namespaces.
     pub(super) fn enter(self) -> Result<(), Failed> {
         if let Some(report) = self.report {
             hear_of_view(report)?;
@@ -123,7 +123,7 @@ fn hear_of_view(mut report: File) -> Result<(), Failed> {
     Err(("make the task's view".to_owned(), io::Error::other(text)))
 }
 
-/// Is the keeper. Never returns.
+/// The init process's main function. Never returns.
 fn keep(view: &ShimView, shim: &OwnedFd, mut report: File) -> ! {
     let bound = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     let now = Timespec {
@@ -139,7 +139,7 @@ fn keep(view: &ShimView, shim: &OwnedFd, mut report: File) -> ! {
         Err((what, error)) => write!(report, "{what}: {error}"),
     };
     drop(report);
-    // Whoever holds a pipe, a socket or a lock of the shim's keeps others waiting.
+    // Holding the shim's pipes, sockets or lock would keep others waiting.
     spawn::close_all();
     if said.is_err() {
         spawn::leave(1);
@@ -147,7 +147,7 @@ fn keep(view: &ShimView, shim: &OwnedFd, mut report: File) -> ! {
     system::keep_waiting()
 }
 
-/// Everything, in an order in which nothing is covered before it was taken.
+/// Sets up all mounts. Sources are cloned before anything is mounted over them.
 fn make(view: &ShimView) -> Result<(), Failed> {
     rustix::process::umask(Mode::empty());
     // What the host mounts later is seen; what is mounted here stays here.
@@ -191,7 +191,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
     mount("proc", "/proc", "proc", flags, None).map_err(at("mount /proc"))
 }
 
-/// A copy of what is at a path, that stays when the path is covered.
+/// Clones the mount tree at `path`, so that it survives being mounted over.
 fn taken(path: &str) -> Result<OwnedFd, Failed> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
@@ -214,7 +214,7 @@ fn make_dev(view: &ShimView) -> Result<(), Failed> {
         ("/dev/urandom", 1, 9),
         ("/dev/tty", 5, 0),
     ];
-    // Where programs say something to the host's log.
+    // The host's syslog socket.
     let log = std::fs::read_link("/dev/log").ok();
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     mount("tmpfs", "/dev", "tmpfs", flags, c"mode=755").map_err(at("mount /dev"))?;
@@ -244,8 +244,7 @@ fn make_dev(view: &ShimView) -> Result<(), Failed> {
     make_pages(view)
 }
 
-/// Where programs take huge pages from by file: one place for each size of the grant, and the
-/// smallest also at the usual name.
+/// Mounts a hugetlbfs for each granted page size, and links the smallest at `/dev/hugepages`.
 fn make_pages(view: &ShimView) -> Result<(), Failed> {
     for (turn, (size, count)) in view.pages.iter().enumerate() {
         let name = format!("hugepages-{}kB", size / 1024);
@@ -270,7 +269,7 @@ fn node(path: &str, kind: FileType, number: u64) -> Result<(), Failed> {
     rustix::fs::mknodat(CWD, path, kind, everybody, number).map_err(at(path))
 }
 
-/// A granted node at the task's path: new in its own `/dev`, over what is there elsewhere.
+/// Creates a granted device node in the task's own `/dev`.
 fn make_node(
     view: &ShimView,
     wanted: &ShimMount,
@@ -286,14 +285,15 @@ fn make_node(
         std::fs::create_dir_all(parent).map_err(at(&wanted.task))?;
     }
     if path.exists() {
-        // One that everybody has.
+        // One of the default nodes.
         return Ok(());
     }
     node(&wanted.task, kind, number)?;
     std::os::unix::fs::chown(path, Some(view.uid), Some(view.gid)).map_err(at(&wanted.task))
 }
 
-/// Something to mount on. Only in what is the task's own: the host's files are never added to.
+/// Creates a mount point, but only in the task's own `/dev` or `/tmp`, never among the host's
+/// files.
 fn make_room(mount: &ShimMount, tree: &OwnedFd) -> Result<(), Failed> {
     let path = Path::new(&mount.task);
     let is_own = path.starts_with("/dev") || path.starts_with("/tmp");

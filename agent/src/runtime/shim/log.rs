@@ -1,5 +1,6 @@
-//! Writes a task's output into its log files: lines as CRI runtimes write them, put aside by rename
-//! when a file is full, never truncated. A full disk drops bytes and counts them; a slow one waits.
+//! Writes a task's output in the CRI log format, and rotates full files by renaming them.
+//!
+//! On a full disk, output is dropped and counted. A slow disk blocks the writer.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};

@@ -1,5 +1,7 @@
-//! Who is left of a run, and the signals that reach them: through the cgroup where there is one,
-//! and by descent always. A number is never signalled before a handle on it was taken and compared.
+//! Finds and signals a run's processes, by ancestry and through its cgroup if it has one.
+//!
+//! A process is signalled through a pidfd after its identity is checked, which guards against pid
+//! reuse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,7 +19,7 @@ const MOST: usize = 100_000;
 pub(super) struct Processes {
     isolation: Isolation,
     leaf: Leaf,
-    /// The first process of the run's view, which is none of the run's.
+    /// The namespace's init process, which does not count as part of the run.
     keeper: Option<u32>,
 }
 
@@ -30,7 +32,7 @@ impl Processes {
         }
     }
 
-    /// Leaves a process out of all that is looked for and signalled here.
+    /// Excludes the init process from searches and signals.
     pub(super) fn leave_out(&mut self, keeper: u32) {
         self.keeper = Some(keeper);
     }
@@ -42,7 +44,7 @@ impl Processes {
 
     /// Whether anything is left, once the main process has been waited for.
     pub(super) fn any_left(&self) -> bool {
-        // What is orphaned in a view is its keeper's child, which is this process's own.
+        // What is orphaned in a view is its namespace init's child, which is this process's own.
         let has_children = match self.keeper {
             Some(keeper) => !is_alone(keeper) && !self.descendants().is_empty(),
             None => has_children(),
@@ -58,7 +60,8 @@ impl Processes {
         found
     }
 
-    /// An unreadable cgroup counts as populated: better stuck and told than gone too early.
+    /// An unreadable cgroup counts as populated: reporting a stuck run is safer than ending it
+    /// early.
     fn populated(&self) -> bool {
         self.leaf.tracks()
             && !matches!(self.isolation.populated(&self.leaf), Ok(Some(false) | None))
@@ -93,8 +96,8 @@ impl Processes {
     }
 }
 
-/// Whether a keeper is the only process of its view, by that view's own `/proc`. Where the kernel
-/// does not list children, the other way to know reads about every process of the machine.
+/// Whether the init process is alone in its PID namespace, according to that namespace's `/proc`.
+/// On kernels that do not list children, this avoids scanning every process of the machine.
 fn is_alone(keeper: u32) -> bool {
     identity::all_pids(Path::new(&format!("/proc/{keeper}/root/proc"))) == [1]
 }

@@ -1,8 +1,8 @@
-//! Sessions at the run: commands beside it, and those who look on.
+//! The shim's bookkeeping of exec commands and attached clients.
 //!
-//! The bytes of a command go straight between it and the agent; here it is only watched over. Who
-//! looks on gets a copy of what the task writes, and misses what they are too slow for: the run
-//! waits for nobody.
+//! An exec command exchanges data directly with the agent, and the shim only supervises it.
+//! Attached clients get a copy of the task's output and lose what they read too slowly, so they
+//! never block the task.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -24,48 +24,47 @@ use super::ending::MainEnd;
 use crate::runtime::logs::Stream;
 use crate::runtime::records::now_ms;
 
-/// At one run at a time.
 const MOST: usize = 256;
 /// A command whose session is over gets this long between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// So much of what a terminal showed last is shown to who comes, bytes: enough for a screen.
+/// The bytes of recent terminal output that a new client gets: enough for a screen.
 const RECENT: usize = 16 << 10;
 
-/// One command beside the run's own.
+/// One exec command.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) pid: Pid,
-    /// None: its session is over, and so is it soon.
+    /// The control socket; `None` once the session is over and the command is being stopped.
     pub(super) line: Option<Connection>,
     /// Closed by the execve.
     pub(super) report: Option<File>,
     pub(super) reported: Vec<u8>,
     pub(super) arguments: Vec<String>,
-    /// When it is forced.
+    /// When it gets SIGKILL.
     pub(super) force_at: Option<Instant>,
     /// The run's end ended it.
     pub(super) with_run: bool,
 }
 
-/// Somebody who looks on.
+/// An attached client.
 #[derive(Debug)]
 struct Onlooker {
     line: Connection,
     stdout: File,
     stderr: File,
-    /// Not shown since the last word about it, bytes.
+    /// Bytes dropped since the last notice to the client.
     missed: u64,
     gone: bool,
 }
 
-/// What onlookers want of the task itself.
+/// Requests from attached clients to the task.
 #[derive(Debug, Default)]
 pub(super) struct Wishes {
     pub(super) signals: Vec<u32>,
     pub(super) end_of_input: bool,
 }
 
-/// All of them.
+/// All sessions of the run.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     commands: Vec<Command>,
@@ -74,12 +73,10 @@ pub(super) struct Sessions {
     recent: VecDeque<u8>,
 }
 
-/// An event as it goes over a line.
 pub(super) fn event(what: shim_session_event::What) -> ShimSessionEvent {
     ShimSessionEvent { what: Some(what) }
 }
 
-/// Why there is no session.
 pub(super) fn refusal(code: Code, text: impl Into<String>) -> ShimRefusal {
     ShimRefusal {
         code: code.as_str().to_owned(),
@@ -105,7 +102,7 @@ impl Command {
     fn signal(&self, signal: Signal) {
         // Not waited for yet, so the number is still its own.
         if kill_process_group(self.pid, signal).is_err() {
-            // It was born a moment ago and has no group yet.
+            // It was just forked and has no process group yet.
             let _gone = kill_process(self.pid, signal);
         }
     }
@@ -172,7 +169,7 @@ impl Command {
             }
         }
         if self.line.as_ref().is_some_and(Connection::is_closed) {
-            // Whoever wanted it is gone.
+            // The client has disconnected.
             self.line = None;
             self.signal(Signal::TERM);
             self.force_at = Some(Instant::now() + GRACE);
@@ -185,7 +182,7 @@ fn named(number: u32) -> Option<Signal> {
 }
 
 impl Onlooker {
-    /// Shows what there is room for.
+    /// Writes as much as fits without blocking.
     fn show(&mut self, stream: Stream, bytes: &[u8]) {
         let mut file = match stream {
             Stream::Stdout => &self.stdout,
@@ -226,7 +223,7 @@ fn size(bytes: &[u8]) -> u64 {
 }
 
 impl Sessions {
-    /// Why there can be no further one, if so.
+    /// The refusal for a new session, if the limit is reached.
     pub(super) fn full(&self) -> Option<ShimRefusal> {
         let now = self.commands.len() + self.onlookers.len();
         (now >= MOST).then(|| {
@@ -235,12 +232,11 @@ impl Sessions {
         })
     }
 
-    /// Watches over a command that was just born.
     pub(super) fn add(&mut self, command: Command) {
         self.commands.push(command);
     }
 
-    /// Shows somebody what the task writes from now on; of a terminal also what it shows now.
+    /// Attaches a client. With a terminal it also gets the recent output.
     pub(super) fn look_on(&mut self, mut line: Connection, stdout: OwnedFd, stderr: OwnedFd) {
         line.send(&started());
         let mut onlooker = Onlooker {
@@ -267,7 +263,7 @@ impl Sessions {
         }
     }
 
-    /// One look at everything.
+    /// Polls every session once.
     pub(super) fn step(&mut self) -> Wishes {
         let now = Instant::now();
         for command in &mut self.commands {
@@ -298,13 +294,13 @@ impl Sessions {
         wishes
     }
 
-    /// A child that is not the run's command has ended: maybe one of these.
+    /// Handles the exit of a child other than the run's main process.
     pub(super) fn ended(&mut self, pid: Pid, how: Option<MainEnd>) {
         let Some(at) = self.commands.iter().position(|one| one.pid == pid) else {
             return;
         };
         let mut command = self.commands.swap_remove(at);
-        // Its last words may still be in the pipe.
+        // Its report may still be in the pipe.
         command.read_report();
         if command.reported.first() != Some(&child::READY) {
             let how = how.map_or_else(String::new, |end| format!(": {end}"));
@@ -322,7 +318,7 @@ impl Sessions {
         }
     }
 
-    /// The run's own command has ended: those beside it go at once.
+    /// Kills the exec commands, because the run's main process has exited.
     pub(super) fn end_commands(&mut self) {
         for command in &mut self.commands {
             command.with_run = true;
@@ -337,7 +333,7 @@ impl Sessions {
         }
     }
 
-    /// When something has to be done though nothing happens.
+    /// The next timer deadline.
     pub(super) fn next(&self) -> Option<Instant> {
         let times = self.commands.iter().filter_map(|command| command.force_at);
         times.min()

@@ -1,8 +1,7 @@
-//! How long the run's node has not heard from a leader: the timer that a shim holds, also while no
-//! agent runs.
+//! The shim's `stop_if_silent` timer, which works even while the agent is down.
 //!
-//! It counts on a clock that goes on while the machine sleeps and that nobody sets. At the end of
-//! the time the agent's file is looked at; only if no leader was heard meanwhile is the time over.
+//! It uses `CLOCK_BOOTTIME`. When it fires, the shim rereads the agent's contact file, and the
+//! lease has expired only if there was no newer contact with a leader.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,20 +17,18 @@ use rustix::time::{
 use crate::contact::BootTime;
 use crate::runtime::contact::{ContactFile, now};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Silence {
-    /// Readable when it is time to look.
+    /// Readable when the lease may have expired.
     pub(super) timer: File,
     limit: u64,
     file: Option<ContactFile>,
-    /// The last word that is known of: at first the shim's own beginning, unless the file says more
-    /// exactly when it was.
+    /// The last known contact: from the file, or else the shim's start time.
     heard: BootTime,
 }
 
 impl Silence {
-    /// `None`: the run goes on whatever its node hears.
+    /// Returns `None` if the run has no `stop_if_silent`.
     ///
     /// # Errors
     /// The kernel has no such timer: the run must not begin.
@@ -53,7 +50,7 @@ impl Silence {
         Ok(Some(silence))
     }
 
-    /// Says whether the time is over; otherwise the timer is set anew.
+    /// Returns whether the lease has expired, and otherwise rearms the timer.
     pub(super) fn is_over(&mut self) -> bool {
         if now() < self.end() {
             return false;
@@ -62,7 +59,7 @@ impl Silence {
         let _not_yet = self.timer.read(&mut expired);
         let heard = self.file.as_ref().and_then(ContactFile::read);
         self.heard = heard.map_or(self.heard, |heard| heard.max(self.heard));
-        // A timer that cannot be set would never come back: better ended than run twice.
+        // A timer that cannot be rearmed would never fire. Stopping is safer than running twice.
         now() >= self.end() || self.arm().is_err()
     }
 

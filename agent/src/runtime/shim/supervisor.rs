@@ -1,11 +1,11 @@
-//! The shim's loop: one poll over signals, pipes and connections, and the few timers of a run.
+//! The shim's event loop: one `poll` over signals, pipes, connections and the run's timers.
 //!
 //! ```text
 //! Setup -ready-> Gated -go-> Opening -execve-> Running -main ends-> Clearing -all gone-> end
 //! ```
 //!
-//! A stop at the first two stages closes the gate: the command then never runs. `Clearing` ends
-//! what the main process left behind; only when nothing is left is the exit record written.
+//! A stop in the first two stages closes the gate, so the command never runs. `Clearing` ends the
+//! processes that the main one left behind. The exit record is written only when none is left.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -74,11 +74,11 @@ pub(super) struct Supervisor {
     signals: Signals,
     control: Control,
     log: Option<LogWriter>,
-    /// The writing end of the task's input, if that is open; of a terminal its other end.
+    /// The write end of the task's stdin, or the master side of its terminal.
     stdin: Option<File>,
     stdout: Option<File>,
     stderr: Option<File>,
-    /// Where the child's terminal comes from.
+    /// The socket on which the child sends its terminal.
     hand: Option<OwnedFd>,
     gate: Option<File>,
     report: Option<File>,
@@ -87,7 +87,7 @@ pub(super) struct Supervisor {
     stage: Stage,
     go: Option<ShimGo>,
     ending: Ending,
-    /// When force is used on everything.
+    /// When all processes get SIGKILL.
     force_at: Option<Instant>,
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
@@ -96,7 +96,7 @@ pub(super) struct Supervisor {
     tick_at: Option<Instant>,
     stuck: Vec<u32>,
     sessions: Sessions,
-    /// What an agent that connects now is told.
+    /// The events to replay to an agent that connects.
     so_far: Vec<ShimEvent>,
 }
 
@@ -105,7 +105,7 @@ fn event(what: shim_event::What) -> ShimEvent {
 }
 
 impl Supervisor {
-    /// Becomes the parent of whatever comes, and listens.
+    /// Becomes a subreaper and opens the control socket.
     pub(super) fn new(directory: RunDirectory, spec: ShimSpec) -> io::Result<Self> {
         let control = Control::open(&directory)?;
         let silence = Silence::of(&spec)?;
@@ -192,7 +192,7 @@ impl Supervisor {
         self.so_far.push(event);
     }
 
-    /// One look at everything; nothing in it blocks except a slow disk under the log.
+    /// Polls everything once. Only writing the log can block.
     fn step(&mut self) {
         self.control.accept(&self.so_far);
         let requests = self.control.turn();
@@ -227,7 +227,7 @@ impl Supervisor {
             Some(shim_request::What::Stop(stop)) => self.stop(&stop),
             Some(shim_request::What::Signal(signal)) => self.signal_main(signal.signal),
             Some(shim_request::What::Session(session)) => self.open_session(session, descriptors),
-            // Of a newer agent: what this shim cannot do it leaves.
+            // Ignore unknown requests from a newer agent.
             None => {}
         }
     }
@@ -278,7 +278,7 @@ impl Supervisor {
         self.tell(shim_event::What::Stopping(ShimStopping { force_at_ms }));
     }
 
-    /// What the child says of itself, and the silence that means "executed".
+    /// Reads the child's report. End of file without a failure means that `execve` succeeded.
     fn read_report(&mut self) {
         let Some(report) = &mut self.report else {
             return;
@@ -375,7 +375,7 @@ impl Supervisor {
         match gate.write_all(&bytes) {
             Ok(()) => {
                 self.stage = Stage::Opening;
-                // For the commands beside it.
+                // Exec commands inherit these too.
                 self.spec.environment.extend(go.environment);
             }
             Err(error) => self.fail("open the gate", &error),
@@ -417,7 +417,7 @@ impl Supervisor {
                 self.sessions.ended(pid, end);
                 continue;
             }
-            // Its last words may still be in the pipe: did it execute, or fail to?
+            // Its report may still be in the pipe, and shows whether `execve` succeeded.
             self.read_report();
             self.main = None;
             self.ending.ended_ms = now_ms();
@@ -429,7 +429,7 @@ impl Supervisor {
             let before = matches!(self.stage, Stage::Setup | Stage::Gated);
             if before && !self.ending.stop_asked {
                 // Its own report came first if it had one; the counters of its cgroup say whether
-                // it was for want of memory.
+                // it was for lack of memory.
                 let how = self
                     .ending
                     .main
@@ -471,12 +471,12 @@ impl Supervisor {
         }
     }
 
-    /// Ends a run of which the node has not heard from a leader for too long.
+    /// Stops the run if its `stop_if_silent` lease has expired.
     fn heed_silence(&mut self) {
         if self.silence.as_mut().is_some_and(Silence::is_over) {
             self.silence = None;
             self.ending.out_of_contact = !self.ending.stop_asked;
-            // Whatever its own grace: it has to be over before another takes its place.
+            // Cap the grace period: the run must end before a replacement can start.
             let grace_ms = self.spec.kill_grace_ms.min(SILENT_GRACE.0);
             self.stop(&ShimStop {
                 grace_ms,
@@ -505,7 +505,7 @@ impl Supervisor {
         }
     }
 
-    /// One pass of SIGKILL; who outlives ten seconds of them is named.
+    /// Sends one round of SIGKILL, and reports processes that survive ten seconds of them.
     fn force(&mut self, now: Instant) {
         // Also what is over needs no force: the last child may just have been waited for.
         if self.main.is_none() && !self.processes.any_left() {
@@ -606,7 +606,7 @@ impl Supervisor {
             ..record.clone()
         }));
         self.flush(Instant::now() + Duration::from_secs(1))?;
-        // Whatever has rung would end each wait at once.
+        // An expired timer would end every wait at once.
         (self.time_limit_at, self.silence) = (None, None);
         while let Err(error) = written {
             if error.kind() == io::ErrorKind::NotFound {

@@ -61,7 +61,7 @@ impl Signals {
     }
 }
 
-/// In a keeper: lets the kernel take away whatever ends, until somebody kills this process.
+/// For the init process: lets the kernel reap all children, and sleeps until it is killed.
 #[expect(unsafe_code, reason = "no safe wrapper of signal dispositions exists")]
 pub(super) fn keep_waiting() -> ! {
     // SAFETY: no handler of ours is involved; an ignored SIGCHLD leaves no zombies.
@@ -176,7 +176,7 @@ pub(super) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
     Some(unsafe { std::os::unix::net::UnixStream::from_raw_fd(CONNECTION) })
 }
 
-/// What the agent has given this process to keep open.
+/// Descriptor 4, which the agent passed to this process to keep open.
 #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
 pub(super) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
     const KEPT: libc::c_int = 4;

@@ -1,4 +1,4 @@
-//! The log on a disk without room.
+//! Tests the log writer on a full disk.
 
 use mete_test_support::SmallDisk;
 

@@ -1,5 +1,4 @@
-//! Whatever the master orders, whenever an agent dies and devices come and go: no device has two
-//! runs.
+//! Checks that no device is given to two runs while agents crash and devices come and go.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Clients that call a server by the path of its socket, as some do whom nobody can change.
+//! Tests clients that send a socket path as the HTTP/2 authority.
 
 use std::path::Path;
 use std::time::Duration;

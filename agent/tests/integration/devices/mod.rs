@@ -1,4 +1,4 @@
-//! Devices of plugins, beside a plugin that does whatever one may do.
+//! Tests of the device manager against a scripted plugin.
 
 mod churn;
 mod front;

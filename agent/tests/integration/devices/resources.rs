@@ -1,4 +1,4 @@
-//! What monitoring agents hear: the ledger, and nothing else.
+//! Checks that the pod resources API matches the agent's ledger.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What runs outlive: their agent, their shim, the boot of the machine.
+//! Tests recovery of runs after their agent dies, their shim dies or the machine reboots.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -189,7 +189,7 @@ fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
         })
         .await;
 
-        // Without control groups, as after a boot: nothing of ours is in any.
+        // Without cgroups, as after a boot: nothing of ours is in any.
         let other = "99999999-2222-3333-4444-555555555555";
         let mut node = Node::open_in_boot(&directory, Groups::Without, other);
         let found = node.runtime.list().expect("readable");
@@ -216,7 +216,7 @@ fn remove_leaf(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
     groups.remove(&leaf_of(directory, run)).is_ok()
 }
 
-/// The control groups of a run, as its record has them.
+/// The cgroups of a run, as its record has them.
 fn leaf_of(directory: &Path, run: &RunName) -> Leaf {
     let spec = RunDirectory::of(&directory.join("runs"), run).spec();
     leaf_from_wire(&spec.expect("written").cgroups.unwrap_or_default())

@@ -1,5 +1,5 @@
-//! Cores that are one task's alone, on the real kernel: from its first instruction, against whoever
-//! writes there, and never at the price of a task that shares.
+//! Tests exclusive cores on the real kernel: they apply from the first instruction, are repaired
+//! after drift, and never leave a shared task without a CPU.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Devices and huge pages on the real kernel: what was granted can be used, and nothing else.
+//! Tests on the real kernel that a task can use only its granted devices and huge pages.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn device() -> Option<PathBuf> {
     found
 }
 
-/// The host's control groups as if it had no v1 controller for devices: then it is a program.
+/// The host's cgroups as if it had no v1 controller for devices: then it is a program.
 fn by_program(directory: &Path) -> Isolation {
     let mut found = Hierarchies::read("/proc".as_ref(), None).expect("procfs");
     found.v1.remove(&Controller::Devices);

@@ -1,4 +1,4 @@
-//! What a task's directory may take of its disk, on a file system made for it.
+//! Tests disk quotas on a file system created for the purpose.
 
 use std::os::unix::fs::MetadataExt;
 

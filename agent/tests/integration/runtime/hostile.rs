@@ -1,4 +1,5 @@
-//! What an outsider does to it: large and loud tasks, trees that will not end, kills at any moment.
+//! Stress tests: oversized tasks, floods of output, process trees that resist stopping, and kills
+//! at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! A whole agent, killed again and again while tasks start and end.
+//! Kills a whole agent repeatedly while tasks start and end.
 
 use std::path::Path;
 use std::process::{Child, Command};

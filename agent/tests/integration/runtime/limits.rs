@@ -1,4 +1,4 @@
-//! What a run costs and may use: time to start, user, cores, memory, processes.
+//! Tests a run's start latency, user and limits on cores, memory and processes.
 
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,8 @@
-//! The `process` runtime with real processes: exact ends, gates, kills, adoption, isolation.
+//! Tests of the process runtime with real processes. This file covers starts, gates, exits and
+//! kills.
 //!
-//! Every story that can runs twice: with the control groups of this host and without any. What the
-//! host lacks is reported as a skip.
-//!
-//! Here: how a run begins and ends. Beside it: agents that come back or are killed, cores, devices
-//! and limits, what a run sees, sessions with it, and what an outsider does to break it.
+//! Where possible, each test runs twice: with this host's cgroups and without any. A test that
+//! needs something the host lacks is reported as skipped.
 
 mod adoption;
 mod cores;

@@ -1,4 +1,4 @@
-//! One agent's runtime on a temporary directory, and what the stories ask of it.
+//! The test fixture: a process runtime in a temporary directory.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -207,7 +207,7 @@ pub(crate) fn signal(pid: u32, signal: rustix::process::Signal) {
     let _gone = rustix::process::kill_process(pid.expect("a pid"), signal);
 }
 
-/// Runs a story with and without control groups.
+/// Runs a story with and without cgroups.
 pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
     for groups in [Groups::With, Groups::OnlyV1, Groups::Without] {
         // The virtual machine disables cgroup v1 on purpose.
@@ -232,7 +232,7 @@ pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
     }
 }
 
-/// Removes the control groups of a story, however it ended, once the last shims have left.
+/// Removes the cgroups of a story, however it ended, once the last shims have left.
 struct Leaving(Isolation, PathBuf);
 
 impl Drop for Leaving {

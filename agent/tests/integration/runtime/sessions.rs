@@ -1,5 +1,4 @@
-//! People and programs at a running task: a command beside it, a real terminal, its own input and
-//! output, its ports.
+//! Tests exec, terminals, attach and port forwarding.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What a run sees: the host's files as they are, and processes, devices and `/tmp` of its own.
+//! Tests that a run sees the host's files, but its own processes, devices and `/tmp`.
 
 use std::path::Path;
 

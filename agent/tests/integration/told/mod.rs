@@ -1,4 +1,4 @@
-//! What a runtime tells of its runs, as the stories of each runtime ask for it.
+//! Collects a runtime's events for the tests of both runtimes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::PermissionsExt;
@@ -66,7 +66,7 @@ impl Told {
     }
 }
 
-/// Everything that can be set in these control groups, as it is. Counters that can be reset are no
+/// Everything that can be set in these cgroups, as it is. Counters that can be reset are no
 /// settings.
 pub(crate) fn settings_in<'a>(groups: impl Iterator<Item = &'a Path>) -> BTreeMap<PathBuf, String> {
     let counts = [

@@ -1,4 +1,4 @@
-//! Sessions at the run: which may begin, and what they are given.
+//! Handles the agent's session requests in the shim: exec, attach and time limit changes.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +24,7 @@ fn failed(what: &str) -> impl FnOnce(io::Error) -> ShimRefusal {
 }
 
 impl Supervisor {
-    /// Begins what an agent asks for, or says on the session's line why not.
+    /// Opens the requested session, or sends a refusal on its control socket.
     pub(super) fn open_session(&mut self, session: ShimSession, descriptors: Vec<OwnedFd>) {
         let mut descriptors = descriptors.into_iter();
         let line = descriptors.next().map(UnixStream::from);
@@ -84,7 +84,7 @@ impl Supervisor {
         }
     }
 
-    /// One more child in the run's groups and view, as its own command is.
+    /// Starts a command in the run's cgroups and namespaces.
     fn exec(
         &mut self,
         exec: ShimExec,
@@ -151,14 +151,14 @@ impl Supervisor {
             let sent = frame::encode(&input)
                 .and_then(|bytes| frame::send_with(&line.stream, &bytes, &[stdin.as_fd()]));
             if sent.is_err() {
-                // Whoever wanted it is gone.
+                // The client has disconnected.
                 return;
             }
         }
         self.sessions.look_on(line, stdout, stderr);
     }
 
-    /// What happens at the sessions, and what they want of the task.
+    /// Polls the sessions and applies the attached clients' requests to the task.
     pub(super) fn look_after_sessions(&mut self) {
         let wishes = self.sessions.step();
         for signal in wishes.signals {
@@ -169,7 +169,7 @@ impl Supervisor {
         } else if wishes.end_of_input
             && let Some(terminal) = &mut self.stdin
         {
-            // One that is full has enough to read; who is attached may say it again.
+            // If the terminal's buffer is full, the client can send end of input again.
             let _full = io::Write::write(terminal, &[END_OF_TRANSMISSION]);
         }
     }

@@ -1,4 +1,4 @@
-//! How the run's first process comes to be: its view, its log, its pipes, its control groups.
+//! Creates a run's main process, with its namespaces, log, pipes and cgroups.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,10 +17,10 @@ use crate::runtime::frame;
 use crate::runtime::records::leaf_from_wire;
 use crate::runtime::spawn::{Forked, fork_into};
 
-/// What was tried, and what came of it.
+/// A stage and its error.
 type Failed = (String, io::Error);
 
-/// The size of a terminal that nobody looks at yet.
+/// The terminal size until a client attaches.
 const USUAL: ShimWindow = ShimWindow {
     columns: 80,
     rows: 24,
@@ -64,7 +64,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Has a view made for the run, if it is to have one of its own.
+    /// Creates the run's namespaces, if its spec asks for them.
     fn open_view(&mut self) -> Result<Option<Door>, Failed> {
         let Some(view) = &self.spec.view else {
             return Ok(None);
@@ -131,7 +131,8 @@ impl Supervisor {
         })
     }
 
-    /// Else the task could not open them again, as `/dev/stdout` and `/dev/stderr`.
+    /// Gives the pipes to the task's user, so that it can reopen them as `/dev/stdout` and
+    /// `/dev/stderr`.
     pub(super) fn give_to_user<const N: usize>(&self, ends: [&OwnedFd; N]) -> io::Result<()> {
         let Some(user) = &self.spec.user else {
             return Ok(());
@@ -142,7 +143,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// The other end of the terminal that the child has made, if it has one.
+    /// Receives the master side of the child's terminal, if it has one.
     pub(super) fn take_terminal(&mut self) {
         let Some(hand) = self.hand.take() else { return };
         let (mut bytes, mut came) = ([0_u8; 64], VecDeque::new());
@@ -170,8 +171,8 @@ impl Supervisor {
     }
 }
 
-/// Makes a child in the run's groups that becomes the command of `spec`. It has none of what is the
-/// parent's `own`: an end that it kept would hold up whoever waits for the other end's closing.
+/// Forks a child in the run's cgroups that executes the command of `spec`. The child drops `own`,
+/// the parent's pipe ends, which would otherwise keep the pipes from closing.
 pub(super) fn birth<T>(spec: &ShimSpec, ends: Ends, own: &mut Option<T>) -> Result<Pid, Failed> {
     let leaf = spec.cgroups.as_ref().map(leaf_from_wire);
     let leaf = leaf.unwrap_or_default();
