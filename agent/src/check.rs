@@ -97,7 +97,7 @@ pub fn run(config: &Config) -> Checked {
             }
         }
         Err(error) => {
-            let fix = "an agent needs /sys and /proc mounted";
+            let fix = "mount /sys and /proc";
             let row = Row::new("machine", Outcome::Fail, error.to_string(), fix);
             checked.rows.push(row);
         }
@@ -119,7 +119,7 @@ pub fn run(config: &Config) -> Checked {
 pub(crate) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
     let devices = lacking.map(|(id, path)| {
-        let fact = format!("{id} is not offered while {} is not there", path.display());
+        let fact = format!("{id} is not offered while {} is missing", path.display());
         Row::new(
             "device",
             Outcome::Warn,
@@ -144,7 +144,7 @@ fn containers(config: &Config) -> Row {
     let name = "containers";
     let socket = config.containers.find();
     let Some(socket) = socket.filter(|_| !config.containers.is_unused()) else {
-        let fact = "no container runtime: tasks that are containers run on other nodes";
+        let fact = "no container runtime: container tasks run on other nodes";
         return Row::new(name, Outcome::Ok, fact, "");
     };
     match cri::look(&socket) {
@@ -161,7 +161,7 @@ fn containers(config: &Config) -> Row {
         Err(why) => {
             let fact = format!("{}: {why}", socket.display());
             let fix =
-                "start containerd, name its socket with --containers, or say --containers off";
+                "start containerd, give its socket with --containers, or use --containers off";
             Row::new(name, Outcome::Warn, fact, fix)
         }
     }
@@ -181,7 +181,7 @@ fn part(config: &Config, agent: &str, machine: &Inventory) -> Row {
     let has_tasks = |agent: &str| place::has_tasks(config, agent);
     match part::look(&shared, agent, &config.part, machine, &has_tasks) {
         Ok(()) => {
-            let fact = "no other agent of this machine has any of it";
+            let fact = "no conflict with other agents on this machine";
             Row::new("part", Outcome::Ok, fact, "")
         }
         Err(error) => refused("part", &error.into()),
@@ -224,7 +224,7 @@ fn described(found: &Inventory) -> Vec<Row> {
             "a cgroup limits this process to {} MiB; only that is offered",
             memory.usable_bytes() >> 20
         );
-        let fix = "start the agent outside of a limited cgroup to offer all of it";
+        let fix = "start the agent outside a limited cgroup to offer all memory";
         rows.push(Row::new("memory limit", Outcome::Warn, fact, fix));
     }
     rows
@@ -236,7 +236,7 @@ fn not_ours(path: &Path) -> Option<String> {
         return None;
     }
     if !path.is_dir() {
-        return Some("it is there, and no directory".to_owned());
+        return Some("not a directory".to_owned());
     }
     let checked = home::check(path);
     checked.err().map(|error| error.to_string())
@@ -246,7 +246,7 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
     let name = "state directory";
     if let Some(why) = not_ours(path) {
         let fact = format!("{}: {why}", path.display());
-        let fix = "name an agent's own directory, or an empty one, with --state-dir";
+        let fix = "give an empty directory or an agent's state directory with --state-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
     if let Some(held) = held {
@@ -278,7 +278,7 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
                 name,
                 Outcome::Fail,
                 fact,
-                "name a writable directory with --state-dir",
+                "give a writable directory with --state-dir",
             )
         }
     }
@@ -288,20 +288,20 @@ fn run_directory(config: &Config, agent: &str) -> Row {
     let (name, shared) = ("run directory", place::shared_directory(config));
     if let Err(error) = could_be_private(&shared) {
         let fact = format!("{}: {error}", shared.display());
-        let fix = "name a directory that only this user may write with --run-dir";
+        let fix = "give a directory that only this user may write with --run-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
     }
     let records = place::run_directory(config, agent);
     let place = records.parent().unwrap_or(&records).display();
     if is_in_memory(&records) {
-        let fact = format!("records of runs are kept on a tmpfs, in {place}");
+        let fact = format!("run records are stored on a tmpfs, in {place}");
         return Row::new(name, Outcome::Ok, fact, "");
     }
     let fact = format!(
-        "{place} is on a disk: a start takes longer, and a full disk could keep an end from being \
-         recorded"
+        "{place} is on a disk: tasks start more slowly, and a full disk can prevent an exit from \
+         being recorded"
     );
-    let fix = "name a directory on a tmpfs with --run-dir";
+    let fix = "give a directory on a tmpfs with --run-dir";
     Row::new(name, Outcome::Warn, fact, fix)
 }
 
@@ -318,7 +318,7 @@ fn kernel() -> Vec<Row> {
             "process handles",
             Outcome::Fail,
             "pidfd_open does not work here",
-            "a kernel of 5.3 or later is needed, and a sandbox must let the call pass",
+            "use Linux 5.3 or later, and allow pidfd_open in any sandbox",
         ),
     }];
     let score = "/proc/self/oom_score_adj";
@@ -329,14 +329,14 @@ fn kernel() -> Vec<Row> {
         Ok(()) => Row::new(
             "out of memory",
             Outcome::Ok,
-            "shims are the last to be killed",
+            "the OOM killer picks shims last",
             "",
         ),
         Err(error) => Row::new(
             "out of memory",
             Outcome::Warn,
             format!("this host refuses negative OOM scores: {error}"),
-            "run the agent as root with CAP_SYS_RESOURCE: else a task's memory may end its shim",
+            "run the agent as root with CAP_SYS_RESOURCE, so that the OOM killer spares shims",
         ),
     });
     rows
@@ -393,13 +393,13 @@ fn born_inside(directory: &Path) -> Row {
             name,
             Outcome::Warn,
             "processes have to be moved into their cgroup: starts are slower",
-            "a kernel of 5.7 or later",
+            "use Linux 5.7 or later",
         ),
         Err(error) => Row::new(
             name,
             Outcome::Fail,
-            format!("no process can be made: {error}"),
-            "a kernel of 5.3 or later is needed, and a sandbox must let clone3 pass",
+            format!("cannot create a process: {error}"),
+            "use Linux 5.3 or later, and allow clone3 in any sandbox",
         ),
     }
 }
@@ -520,7 +520,7 @@ mod tests {
         assert_eq!(row.outcome, Outcome::Fail);
         assert!(
             row.fact
-                .starts_with("USAGE: reserved_memory keeps back 8 TiB of"),
+                .starts_with("USAGE: reserved_memory reserves 8 TiB of"),
             "{row:?}"
         );
     }

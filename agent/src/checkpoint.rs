@@ -124,7 +124,7 @@ impl Checkpoint {
         if best.torn {
             recovered
                 .damage
-                .push("the last write was cut off and is dropped".to_owned());
+                .push("dropped an incomplete last write".to_owned());
         }
         recovered.agent_id = best.header.agent_id;
         // Earlier releases stored epoch 0 and reported 1.
@@ -144,7 +144,7 @@ impl Checkpoint {
             Err(error) if !recovered.rebooted && directory.join(CURRENT).exists() => {
                 recovered
                     .damage
-                    .push(format!("not compacted at start: {error}"));
+                    .push(format!("compaction at startup failed: {error}"));
                 let allocated = best.file.metadata()?.len();
                 let checkpoint = Self {
                     directory: directory.to_owned(),
@@ -275,11 +275,11 @@ impl Checkpoint {
         self.live = end;
         if let Err(error) = self.name() {
             // Until the next append, the file under the old name has the same content.
-            tracing::warn!(%error, "the next write tries to name the checkpoint again");
+            tracing::warn!(%error, "cannot sync the checkpoint's directory; the next write retries");
         }
         // Reserve space for the next compaction while the oldest file's space is free.
         if let Err(error) = spare(&self.directory, allocated) {
-            tracing::warn!(%error, "no space kept for the next compaction of the checkpoint");
+            tracing::warn!(%error, "cannot reserve space for the next checkpoint compaction");
         }
         Ok(())
     }
@@ -300,7 +300,7 @@ impl Checkpoint {
 
     fn reserve(&mut self, needed: u64) -> io::Result<()> {
         if needed > MOST_BYTES {
-            let text = "the checkpoint would pass 4 GiB; compact it";
+            let text = "the checkpoint would exceed 4 GiB and needs compaction";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         if needed <= self.allocated {
@@ -437,7 +437,9 @@ fn load(path: &Path) -> Result<Option<Loaded>, String> {
     };
     let size = file.metadata().map_err(|error| error.to_string())?.len();
     if size > MOST_BYTES {
-        return Err(format!("is {size} bytes long, more than any checkpoint"));
+        return Err(format!(
+            "is {size} bytes long, which exceeds the maximum checkpoint size"
+        ));
     }
     let mut bytes = vec![0; usize::try_from(size).map_err(|error| error.to_string())?];
     file.read_exact_at(&mut bytes, 0)

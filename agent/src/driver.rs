@@ -161,7 +161,7 @@ pub async fn drive<H: Host>(
                     if wiring.to_link.try_send(progress).is_ok() {
                         contact.beacon_sent(turns, host.boot_time());
                     } else {
-                        tracing::debug!("the link is too full for a beacon");
+                        tracing::debug!("skipping a heartbeat: the send queue is full");
                     }
                 }
             }
@@ -331,7 +331,7 @@ async fn carry_out<H: Host>(
 /// Waits for space in the queue. The link drains it even while disconnected.
 async fn send(core: &AgentCore, wiring: &Wiring, message: ToLink) {
     if core.is_linked() && wiring.to_link.send(message).await.is_err() {
-        tracing::debug!("the link has ended; the next one will be told");
+        tracing::debug!("the link is closed; dropping a message to the leader");
     }
 }
 

@@ -105,7 +105,7 @@ impl FakeAgent {
         tokio::select! {
             _ended = linking => {}
             result = drive(core, host, Vec::new(), wiring, self.beacon, shutdown) => {
-                debug_assert!(result.is_ok(), "a fake host keeps nothing, so nothing can fail");
+                debug_assert!(result.is_ok(), "recording on a fake host cannot fail");
             }
         }
     }

@@ -277,8 +277,8 @@ async fn stream(
         Some(Ok(Err(OpenError::Status(status)))) => {
             Went::nowhere(end_of(&status, identity, address))
         }
-        Some(Ok(Err(OpenError::Dial(error)))) => failed("no master there", &error),
-        Some(Err(late)) => failed("the master does not answer", &late),
+        Some(Ok(Err(OpenError::Dial(error)))) => failed("cannot connect to the master", &error),
+        Some(Err(late)) => failed("connecting to the master timed out", &late),
         Some(Ok(Err(OpenError::DriverGone))) | None => Went::nowhere(End::Closed),
     }
 }
@@ -310,7 +310,7 @@ async fn exchange(
                     Ok(Some(Err(status))) => break end_of(&status, identity, address),
                     Ok(None) => break End::Later(None),
                     Err(_silence) => {
-                        tracing::info!(address, "the master is silent: another one may lead");
+                        tracing::info!(address, "the master's heartbeat timed out; reconnecting");
                         break End::Later(None);
                     }
                 };
@@ -439,7 +439,7 @@ fn receive(
     match message.message {
         Some(master_message::Message::Welcome(welcome)) => {
             if let Some(masters) = masters.learn(&welcome.masters) {
-                tracing::info!(?masters, "the leader has named the masters");
+                tracing::info!(?masters, "updated the list of masters from the leader");
             }
             let beacon = Duration::from_millis(welcome.beacon_ms);
             let events = wire::incoming(master_message::Message::Welcome(welcome));
@@ -469,7 +469,7 @@ fn receive(
                     code = %redirect.code,
                     detail = %redirect.detail,
                     to = %redirect.leader_address,
-                    "the master turns this agent away"
+                    "the master rejected this agent"
                 );
             } else {
                 tracing::info!(
@@ -477,7 +477,7 @@ fn receive(
                     code = %redirect.code,
                     detail = %redirect.detail,
                     to = %redirect.leader_address,
-                    "the master ends the stream"
+                    "the master closed the stream"
                 );
             }
             Received::End(if redirect.leader_address.is_empty() {

@@ -42,7 +42,7 @@ impl Note {
             Ok(()) => self.lines = lines,
             Err(error) => {
                 let path = self.path.display();
-                tracing::warn!(%path, %error, "a later agent will not know what this one does");
+                tracing::warn!(%path, %error, "cannot save state for the next agent restart");
             }
         }
     }

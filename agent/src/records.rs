@@ -184,7 +184,7 @@ impl Folded {
         };
         if let Err(faults) = result {
             self.damage.push(format!(
-                "a record of kind {} says nothing: {faults}",
+                "cannot decode a record of kind {}: {faults}",
                 record.kind
             ));
         }

@@ -70,7 +70,9 @@ fn for_each_entry(
             return Ok(());
         }
     }
-    Err(io::Error::other("somebody goes on filling it"))
+    Err(io::Error::other(
+        "another process keeps creating files in the directory",
+    ))
 }
 
 /// Removes a file, a link or an empty directory; returns whether it is gone.

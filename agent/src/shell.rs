@@ -187,7 +187,7 @@ impl NodeHost {
         };
         let path = task_directory(&self.state_directory, run).join(END_FILE);
         if let Err(error) = std::fs::write(&path, record.encode_to_vec()) {
-            tracing::debug!(path = %path.display(), %error, "leaving no word of the end");
+            tracing::debug!(path = %path.display(), %error, "cannot write a task's end file");
         }
     }
 
@@ -236,11 +236,11 @@ impl NodeHost {
         } = answering;
         match unfit {
             None => {
-                tracing::info!(name, version, "a container runtime answers");
+                tracing::info!(name, version, "connected to the container runtime");
                 self.hardware.label(RUNTIME, name);
                 self.hardware.suggest("arch", std::env::consts::ARCH);
             }
-            Some(why) => tracing::warn!(name, version, why, "no containers can run here"),
+            Some(why) => tracing::warn!(name, version, why, "this node cannot run containers"),
         }
     }
 
@@ -272,7 +272,7 @@ impl NodeHost {
         let disk = match crate::discover::disk::read(&self.state_directory) {
             Ok(disk) => disk,
             Err(error) => {
-                tracing::warn!(%error, "reading the size of the disk");
+                tracing::warn!(%error, "cannot read the free disk space");
                 return None;
             }
         };
@@ -283,7 +283,7 @@ impl NodeHost {
         }
         self.pressed = pressed;
         let why = format!(
-            "{} left on the disk of {}, {} needed; free some space",
+            "only {} is free on the disk of {}, and {} is needed; free some space",
             mete_model::Bytes(disk.available_bytes),
             self.state_directory.display(),
             mete_model::Bytes(least)
@@ -306,7 +306,7 @@ impl Host for NodeHost {
         {
             if waited == 0 {
                 let at = self.state_directory.display();
-                tracing::warn!(%error, "no room on the disk of {at}; the agent waits for some");
+                tracing::warn!(%error, "the disk of {at} is full; retrying the checkpoint write");
             }
             waited += 1;
             tokio::time::sleep(FULL_DISK_PAUSE).await;
@@ -351,7 +351,7 @@ impl Host for NodeHost {
                 restart: resize.size.restart,
                 launch,
             }),
-            Err(why) => tracing::warn!(run = %start.key, why, "a run keeps its size"),
+            Err(why) => tracing::warn!(run = %start.key, why, "cannot resize a run"),
         }
     }
 
@@ -437,7 +437,7 @@ impl Host for NodeHost {
             tracing::warn!(
                 path = %path.display(),
                 %error,
-                "telling the tasks that a leader was heard; those with stop_if_silent will end"
+                "cannot write the contact file; tasks with stop_if_silent will be stopped"
             );
         }
     }

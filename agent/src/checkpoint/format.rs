@@ -62,9 +62,9 @@ impl Header {
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
         let mut at = Reader { bytes, at: 0 };
         if at.take::<8>() != Some(*MAGIC) {
-            return Err("does not begin like a checkpoint".to_owned());
+            return Err("is not a checkpoint file".to_owned());
         }
-        let cut = "has a header that is cut off";
+        let cut = "has a truncated header";
         let version = at.u32().ok_or(cut)?;
         let size = at
             .u32()
@@ -86,7 +86,7 @@ impl Header {
         }
         if version > VERSION {
             return Err(format!(
-                "is of format {version}; this mete reads up to {VERSION}"
+                "has format {version}, but this release reads only up to {VERSION}"
             ));
         }
         let header = Self {
@@ -116,8 +116,8 @@ pub(super) fn encode_batch(records: &[Record], mut chain: u32) -> io::Result<(Ve
         if size > MOST_PAYLOAD || record.kind == 0 {
             let kind = record.kind;
             return Err(invalid(format!(
-                "a record of kind {kind} with {size} bytes cannot be stored; kinds begin with 1 \
-                 and payloads end at {MOST_PAYLOAD} bytes"
+                "cannot store a record of kind {kind} with {size} bytes: the kind must not be 0, \
+                 and the maximum size is {MOST_PAYLOAD} bytes"
             )));
         }
         let flags = if index + 1 == records.len() { LAST } else { 0 };

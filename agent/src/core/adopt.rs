@@ -180,7 +180,7 @@ impl AgentCore {
             return;
         }
         let mut task = Task::new(start, now);
-        task.quarantined = Some("the checkpoint does not know it".to_owned());
+        task.quarantined = Some("the run is missing from the agent's checkpoint".to_owned());
         // Its sequence number is lost too. The masters ignore numbers that they have seen, so
         // continue from one that is certainly higher.
         let next_sequence = now.0.max(1);

@@ -41,12 +41,12 @@ impl fmt::Display for Ending {
             Self::ExecFailed(text) | Self::MemoryTooSmall(text) | Self::PrepareFailed(text) => {
                 f.write_str(text)
             }
-            Self::LaunchTimeout(stage) => write!(f, "not running in time; stage: {stage}"),
-            Self::NeverStarted => f.write_str("stopped before its first instruction"),
-            Self::Abandoned => f.write_str("its agent died while preparing it"),
-            Self::SupervisorLost => f.write_str("the process that watched over it died"),
-            Self::Unknown => f.write_str("nobody saw how it ended"),
-            Self::Rebooted => f.write_str("the node was started anew"),
+            Self::LaunchTimeout(stage) => write!(f, "the launch timed out; stage: {stage}"),
+            Self::NeverStarted => f.write_str("stopped before its command started"),
+            Self::Abandoned => f.write_str("the agent died while preparing the task"),
+            Self::SupervisorLost => f.write_str("the shim that supervised the task died"),
+            Self::Unknown => f.write_str("the task's exit status is unknown"),
+            Self::Rebooted => f.write_str("the node rebooted"),
         }
     }
 }
@@ -124,7 +124,7 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
         (
             TaskPhase::Failed,
             Some(Code::TimeLimit),
-            format!("passed its time limit{limit}"),
+            format!("exceeded its time limit{limit}"),
         )
     } else if end.out_of_contact {
         let limit = start.spec.partition.stop_if_silent;
@@ -137,9 +137,11 @@ pub(super) fn judge(end: &RunEnd, killed: Option<Code>, start: &StartTask) -> Ve
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
             // Nobody asked to end the task, so its framework may restart it elsewhere.
-            let text = "a device of it failed, and it was to end with it";
+            let text =
+                "one of its devices failed, and the task is configured to end when that happens";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
+            // The masters compare this message.
             (TaskPhase::Killed, Some(reason), "ended as asked".to_owned())
         }
     } else {
@@ -180,20 +182,20 @@ fn by_itself(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
         return if own_limit {
             let peak = end.usage.map(|usage| usage.memory_peak);
             let peak = peak.filter(|peak| !peak.is_zero());
-            let peak = peak.map_or_else(String::new, |peak| format!("; it used {peak} at most"));
+            let peak = peak.map_or_else(String::new, |peak| format!("; peak usage was {peak}"));
             failed(
                 Code::OutOfMemory,
-                format!("passed its memory limit of {memory}{peak}"),
+                format!("exceeded its memory limit of {memory}{peak}"),
             )
         } else {
             failed(
                 Code::NodeOutOfMemory,
-                "the machine ran out of memory".to_owned(),
+                "the node ran out of memory".to_owned(),
             )
         };
     }
     if end.out_of_pages {
-        let text = "touched more huge pages than it was granted".to_owned();
+        let text = "used more huge pages than it was granted".to_owned();
         return failed(Code::HugePagesExhausted, text);
     }
     let text = end.ending.to_string();

@@ -23,7 +23,7 @@ impl Health {
         let names: Vec<&str> = self.failed_devices.iter().map(DeviceId::as_str).collect();
         let (names, cores) = (names.join(", "), &self.lost_cores);
         let devices = (!names.is_empty()).then(|| {
-            let text = format!("{names} failed; the task goes on with what it has");
+            let text = format!("{names} failed; the task continues with its remaining resources");
             (Code::DeviceGone, text)
         });
         let cores = (!cores.is_empty()).then(|| {

@@ -56,7 +56,7 @@ impl AgentCore {
         let lost = &mut task.health.lost_cores;
         *lost = lost.intersection(&task.start.resources.cores);
         record_anew(task, actions);
-        let mut saying = task.how_it_runs("it has its new size", now);
+        let mut saying = task.how_it_runs("the task was resized", now);
         saying.resized = number;
         self.say(key, saying, actions);
         self.retry_waiting(now, actions);

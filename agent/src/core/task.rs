@@ -164,7 +164,7 @@ impl AgentCore {
         self.missing_names(&start.resources).map(|missing| {
             (
                 Code::DeviceGone,
-                format!("{missing} is not on this node any more"),
+                format!("this node no longer has {missing}"),
             )
         })
     }
@@ -232,7 +232,7 @@ impl AgentCore {
         self.tasks.insert(kill.key.clone(), task);
         let mut saying = Saying::plain(TaskPhase::Killed, now);
         saying.reason = Some(kill.reason);
-        saying.message = "ended before it was started".to_owned();
+        saying.message = "killed before it started".to_owned();
         self.tell(&kill.key, saying, actions);
     }
 
@@ -260,7 +260,7 @@ impl AgentCore {
             key: key.clone(),
             grace,
         });
-        tracing::debug!(run = %key, at = now.0, "discarding a run that the master does not want");
+        tracing::debug!(run = %key, at = now.0, "discarding a run that the master does not know");
     }
 
     pub(super) fn forget(
@@ -284,7 +284,7 @@ impl AgentCore {
             sequence,
         }));
         let Some(status) = again else { return };
-        tracing::info!(run = %key, sequence, at = now.0, "numbering a status anew");
+        tracing::info!(run = %key, sequence, at = now.0, "renumbering a status above the master's acknowledgement");
         actions.push(Action::Record(Record::Update {
             framework: key.framework,
             status: Box::new(status.clone()),
@@ -303,7 +303,7 @@ impl AgentCore {
                 actions.push(Action::Open(key.clone()));
             }
             let mut saying = Saying::plain(TaskPhase::Starting, now);
-            "ready; it begins when enough of its gang are".clone_into(&mut saying.message);
+            "prepared; waiting for the rest of its gang".clone_into(&mut saying.message);
             self.tell(key, saying, actions);
         }
     }
@@ -349,7 +349,7 @@ impl AgentCore {
         let waits = self.tasks.get(key).is_some_and(|task| task.waiting);
         let mut saying = Saying::plain(TaskPhase::Starting, now);
         if waits {
-            "its cores or devices are still held by a run that is ending"
+            "waiting for a stopping task to release its cores or devices"
                 .clone_into(&mut saying.message);
         }
         self.tell(key, saying, actions);

@@ -657,7 +657,7 @@ fn an_end_that_no_other_node_would_change_has_another_reason_than_this_nodes_tro
     assert_eq!(reason, Some(Code::OutOfMemory));
     assert_eq!(
         message,
-        "passed its memory limit of 1 MiB; it used 1 MiB at most"
+        "exceeded its memory limit of 1 MiB; peak usage was 1 MiB"
     );
 }
 

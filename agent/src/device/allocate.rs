@@ -63,12 +63,13 @@ impl Devices {
             };
             let asked = line.client.allocate(request);
             let what = format!(
-                "the plugin of {resource}, asked to allocate {}",
+                "the plugin of {resource}, when asked to allocate {}",
                 ids.join(", ")
             );
             let answer = self.answered(&what, asked, until).await?;
             let reply = answer.container_responses.into_iter().next();
-            let reply = reply.ok_or_else(|| NotReady::Refused(format!("{what}, gave nothing")))?;
+            let reply = reply
+                .ok_or_else(|| NotReady::Refused(format!("{what}, returned an empty reply")))?;
             all.push(DeviceAllocation {
                 resource: resource.to_owned(),
                 ids,
@@ -97,7 +98,7 @@ impl Devices {
             let reply = reply.map_err(|error| {
                 let resource = &allocation.resource;
                 NotReady::Refused(format!(
-                    "what the plugin of {resource} gave is damaged: {error}"
+                    "cannot decode the Allocate reply of the plugin of {resource}: {error}"
                 ))
             })?;
             named.extend(reply.cdi_devices.iter().map(|device| device.name.clone()));
@@ -139,10 +140,12 @@ impl Devices {
             match tokio::time::timeout(self.0.settings.answer, command.status()).await {
                 Ok(Ok(status)) if status.success() => {}
                 Ok(Ok(status)) => {
-                    tracing::warn!(%what, ?ids, %status, "cleaning up devices failed")
+                    tracing::warn!(%what, ?ids, %status, "device clean-up failed")
                 }
-                Ok(Err(error)) => tracing::warn!(%what, ?ids, %error, "cleaning up devices failed"),
-                Err(_) => tracing::warn!(%what, ?ids, "cleaning up devices took too long"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%what, ?ids, %error, "cannot run the device clean-up program")
+                }
+                Err(_) => tracing::warn!(%what, ?ids, "device clean-up timed out"),
             }
         }
     }
@@ -228,7 +231,7 @@ impl Devices {
         };
         let asked = line.client.pre_start_container(request);
         let what = format!(
-            "the plugin of {resource}, told of the start with {}",
+            "the plugin of {resource}, in PreStartContainer for {}",
             ids.join(", ")
         );
         self.answered(&what, asked, until).await.map(drop)
@@ -246,9 +249,11 @@ impl Devices {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => {
                 let said = status.message();
-                Err(NotReady::Refused(format!("{what}, says: {said}")))
+                Err(NotReady::Refused(format!(
+                    "{what}, returned an error: {said}"
+                )))
             }
-            Err(_) => Err(NotReady::Late(format!("{what}, does not answer"))),
+            Err(_) => Err(NotReady::Late(format!("{what}, did not answer in time"))),
         }
     }
 }

@@ -83,7 +83,7 @@ impl fmt::Display for Unresolved {
         let all = all.collect::<Vec<_>>().join(" and ");
         write!(
             f,
-            "; its driver writes its spec into {all}: see that it runs"
+            "; check that the device's driver is running and writes its spec to {all}"
         )
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
         known.extend(here);
     }
     for file in &unreadable {
-        tracing::warn!(file, "a CDI spec cannot be read; the others count");
+        tracing::warn!(file, "skipping an unreadable CDI spec");
     }
     let lacking = |what: String| Unresolved {
         what,

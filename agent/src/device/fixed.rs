@@ -29,8 +29,8 @@ pub enum Part {
 /// The text is not a valid [`Part`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{0}' is no part of a device: an absolute path, with :ro or :rw behind it where that matters, \
-     a CDI name such as nvidia.com/gpu=0, or ways of a cache such as L3:0=f0"
+    "'{0}' is not a valid device part: expected an absolute path with an optional :ro or :rw \
+     suffix, a CDI name such as nvidia.com/gpu=0, or cache ways such as L3:0=f0"
 )]
 pub struct BadPart(String);
 
@@ -98,8 +98,7 @@ impl Part {
             }
         };
         let found = std::fs::metadata(path);
-        let found = found
-            .map_err(|error| format!("what comes with a device: {}: {error}", path.display()))?;
+        let found = found.map_err(|error| format!("device path {}: {error}", path.display()))?;
         if is_node(found.file_type()) {
             let access = if writable.unwrap_or(true) { "rw" } else { "r" };
             edits.nodes.push(NodeEdit {

@@ -39,7 +39,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                     .serve_with_incoming(authority::incoming(listener));
                 tokio::select! {
                     ended = serving => if let Err(error) = ended {
-                        tracing::warn!(%error, "serving device plugins");
+                        tracing::warn!(%error, "the device plugin registration server failed");
                     },
                     () = replaced(directory.join(SOCKET), inode) => {
                         tracing::warn!("{SOCKET} was removed or replaced");
@@ -52,7 +52,7 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
             }
             Err(error) if !told => {
                 let directory = directory.display();
-                tracing::warn!(%error, "no device plugins are served in {directory}; trying again");
+                tracing::warn!(%error, "cannot serve device plugins in {directory}; retrying");
                 told = true;
             }
             Err(_) => {}
@@ -67,7 +67,8 @@ async fn claim(directory: &Path) -> io::Result<(UnixListener, u64)> {
     std::fs::create_dir_all(directory)?;
     let socket = directory.join(SOCKET);
     if UnixStream::connect(&socket).await.is_ok() {
-        let text = "a kubelet or another agent serves them; stop it, or choose another directory";
+        let text = "a kubelet or another agent serves this directory; stop it, or choose another \
+             directory";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
     }
     for entry in std::fs::read_dir(directory)?.flatten() {
@@ -97,12 +98,12 @@ impl Registration for Desk {
         let request = request.into_inner();
         let refused = |why: String| {
             let resource = &request.resource_name;
-            tracing::warn!(resource, why, "a device plugin is refused");
+            tracing::warn!(resource, why, "rejected a device plugin");
             Status::invalid_argument(why)
         };
         if request.version != VERSION {
             let given = &request.version;
-            let why = format!("version '{given}' is not spoken here; register with {VERSION}");
+            let why = format!("API version '{given}' is not supported; register with {VERSION}");
             return Err(refused(why));
         }
         let endpoint = Path::new(&request.endpoint);

@@ -176,7 +176,7 @@ impl Devices {
             if let Ok(now) = found.await
                 && self.0.lacking.send_replace(now.clone()) != now
             {
-                tracing::info!(lacking = ?now, "parts of devices have come or gone");
+                tracing::info!(lacking = ?now, "the set of missing device paths changed");
                 self.0.changes.send_modify(|count| *count += 1);
             }
         }
@@ -203,7 +203,7 @@ impl Devices {
         let mut all: Vec<(usize, Listed)> = all.collect();
         if all.len() > MOST_DEVICES {
             let total = all.len();
-            tracing::warn!(total, "only {MOST_DEVICES} devices are told of");
+            tracing::warn!(total, "too many devices; reporting only {MOST_DEVICES}");
             // The longest lists lose most, so that none hides the others.
             all.sort_by_key(|(place, _)| *place);
             all.truncate(MOST_DEVICES);

@@ -59,10 +59,11 @@ impl Devices {
         });
         let Some(session) = session else {
             return Err(format!(
-                "{MOST_RESOURCES} resources are known, no more are served; remove plugins"
+                "the agent already serves the maximum of {MOST_RESOURCES} plugin resources; \
+                 remove unused plugins"
             ));
         };
-        tracing::info!(resource, %class, socket = %socket.display(), "a device plugin came");
+        tracing::info!(resource, %class, socket = %socket.display(), "device plugin registered");
         let follower = Follower {
             devices: self.clone(),
             resource: resource.to_owned(),
@@ -92,8 +93,10 @@ impl Follower {
             let now = Instant::now();
             self.devices
                 .change(|registry| registry.leave(&self.resource, self.session, now));
-            let why = end.err().unwrap_or_else(|| "it ended the list".to_owned());
-            tracing::warn!(resource = self.resource, why, "a device plugin is away");
+            let why = end
+                .err()
+                .unwrap_or_else(|| "the plugin closed its ListAndWatch stream".to_owned());
+            tracing::warn!(resource = self.resource, why, "device plugin disconnected");
             if told {
                 (pause, heard) = (PAUSE.0, now);
             }
@@ -108,7 +111,7 @@ impl Follower {
 
     async fn listen(&self, told: &mut bool) -> Result<(), String> {
         let channel = dial(&self.socket).await;
-        let channel = channel.map_err(|error| format!("dial it: {}", chain(&error)))?;
+        let channel = channel.map_err(|error| format!("cannot connect: {}", chain(&error)))?;
         let mut client = DevicePluginClient::new(channel);
         let asked = tokio::time::timeout(CONNECT, client.get_device_plugin_options(Empty {})).await;
         let options = match asked {
@@ -116,17 +119,24 @@ impl Follower {
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 DevicePluginOptions::default()
             }
-            Ok(Err(status)) => return Err(format!("ask for its options: {}", status.message())),
-            Err(_) => return Err("ask for its options: no answer in time".to_owned()),
+            Ok(Err(status)) => {
+                return Err(format!(
+                    "GetDevicePluginOptions failed: {}",
+                    status.message()
+                ));
+            }
+            Err(_) => return Err("GetDevicePluginOptions timed out".to_owned()),
         };
         let mut line = Line { client, options };
         let list = line.client.list_and_watch(Empty {}).await;
         let mut list = list
-            .map_err(|status| format!("ask for its devices: {}", status.message()))?
+            .map_err(|status| format!("ListAndWatch failed: {}", status.message()))?
             .into_inner();
         loop {
             let message = list.message().await;
-            let message = message.map_err(|status| format!("hear of it: {}", status.message()))?;
+            let message = message.map_err(|status| {
+                format!("the ListAndWatch stream failed: {}", status.message())
+            })?;
             let Some(message) = message else {
                 return Ok(());
             };
@@ -138,7 +148,7 @@ impl Follower {
                 .devices
                 .change(|registry| registry.tell(&self.resource, self.session, &line, devices));
             if !is_ours {
-                return Err("another plugin has taken its place".to_owned());
+                return Err("another plugin registered for the same resource".to_owned());
             }
             *told = true;
         }
@@ -151,13 +161,13 @@ impl Follower {
             tracing::warn!(
                 resource = self.resource,
                 total,
-                "only {most} devices are taken"
+                "the plugin lists too many devices; using only {most}"
             );
         }
         let nameable = |device: &Device| match device_id(&self.resource, &device.id) {
             Ok(_) => true,
             Err(bad) => {
-                tracing::warn!("a device is left out: {bad}");
+                tracing::warn!("ignoring a device: {bad}");
                 false
             }
         };
@@ -196,7 +206,10 @@ impl Follower {
             };
             let asked = line.client.get_preferred_allocation(request);
             let Ok(Ok(answer)) = tokio::time::timeout(CONNECT, asked).await else {
-                tracing::debug!(resource = self.resource, "no advice on how devices lie");
+                tracing::debug!(
+                    resource = self.resource,
+                    "GetPreferredAllocation failed; devices have no link groups"
+                );
                 return;
             };
             let pair = answer.into_inner().container_responses.into_iter().next();

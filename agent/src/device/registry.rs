@@ -186,8 +186,8 @@ impl<L: Clone> Registry<L> {
             let away = plugin.line.is_none();
             let listed = plugin.devices.iter().filter_map(move |(id, told)| {
                 let fault = match (away, told.healthy) {
-                    (true, _) => Some("its plugin is away"),
-                    (false, false) => Some("its plugin says so"),
+                    (true, _) => Some("its plugin is disconnected"),
+                    (false, false) => Some("its plugin reports it unhealthy"),
                     (false, true) => None,
                 };
                 let link = told.link.clone().map(|link| (LINK, link));

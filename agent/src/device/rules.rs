@@ -100,7 +100,8 @@ impl Settings {
                         .iter()
                         .find(|it| !is_covered && it.is_within(&rule.above))?;
                     Some(format!(
-                        "'{rule}' may take devices out of {left}; name {} in devices.{name} too",
+                        "the rule '{rule}' may move devices out of {left}; add {} to \
+                         devices.{name} too",
                         rule.class
                     ))
                 })
@@ -118,7 +119,7 @@ impl Settings {
         self.attributes
             .iter()
             .find(is_bad)
-            .map(|it| format!("'{it}' is compared, and is no whole number"))
+            .map(|it| format!("a class rule compares '{it}', but its value is not a whole number"))
     }
 
     /// The ids in attribute settings that can only refer to configured devices, not to plugins.

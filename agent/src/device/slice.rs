@@ -18,8 +18,8 @@ pub struct Slice {
 /// The text is not a valid [`Slice`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{0}' is no part of a cache: a line of resctrl with one domain, such as L3:0=f0 for four ways \
-     or MB:0=50 for half of the bandwidth"
+    "'{0}' is not a valid cache slice: expected a resctrl schemata line with one domain, such as \
+     L3:0=f0 for four ways or MB:0=50 for half of the bandwidth"
 )]
 pub struct BadSlice(String);
 

@@ -65,13 +65,13 @@ async fn meet_in_time(devices: Devices, socket: PathBuf, identity: Identity) {
         let why = match tokio::time::timeout(ANSWER, meet(&devices, &socket)).await {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why,
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "the handshake timed out".to_owned(),
         };
         if quick.next().is_none() {
             tokio::time::sleep(SELDOM).await;
             continue;
         }
-        tracing::warn!(socket = %socket.display(), why, "a plugin cannot be asked what it is");
+        tracing::warn!(socket = %socket.display(), why, "plugin registration handshake failed");
         tokio::time::sleep(LOOK).await;
     }
 }
@@ -104,13 +104,13 @@ async fn meet(devices: &Devices, socket: &Path) -> Result<(), String> {
         tracing::debug!(
             plugin = info.name,
             kind = info.r#type,
-            "a plugin is left alone"
+            "ignoring a plugin of an unsupported type"
         );
         return Ok(());
     }
     let taken = take_in(devices, socket, &info);
     if let Err(why) = &taken {
-        tracing::warn!(plugin = info.name, why, "a plugin is refused");
+        tracing::warn!(plugin = info.name, why, "rejected a plugin");
     }
     let status = RegistrationStatus {
         plugin_registered: taken.is_ok(),
@@ -131,7 +131,7 @@ fn take_in(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), St
     {
         let spoken = info.supported_versions.join(", ");
         return Err(format!(
-            "none of its versions is spoken here: {spoken}; only {VERSION} is"
+            "the plugin supports only {spoken}, but the agent needs {VERSION}"
         ));
     }
     let own = if info.endpoint.is_empty() {

@@ -25,8 +25,8 @@ pub struct DirectoryLock {
 pub enum LockError {
     /// Another live process has it.
     #[error(
-        "{directory} belongs to a running {holder}; stop that one first, or give this agent its \
-         own --state-dir"
+        "{directory} is locked by a running {holder}; stop it first, or give this agent its own \
+         --state-dir"
     )]
     Held {
         /// The directory.
@@ -35,7 +35,9 @@ pub enum LockError {
         holder: String,
     },
     /// The lock file cannot be used.
-    #[error("lock {path}: {source}; it must be on a local file system that this user may write")]
+    #[error(
+        "cannot lock {path}: {source}; it must be on a local file system that this user may write"
+    )]
     Io {
         /// The file.
         path: PathBuf,
@@ -82,7 +84,7 @@ impl DirectoryLock {
             .and_then(|()| file.rewind())
             .and_then(|()| writeln!(file, "{who} (process {})", std::process::id()));
         if let Err(error) = told {
-            tracing::warn!(path = %path.display(), %error, "lock holder not written down");
+            tracing::warn!(path = %path.display(), %error, "cannot write the holder's name to the lock file");
         }
         Ok(Self { _file: file, path })
     }

@@ -154,7 +154,7 @@ pub struct Inventory {
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoverError {
     /// An essential file is unreadable.
-    #[error("read {path}: {source}; is it the root of a {kind}?")]
+    #[error("cannot read {path}: {source}; check that {kind} is mounted and readable")]
     Read {
         /// The file.
         path: PathBuf,
@@ -165,7 +165,7 @@ pub enum DiscoverError {
         source: std::io::Error,
     },
     /// A file has invalid content.
-    #[error("{path} holds {found:?}, expected {expected}")]
+    #[error("{path} contains {found:?}, expected {expected}")]
     Content {
         /// The file.
         path: PathBuf,

@@ -113,8 +113,8 @@ impl Part {
 pub enum PartError {
     /// Another agent has the whole machine, or this one wants it while others run.
     #[error(
-        "agent {other}, or tasks of it, run on this machine, and {reason}; give each agent its \
-         part with --share CPUS,MEMORY or --cpus SET --memory N"
+        "agent {other} or its tasks run on this machine, and {reason}; give each agent a share \
+         with --share CPUS,MEMORY or --cpus SET --memory N"
     )]
     NotAlone {
         /// The other agent.
@@ -123,7 +123,7 @@ pub enum PartError {
         reason: &'static str,
     },
     /// The agent's name is not a valid file name.
-    #[error("{agent:?} cannot be the name of an agent: it names a file; choose another --name")]
+    #[error("the agent name {agent:?} is not a valid file name; choose another --name")]
     Name {
         /// The name.
         agent: String,
@@ -144,8 +144,8 @@ pub enum PartError {
     },
     /// The sum is above the machine.
     #[error(
-        "the agents of this machine would have {asked} of {machine} {kind}, {others} of them \
-         given to others; ask for at most {left}"
+        "the agents on this machine would have {asked} {kind}, but it has only {machine} and \
+         other agents use {others}; ask for at most {left}"
     )]
     Above {
         /// "milli-CPUs" or "bytes of memory".
@@ -160,7 +160,7 @@ pub enum PartError {
         left: u64,
     },
     /// The share is too small or names CPUs that are not online.
-    #[error("{what}; the smallest part is 10m CPU and 64 MiB, on CPUs that are online: {online}")]
+    #[error("{what}; a share needs at least 10m CPU and 64 MiB, and the online CPUs are {online}")]
     Invalid {
         /// What is wrong.
         what: String,
@@ -168,7 +168,7 @@ pub enum PartError {
         online: String,
     },
     /// The registry cannot be used.
-    #[error("{what} {path}: {source}; name another directory with --run-dir")]
+    #[error("cannot {what} {path}: {source}; give another directory with --run-dir")]
     Io {
         /// The operation that failed.
         what: &'static str,
@@ -448,7 +448,9 @@ fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError>
     }
     let memory = part.memory_bytes(0);
     if memory < LEAST_MEMORY_BYTES {
-        return Err(invalid(format!("{memory} bytes of memory are too small")));
+        return Err(invalid(format!(
+            "a share of {memory} bytes of memory is too small"
+        )));
     }
     Ok(())
 }
@@ -457,9 +459,9 @@ fn compare(part: &Part, others: &[(String, Part)], machine: &Inventory) -> Resul
     for (other, theirs) in others {
         if *theirs == Part::Whole || *part == Part::Whole {
             let reason = if *theirs == Part::Whole {
-                "offers all of it"
+                "it offers the whole machine"
             } else {
-                "this one would offer all of it"
+                "this agent would offer the whole machine"
             };
             return Err(PartError::NotAlone {
                 other: other.clone(),

@@ -26,7 +26,8 @@ pub fn runtime_directory_of(home: &Path) -> io::Result<PathBuf> {
     match std::fs::symlink_metadata(&usual) {
         Ok(found) if found.is_symlink() => {
             let place = linked(&usual).ok_or_else(|| {
-                let text = "links to a place that is not one of this user's for it";
+                let text =
+                    "links to a directory that is not one of this user's runtime directories";
                 io::Error::new(ErrorKind::PermissionDenied, text)
             })?;
             // Empty after a boot.

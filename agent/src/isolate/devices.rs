@@ -48,7 +48,7 @@ impl DeviceRule {
         let found = std::fs::metadata(path)?;
         let kind = found.file_type();
         if !kind.is_char_device() && !kind.is_block_device() {
-            let text = "it is no device node";
+            let text = "not a device node";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         Ok(Self {

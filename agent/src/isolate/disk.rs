@@ -39,17 +39,17 @@ pub fn disk_enforcement(directory: &Path) -> Enforcement {
     let (level, fact, fix) = match File::open(directory).and_then(|file| is_in_force(&file)) {
         Ok(true) if rustix::process::geteuid().is_root() => (
             EnforcementLevel::Enforced,
-            format!("a task's directory takes what was granted: project quota of {at}"),
+            format!("task directories are limited by project quotas on {at}"),
             String::new(),
         ),
         Ok(true) => (
             EnforcementLevel::AccountedOnly,
-            "disk space is counted when granted, not limited: only root may".to_owned(),
+            "disk space is accounted but not limited: only root may set quotas".to_owned(),
             "run the agent as root".to_owned(),
         ),
         Ok(false) | Err(_) => (
             EnforcementLevel::AccountedOnly,
-            format!("disk space is counted when granted, not limited: {at} has no project quota"),
+            format!("disk space is accounted but not limited: {at} has no project quotas"),
             "put the state directory on ext4 or xfs, mounted with prjquota".to_owned(),
         ),
     };
@@ -81,7 +81,7 @@ pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
             return Ok(());
         }
     }
-    Err(io::Error::other("no number is free for its project"))
+    Err(io::Error::other("no free project id for the disk quota"))
 }
 
 /// FNV-1a.

@@ -47,7 +47,7 @@ impl Isolation {
                 "cores",
                 Controller::Cpuset,
                 EnforcementLevel::AffinityOnly,
-                "named cores",
+                "exclusive cores",
             ),
             self.row(
                 "pids",
@@ -60,7 +60,7 @@ impl Isolation {
             "pages",
             Controller::Hugetlb,
             EnforcementLevel::AccountedOnly,
-            "limit of huge pages",
+            "huge page limit",
         ));
         rows.push(self.devices());
         rows.push(self.tracking());
@@ -90,7 +90,8 @@ impl Isolation {
             |why| format!("controller {name} is not usable: {why}"),
         );
         let fix = if rustix::process::geteuid().is_root() {
-            "have the kernel's controller mounted writable; a --cgroup-root must hold no process"
+            "mount the cgroup controller writable; the --cgroup-root cgroup must contain no \
+             processes"
         } else {
             "run the agent as root, or in a cgroup delegated to its user (systemd: Delegate=yes)"
         };
@@ -107,11 +108,11 @@ impl Isolation {
             "devices",
             Controller::Devices,
             EnforcementLevel::AccountedOnly,
-            "granted nodes only",
+            "granted devices only",
         );
         if self.v2.as_ref().is_some_and(V2::has_devices_guarded) {
             row.level = EnforcementLevel::Enforced;
-            row.fact = "granted nodes only: a program on each task's v2 cgroup".to_owned();
+            row.fact = "granted devices only: BPF program on each task's v2 cgroup".to_owned();
             row.fix.clear();
         }
         row
@@ -121,20 +122,20 @@ impl Isolation {
         let (level, fact, fix) = if self.v2.is_some() {
             (
                 EnforcementLevel::Enforced,
-                "every process of a task is found in its v2 cgroup",
+                "a task's processes are tracked by its v2 cgroup",
                 "",
             )
         } else if self.v1.is_some() {
             (
                 EnforcementLevel::Enforced,
-                "every process of a task is found in its v1 cgroups",
+                "a task's processes are tracked by its v1 cgroups",
                 "",
             )
         } else {
             (
                 EnforcementLevel::AccountedOnly,
-                "processes of a task are found by descent, session and environment",
-                "run the agent as root: a process that hides from all three outlives its task",
+                "a task's processes are tracked by ancestry, session and environment",
+                "run the agent as root: a process that evades all three outlives its task",
             )
         };
         Enforcement {

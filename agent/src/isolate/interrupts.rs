@@ -85,7 +85,7 @@ impl Interrupts {
             tracing::info!(
                 cores = %format_list(&self.cores),
                 bound = self.bound.len(),
-                "interrupts that their driver has bound to a core stay there"
+                "some interrupts stay on exclusive cores because their drivers pin them"
             );
         }
     }

@@ -64,7 +64,7 @@ impl Isolation {
                 let self_files = procfs.join("self").display().to_string();
                 Self::none(
                     part,
-                    format!("read {self_files}/mountinfo and cgroup: {error}"),
+                    format!("cannot read {self_files}/mountinfo and cgroup: {error}"),
                 )
             }
         }

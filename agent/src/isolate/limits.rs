@@ -96,7 +96,7 @@ impl fmt::Display for Difference {
         } = self;
         write!(
             formatter,
-            "{} holds {found:?} where {wanted:?} was written",
+            "{} contains {found:?} instead of {wanted:?}",
             path.display()
         )
     }

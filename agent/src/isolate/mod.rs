@@ -316,7 +316,7 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum IsolateError {
     /// One file or directory operation.
-    #[error("{what} {path}: {source}")]
+    #[error("cannot {what} {path}: {source}")]
     Io {
         /// "write 5 to", "make", "remove", "read".
         what: String,
@@ -330,7 +330,10 @@ pub enum IsolateError {
     #[error("{0}; another program manages this cgroup, or the kernel cannot enforce it")]
     NotTaken(Difference),
     /// A name that would leave the agent's directory.
-    #[error("{name:?} cannot be the name of a cgroup: one to 255 bytes, no slash, no leading dot")]
+    #[error(
+        "{name:?} is not a valid cgroup name: it must have 1 to 255 bytes, no slash and no \
+         leading dot"
+    )]
     Name {
         /// As given.
         name: String,
@@ -339,15 +342,15 @@ pub enum IsolateError {
     #[error(transparent)]
     NoNests(#[from] NoNests),
     /// Cores that another task cgroup has.
-    #[error("cores {cores} are another task's that has not ended, or could not be cleared away")]
+    #[error("cores {cores} are another task's, which has not ended or could not be cleaned up")]
     CoresTaken {
         /// The cores.
         cores: String,
     },
     /// No CPU would remain for shared tasks.
     #[error(
-        "cores {cores} cannot be given out: no CPU would be left for {sharing} task(s) without \
-         cores of their own"
+        "cannot assign cores {cores}: no CPU would be left for {sharing} task(s) without \
+         exclusive cores"
     )]
     LastShared {
         /// Asked for.
@@ -357,8 +360,8 @@ pub enum IsolateError {
     },
     /// No CPU is there to share.
     #[error(
-        "no CPU is left for tasks without cores of their own: all of {machine} are given out, \
-         kept back or isolated"
+        "no CPU is left for tasks without exclusive cores: all of {machine} are exclusive, \
+         reserved or isolated"
     )]
     NothingShared {
         /// The machine's CPUs.

@@ -38,10 +38,7 @@ pub struct Seat {
 
 /// The agent cannot create pod cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this agent has no control groups of its own, so containers would have no limits; run it as \
-     root"
-)]
+#[error("the agent cannot create cgroups, so containers would have no limits; run it as root")]
 pub struct NoNests;
 
 /// Where pod cgroups are made.

@@ -61,7 +61,7 @@ pub(crate) fn clear(group: &Path) {
     if let Err(error) = remove_dir(group)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(group = %group.display(), %error, "a part of a cache is not given back");
+        tracing::warn!(group = %group.display(), %error, "cannot remove a task's resctrl group");
     }
 }
 
@@ -121,7 +121,11 @@ fn hold(group: &Path, wanted: &Schemata) -> io::Result<()> {
     {
         Some((place, slice)) => {
             let found = held.get(place).map(Slice::to_string).unwrap_or_default();
-            Err(refused(group, slice, &format!("it holds '{found}'")))
+            Err(refused(
+                group,
+                slice,
+                &format!("the kernel applied '{found}' instead"),
+            ))
         }
         None => Ok(()),
     }

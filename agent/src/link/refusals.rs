@@ -13,7 +13,7 @@ const NAME_PATIENCE: Duration = Duration::from_secs(25);
 
 /// A rejection that retrying or asking another master will not fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("register node '{node}' with the master at {master}: {detail}; {advice}")]
+#[error("cannot register node '{node}' with the master at {master}: {detail}; {advice}")]
 pub struct TurnedAway {
     /// Stable code.
     pub code: Code,
@@ -61,7 +61,7 @@ impl Refusals {
             tracing::error!(
                 %code,
                 %refused,
-                "the master turns this agent away; it is asked again, and what runs goes on"
+                "the master rejected this agent; retrying while its tasks keep running"
             );
             return false;
         }
@@ -74,8 +74,7 @@ impl Refusals {
             tracing::error!(
                 %code,
                 %refused,
-                "the master turns this agent away; it is asked again for some seconds, then this \
-                 agent ends"
+                "the master rejected this agent; retrying for a few seconds before exiting"
             );
         }
         now.saturating_duration_since(since) >= NAME_PATIENCE
@@ -95,10 +94,7 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
         let advice = "its state directory is a copy: empty it to add this host as a new node";
         (detail, advice)
     } else if code == Code::Invalid {
-        (
-            detail,
-            "change what this agent is started with, and start it again",
-        )
+        (detail, "correct the agent's settings and start it again")
     } else {
         return None;
     };

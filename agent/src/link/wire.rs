@@ -70,15 +70,19 @@ pub(super) fn outgoing(message: ToLink) -> wire::AgentMessage {
 /// resends them, and a newer agent may understand them.
 pub fn incoming(message: master_message::Message) -> Vec<Event> {
     match message {
-        master_message::Message::Welcome(welcome) => one(
-            read_welcome(welcome),
-            "a welcome of the master cannot be read",
-        ),
+        master_message::Message::Welcome(welcome) => {
+            one(read_welcome(welcome), "cannot decode the master's welcome")
+        }
         master_message::Message::StartTasks(start) => read_starts(start),
         master_message::Message::KillTasks(kill) => kill
             .tasks
             .into_iter()
-            .flat_map(|task| one(read_kill(task), "a kill of the master cannot be read"))
+            .flat_map(|task| {
+                one(
+                    read_kill(task),
+                    "cannot decode a kill request from the master",
+                )
+            })
             .collect(),
         master_message::Message::ForgetStatuses(forget) => forget
             .items
@@ -87,7 +91,10 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
                 let sequence = item.sequence;
                 let key = read_key(item.run, "run");
                 let event = key.map(|key| Event::Forget { key, sequence });
-                one(event, "a confirmation of the master cannot be read")
+                one(
+                    event,
+                    "cannot decode a status acknowledgement from the master",
+                )
             })
             .collect(),
         master_message::Message::DiscardRuns(discard) => discard
@@ -95,7 +102,7 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
             .into_iter()
             .flat_map(|run| {
                 let event = read_key(Some(run), "runs").map(Event::Discard);
-                one(event, "a run that the master discards cannot be read")
+                one(event, "cannot decode a discard request from the master")
             })
             .collect(),
         master_message::Message::OpenGates(open) => open
@@ -103,12 +110,13 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
             .into_iter()
             .flat_map(|run| {
                 let event = read_key(Some(run), "runs").map(Event::Open);
-                one(event, "a run whose gate the master opens cannot be read")
+                one(event, "cannot decode a gang start request from the master")
             })
             .collect(),
-        master_message::Message::ResizeTask(resize) => {
-            one(read_resize(resize), "a resize of the master cannot be read")
-        }
+        master_message::Message::ResizeTask(resize) => one(
+            read_resize(resize),
+            "cannot decode a resize request from the master",
+        ),
         master_message::Message::Redirect(_) | master_message::Message::Beacon(_) => Vec::new(),
     }
 }
@@ -184,16 +192,19 @@ fn read_starts(start: wire::StartTasks) -> Vec<Event> {
             let spec = match spec {
                 Some(Ok(spec)) => Arc::clone(spec),
                 Some(Err(faults)) => {
-                    tracing::warn!(%faults, "a task of the master has a spec that cannot be read");
+                    tracing::warn!(%faults, "cannot decode a task spec from the master");
                     return Vec::new();
                 }
                 None => {
-                    tracing::warn!(position = task.spec, "a task of the master has no spec");
+                    tracing::warn!(
+                        position = task.spec,
+                        "the master sent a task without a spec"
+                    );
                     return Vec::new();
                 }
             };
             let read = read_start(task, spec).map(|start| Event::Start(Box::new(start)));
-            one(read, "a start of the master cannot be read")
+            one(read, "cannot decode a start request from the master")
         })
         .collect()
 }

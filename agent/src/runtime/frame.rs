@@ -26,8 +26,9 @@ pub const MOST_DESCRIPTORS: usize = 4;
 pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     let size = message.encoded_len();
     if size > MOST_BYTES {
-        let text =
-            format!("a message of {size} bytes is too large for a shim; at most {MOST_BYTES}");
+        let text = format!(
+            "a message of {size} bytes is too large for a shim; the maximum is {MOST_BYTES}"
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
     }
     let mut bytes = Vec::with_capacity(size + 4);
@@ -49,7 +50,7 @@ pub fn send_with(
     let mut control = SendAncillaryBuffer::new(&mut room);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         let text = format!(
-            "{} descriptors; at most {MOST_DESCRIPTORS}",
+            "cannot send {} descriptors; the maximum is {MOST_DESCRIPTORS}",
             descriptors.len()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
@@ -116,7 +117,7 @@ impl Incoming {
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
         if size > MOST_BYTES {
-            let text = format!("a frame of {size} bytes; at most {MOST_BYTES} are allowed");
+            let text = format!("received a frame of {size} bytes; the maximum is {MOST_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let Some(body) = self.bytes.get(4..4 + size) else {

@@ -80,11 +80,11 @@ pub(crate) fn begin(
     directory.create().map_err(|error| {
         let path = directory.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
-            format!("{path} is there already: this run was prepared before and is not done twice")
+            format!("{path} already exists: this run was prepared before and cannot start twice")
         } else {
             format!("{path}: {error}")
         };
-        NotBorn::Failed("make the run directory", text)
+        NotBorn::Failed("create the run directory", text)
     })?;
     let mut leaf = Leaf::default();
     let outcome = in_directory(site, isolation, launch, desk, &directory, &mut leaf);
@@ -100,14 +100,14 @@ pub(crate) fn begin(
 /// Rejects commands that cannot work on any node.
 fn check(launch: &Launch) -> Result<(), String> {
     if launch.command.first().is_none_or(String::is_empty) {
-        return Err("the command is empty; name a program".to_owned());
+        return Err("the command is empty; give a program to run".to_owned());
     }
     if launch
         .command
         .iter()
         .any(|argument| argument.contains('\0'))
     {
-        return Err("an argument holds a NUL byte, which no program can be given".to_owned());
+        return Err("a command argument contains a NUL byte".to_owned());
     }
     // The spec's fields of unbounded size.
     let size = launch.reference.len()
@@ -119,19 +119,17 @@ fn check(launch: &Launch) -> Result<(), String> {
             .sum::<usize>();
     if u64::try_from(size).is_ok_and(|size| size > MOST_BYTES - ROOM) {
         return Err(format!(
-            "command and environment come to {size} bytes with their description; at most \
-             {MOST_BYTES} can be kept for a run"
+            "the command, environment and task description take {size} bytes; a run's record \
+             holds at most {MOST_BYTES}"
         ));
     }
     for (name, value) in &launch.environment {
         if name.is_empty() || name.contains(['=', '\0']) {
-            return Err(format!(
-                "{name:?} cannot be the name of an environment variable"
-            ));
+            return Err(format!("{name:?} is not a valid environment variable name"));
         }
         if value.contains('\0') {
             return Err(format!(
-                "the value of {name:?} holds a NUL byte, which no program can be given"
+                "the value of the environment variable {name:?} contains a NUL byte"
             ));
         }
     }
@@ -144,8 +142,8 @@ fn check_memory(isolation: &Isolation, launch: &Launch) -> Result<(), NotBorn> {
     match limit.filter(|limit| *limit < LEAST_MEMORY) {
         Some(limit) if isolation.serves(Controller::Memory).is_some() => {
             Err(NotBorn::MemoryTooSmall(format!(
-                "no process fits into {limit} bytes of memory; the least is {LEAST_MEMORY} bytes, \
-                 and most programs need several MiB"
+                "no process fits into {limit} bytes of memory; the minimum is {LEAST_MEMORY} \
+                 bytes, and most programs need several MiB"
             )))
         }
         Some(_) | None => Ok(()),
@@ -160,7 +158,7 @@ fn in_directory(
     directory: &RunDirectory,
     leaf: &mut Leaf,
 ) -> Result<Born, NotBorn> {
-    let held = held(launch).map_err(at("find a device of the grant"))?;
+    let held = held(launch).map_err(at("find a granted device"))?;
     if isolation.is_some() {
         let name = LeafName {
             group: launch.run.as_str(),
@@ -168,28 +166,29 @@ fn in_directory(
         };
         *leaf = isolation
             .create(name, &held)
-            .map_err(at("make the cgroup"))?;
+            .map_err(at("create the cgroup"))?;
     }
     if let Some(disk) = &launch.limits.disk {
-        limit_disk(disk).map_err(at("limit its disk"))?;
+        limit_disk(disk).map_err(at("set the disk quota"))?;
     }
     make_work(launch).map_err(at("make the working directory"))?;
     if let Some(grant) = &launch.grant {
-        write_grant(grant).map_err(at("write the file of its grant"))?;
+        write_grant(grant).map_err(at("write the grant file"))?;
     }
     let (mut prepared, mut redirect) = (None, Redirect::default());
     if is_encoded(&launch.command) {
         let decoded = Exec::decode(&launch.command);
         let decoded = decoded.map_err(|error| NotBorn::NotACommand(error.to_string()))?;
         redirect = decoded.redirect;
-        prepared = Some(exec::prepare(launch, decoded, leaf).map_err(at("write its script"))?);
+        prepared =
+            Some(exec::prepare(launch, decoded, leaf).map_err(at("write the task's script"))?);
     }
     let launch = prepared.as_ref().unwrap_or(launch);
     let mut spec = spec(site, isolation, launch, (leaf, &held), redirect);
     if site.own_view {
-        spec.view = Some(view::own(launch).map_err(at("make its /tmp"))?);
+        spec.view = Some(view::own(launch).map_err(at("create the task's /tmp"))?);
     } else if let Some(why) = view::missing(launch) {
-        return Err(NotBorn::Failed("give it its files", why));
+        return Err(NotBorn::Failed("mount the task's device files", why));
     }
     let slices = &launch.edits.slices;
     let cache_group = resctrl::group(&slice::root("/sys".as_ref()), launch.run.as_str());
@@ -201,18 +200,18 @@ fn in_directory(
         .map_err(at("write the spec"))?;
     if !slices.is_empty() {
         // The spec already names the group, so it is found and removed after any failure.
-        resctrl::make(&cache_group, slices).map_err(at("give it its part of a cache"))?;
+        resctrl::make(&cache_group, slices).map_err(at("allocate the task's cache slice"))?;
     }
     let lock = directory.lock_alive().map_err(at("lock the run"))?;
     let errors = directory
         .errors_file()
-        .map_err(at("open the shim's errors"))?;
-    let (connection, theirs) = UnixStream::pair().map_err(at("make a socket"))?;
+        .map_err(at("open the shim's error file"))?;
+    let (connection, theirs) = UnixStream::pair().map_err(at("create a socket"))?;
     connection
         .set_nonblocking(true)
-        .map_err(at("make a socket"))?;
+        .map_err(at("create a socket"))?;
     let birthplace = match isolation.shims() {
-        Some(path) => Some(File::open(path).map_err(at("open the cgroup of shims"))?),
+        Some(path) => Some(File::open(path).map_err(at("open the shims' cgroup"))?),
         None => None,
     };
     let shim = Shim {

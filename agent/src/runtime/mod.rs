@@ -412,7 +412,7 @@ pub type Events = mpsc::Receiver<RuntimeEvent>;
 
 /// Why a runtime could not be made ready or listed.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}: {path}: {source}")]
+#[error("cannot {what} {path}: {source}")]
 pub struct RuntimeError {
     /// The operation that failed.
     pub what: &'static str,

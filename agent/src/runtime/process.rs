@@ -103,7 +103,7 @@ impl ProcessRuntime {
         handle: Handle,
     ) -> Result<(Self, Events), RuntimeError> {
         private_directory(&config.run_directory).map_err(|source| {
-            RuntimeError::new("make the run directory", &config.run_directory, source)
+            RuntimeError::new("create the run directory", &config.run_directory, source)
         })?;
         let (sender, events) = mpsc::channel(EVENTS);
         let contact = ContactFile::below(&config.run_directory, config.boot_id.clone());

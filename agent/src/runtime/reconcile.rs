@@ -51,15 +51,15 @@ pub(crate) async fn for_ever(shared: Weak<Shared>, every: Duration) {
 
 fn tell(done: &Reconciled, told: &mut BTreeSet<PathBuf>) {
     for difference in done.repaired.iter().take(MOST_LINES) {
-        tracing::warn!("repaired what somebody else had written: {difference}");
+        tracing::warn!("repaired a cgroup setting that was changed externally: {difference}");
     }
     for error in done.refused.iter().take(MOST_LINES) {
-        tracing::warn!(%error, "a limit of a task does not hold, and could not be repaired");
+        tracing::warn!(%error, "cannot repair a task's cgroup limit");
     }
     let new = done.strangers.iter().filter(|path| !told.contains(*path));
     for path in new.take(MOST_LINES) {
         let path = path.display();
-        tracing::warn!(%path, "a control group here is nobody's; it is left alone");
+        tracing::warn!(%path, "ignoring a cgroup that belongs to no known task");
     }
     *told = done.strangers.iter().cloned().collect();
 }

@@ -105,7 +105,7 @@ impl RunDirectory {
     pub fn write<M: Message>(&self, name: &str, record: &M) -> io::Result<()> {
         let size = u64::try_from(record.encoded_len()).unwrap_or(u64::MAX);
         if size > MOST_BYTES {
-            let text = format!("{size} bytes; a record holds at most {MOST_BYTES}");
+            let text = format!("the record has {size} bytes; the maximum is {MOST_BYTES}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let new = self.path.join(format!("{name}.new"));

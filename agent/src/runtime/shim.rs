@@ -36,7 +36,7 @@ mod system;
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
     let (Some(directory), None) = (arguments.next(), arguments.next()) else {
-        complain("expected one argument, the directory of a run; only an agent starts this");
+        complain("expected one argument, a run directory; this command is internal to the agent");
         return 2;
     };
     if let Some(runs) = clock::is_meant(&directory) {

@@ -216,7 +216,7 @@ impl Run {
                 () = sleep_until(ready_by), if !self.timed_out => {
                     self.timed_out = true;
                     if !self.desk.close() {
-                        return Err(self.timeout("make cgroup and directories"));
+                        return Err(self.timeout("create the cgroup and directories"));
                     }
                 }
                 () = self.desk.changed() => {
@@ -477,7 +477,7 @@ impl Run {
                         return Ended::bare(Ending::Abandoned);
                     }
                     (None, errors) if errors.is_empty() => {
-                        "it ended without a word; see the kernel's log".to_owned()
+                        "the shim exited without reporting an error; see the kernel log".to_owned()
                     }
                     (None, errors) => errors,
                 };
@@ -586,7 +586,7 @@ impl Run {
                         launch::clear(directory.spec().ok().as_ref());
                         if let Err(error) = directory.remove() {
                             let path = directory.path().display();
-                            tracing::warn!(%path, %error, "records of a run not removed");
+                            tracing::warn!(%path, %error, "cannot remove a run's records");
                         }
                     }
                     // While it lives without an exit record, this is not ours to forget.

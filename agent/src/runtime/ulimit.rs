@@ -44,8 +44,8 @@ impl FromStr for ResourceLimit {
                 hard,
             })
         };
-        let rule = "it is NAME=LIMIT or NAME=SOFT:HARD: a name of getrlimit(2) such as nofile, \
-                    numbers or unlimited, the soft one not above the hard one";
+        let rule = "expected NAME=LIMIT or NAME=SOFT:HARD, where NAME is a getrlimit(2) resource such as \
+             nofile, each limit is a number or unlimited, and SOFT does not exceed HARD";
         read().ok_or_else(|| rule.to_owned())
     }
 }

@@ -8,7 +8,7 @@ use super::TaskUser;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
     /// Not in the file.
-    #[error("this node has no user {user:?}; name one of its passwd file, or none")]
+    #[error("this node has no user {user:?}; choose a user from its /etc/passwd, or omit the user")]
     Unknown {
         /// As asked for.
         user: String,

@@ -33,7 +33,7 @@ const TMP: &str = "/tmp";
 pub fn enforcement(wanted: View) -> Enforcement {
     let (level, fact, fix) = match (wanted, can_see_apart()) {
         (View::Own, Ok(())) => {
-            let fact = "tasks see processes, /dev and /tmp of their own";
+            let fact = "tasks have their own process list, /dev and /tmp";
             (EnforcementLevel::Enforced, fact.to_owned(), "")
         }
         (View::Own, Err(error)) => {
@@ -103,8 +103,8 @@ pub(crate) fn missing(launch: &Launch) -> Option<String> {
     let (host, task) = nodes.chain(mounts).find(|(host, task)| host != task)?;
     let (host, task) = (host.display(), task.display());
     Some(format!(
-        "{host} has to be at {task} for this task, and its agent cannot give tasks files of their \
-         own; `mete agent check` says why"
+        "the task needs {host} mounted at {task}, but the agent cannot create mount namespaces; \
+         run `mete agent check` to see why"
     ))
 }
 
@@ -150,6 +150,6 @@ pub(crate) fn clear(spec: Option<&ShimSpec>) {
     if let Err(error) = removal::remove_all(tmp.as_ref())
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %tmp, %error, "the /tmp of a task that is over is not removed");
+        tracing::warn!(path = %tmp, %error, "cannot remove the /tmp of an ended task");
     }
 }

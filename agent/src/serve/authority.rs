@@ -94,7 +94,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Mended<S> {
             }
             let mended = this.mender.take(piece.filled(), &mut this.ready);
             mended.map_err(|Malformed(why)| {
-                tracing::debug!(why, "a client on a local socket speaks no HTTP/2");
+                tracing::debug!(why, "closing a local connection that sent invalid HTTP/2");
                 io::Error::new(io::ErrorKind::InvalidData, why)
             })?;
         }
@@ -216,7 +216,7 @@ impl Mender {
                 block.fields.extend_from_slice(payload);
                 block
             }
-            _ => return Err(Malformed("frames about headers are out of order")),
+            _ => return Err(Malformed("header frames are out of order")),
         };
         self.held.clear();
         if block.fields.len() + block.priority.len() > MOST_HEADERS {
@@ -294,7 +294,7 @@ fn mend(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
             continue;
         }
         if is_kept && !fits_alike(length, *table) {
-            return Err(Malformed("the table of headers is too small"));
+            return Err(Malformed("the HPACK table is too small"));
         }
         copy(&mut out, whole, value);
         out.extend([1, AUTHORITY]);
@@ -318,7 +318,7 @@ fn copy(out: &mut Vec<u8>, from: &[u8], to: &[u8]) {
 
 /// Decodes an HPACK integer with a prefix of `bits` bits.
 fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
-    const BAD: Malformed = Malformed("a number in the headers");
+    const BAD: Malformed = Malformed("invalid HPACK integer");
     let (first, mut tail) = rest.split_first().ok_or(BAD)?;
     let most = (1_u64 << bits) - 1;
     let mut value = u64::from(*first) & most;
@@ -342,7 +342,7 @@ fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
 fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(number(rest, 7)?).unwrap_or(usize::MAX);
     let parts = rest.split_at_checked(length);
-    let (text, after) = parts.ok_or(Malformed("a text in the headers is cut off"))?;
+    let (text, after) = parts.ok_or(Malformed("truncated HPACK string"))?;
     *rest = after;
     Ok(text)
 }

@@ -135,8 +135,8 @@ impl GroupService for GroupApi {
         let key = read_key(begin.run, "begin.run").map_err(|faults| invalid(&faults))?;
         let to = begin
             .to
-            .ok_or_else(|| invalid_field("begin.to", "says not what it is for"))?;
-        tracing::info!(run = %key.run, ?to, "a stream to a container");
+            .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
+        tracing::info!(run = %key.run, ?to, "opening a tunnel to a container");
         let opened = self.containers.tunnel(&run_name(&key), to).await;
         let (url, pipe) = opened.map_err(|no| refused(&no))?;
         let bytes = requests.map(|request| {

@@ -86,7 +86,7 @@ impl NodeApi {
             let (code, what) = if was_here {
                 (Code::AlreadyTerminal, "has ended")
             } else {
-                (Code::NotFound, "does not run here")
+                (Code::NotFound, "is unknown to this agent")
             };
             let detail = format!("run {} {what} (node {})", key.run, self.node_name);
             return Err(refuse(code, &detail));
@@ -94,7 +94,7 @@ impl NodeApi {
         match row.phase {
             TaskPhase::Running | TaskPhase::Finishing => Ok(row),
             TaskPhase::Staging | TaskPhase::Starting => {
-                let detail = format!("run {} does not run yet; ask again later", key.run);
+                let detail = format!("run {} is not running yet; try again later", key.run);
                 Err(refuse(Code::Busy, &detail))
             }
             TaskPhase::Finished
@@ -122,11 +122,11 @@ impl NodeApi {
 }
 
 fn stopping() -> Status {
-    refuse(Code::Busy, "the agent is stopping; ask again later")
+    refuse(Code::Busy, "the agent is stopping; try again later")
 }
 
 fn unreadable(error: &std::io::Error) -> Status {
-    refuse(Code::Internal, &format!("reading the log: {error}"))
+    refuse(Code::Internal, &format!("cannot read the log: {error}"))
 }
 
 /// All services of an agent: the node API, that for groups of containers, health, reflection.
@@ -137,7 +137,7 @@ pub fn routes(api: NodeApi, containers: CriRuntime) -> Routes {
     routes.add_service(GroupApi::new(api, containers));
     let services = ["mete.node.v1.NodeService", "mete.node.v1.GroupService"];
     if let Err(error) = mete_proto::standard::add(&mut routes, &services) {
-        tracing::error!(%error, "no reflection: the descriptors cannot be read");
+        tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }
     routes.routes()
 }
@@ -189,11 +189,15 @@ impl NodeService for NodeApi {
         let request = request.into_inner();
         let key = read_key(request.run.clone(), "run").map_err(|faults| invalid(&faults))?;
         if LogStream::try_from(request.stream).is_err() {
-            let fault = format!("{} is none: 0 for both, 1 stdout, 2 stderr", request.stream);
+            let fault = format!(
+                "{} is not a stream: use 0 for both, 1 for stdout or 2 for stderr",
+                request.stream
+            );
             return Err(invalid_field("stream", &fault));
         }
         if !request.resume.is_empty() && read_position(&request.resume).is_none() {
-            let fault = "is no position of an earlier stream; leave it empty to begin anew";
+            let fault = "is not a position from an earlier stream; leave it empty to start from the \
+                 beginning";
             return Err(invalid_field("resume", fault));
         }
         let run = run_name(&key);
@@ -208,7 +212,8 @@ impl NodeService for NodeApi {
         }
         let place = Arc::clone(&self.readers).try_acquire_owned();
         let place = place.map_err(|_full| {
-            let detail = format!("this node has {MOST_READERS} readers of logs; end one");
+            let detail =
+                format!("this node has reached its limit of {MOST_READERS} log readers; close one");
             refuse(Code::Busy, &detail)
         })?;
         let mut directory = log_directory(&self.state_directory, &run);
@@ -217,7 +222,7 @@ impl NodeService for NodeApi {
             directory.push(container(&request.container)?);
             if !directory.is_dir() {
                 let detail = format!(
-                    "run {} has no log of a container {}; see mete task show for its containers",
+                    "run {} has no log for container {}; see mete task show for its containers",
                     key.run, request.container
                 );
                 return Err(refuse(Code::NotFound, &detail));
@@ -274,7 +279,7 @@ fn container(name: &str) -> Result<&str, Status> {
     if name.len() <= 63 && name.bytes().all(plain) {
         return Ok(name);
     }
-    let fault = "is none: 1 to 63 of a-z, 0-9 and '-'";
+    let fault = "must be 1 to 63 characters from a-z, 0-9 and '-'";
     Err(invalid_field("container", fault))
 }
 

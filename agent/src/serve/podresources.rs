@@ -49,7 +49,7 @@ pub async fn serve(
     containers: Option<CriRuntime>,
 ) -> io::Result<()> {
     if UnixStream::connect(socket).await.is_ok() {
-        let text = "a kubelet or another agent serves it";
+        let text = "a kubelet or another agent already serves this socket";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
     }
     if let Some(directory) = socket.parent() {
@@ -77,13 +77,13 @@ pub async fn serve_or_say(
 ) {
     if let Err(error) = serve(&socket, questions, Some(containers)).await {
         let socket = socket.display();
-        tracing::warn!(%socket, %error, "nobody can ask there who has which device");
+        tracing::warn!(%socket, %error, "cannot serve the pod resources API");
     }
 }
 
 impl PodResourcesApi {
     async fn ask(&self) -> Result<Answer, Status> {
-        let stopping = || Status::unavailable("the agent is stopping; ask again later");
+        let stopping = || Status::unavailable("the agent is stopping; try again later");
         driver::ledger(&self.questions).await.ok_or_else(stopping)
     }
 }

@@ -93,7 +93,7 @@ pub(super) async fn first<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
 }
 
 pub(super) fn no_begin() -> Status {
-    invalid_field("begin", "has to be the first message of the call")
+    invalid_field("begin", "must be the first message of the call")
 }
 
 fn size(size: WindowSize) -> Size {
@@ -120,7 +120,7 @@ impl Hosting {
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         let room = Arc::clone(&self.room).try_acquire_owned();
         room.map_err(|_full| {
-            let detail = format!("this node has {MOST} sessions, and may not have more; end one");
+            let detail = format!("this node has reached its limit of {MOST} sessions; close one");
             refuse(Code::Busy, &detail)
         })
     }
@@ -145,7 +145,7 @@ impl Hosting {
             terminal: begin.terminal.is_some(),
         };
         note(
-            "a command beside a task",
+            "running a command in a task",
             &run,
             from,
             &begin.command.join(" "),
@@ -177,7 +177,7 @@ impl Hosting {
             stdin: is_the_task && row.spec.stdin,
             terminal: is_the_task && row.spec.terminal,
         };
-        note("attached to a task", &run, from, &begin.container);
+        note("attaching to a task", &run, from, &begin.container);
         let opened = self.sessions.attach(&run, &begin.container).await;
         let session = opened.map_err(|no| refused(&no))?;
         Ok(relay(requests, session, begun, false, place))
@@ -207,11 +207,11 @@ impl Hosting {
             return Err(no_begin());
         };
         let port = u16::try_from(begin.port).ok().filter(|port| *port != 0);
-        let none = || invalid_field("begin.port", "is no port: 1 to 65535");
+        let none = || invalid_field("begin.port", "must be a port from 1 to 65535");
         let port = port.ok_or_else(none)?;
         let run = run_name(&api.running(begin.run).await?.key);
         note(
-            "a connection to a port of a task",
+            "forwarding a connection to a task's port",
             &run,
             from,
             &port.to_string(),
@@ -304,7 +304,8 @@ fn end(exit: Option<Exit>) -> SessionEnd {
     let reason = match exit {
         Some(Exit::Code(code)) => format!("exit {code}"),
         Some(Exit::Signal(signal)) => format!("signal {signal}"),
-        None => "nobody told how: the task has ended, or its container runtime is away".to_owned(),
+        None => "exit status unknown: the task has ended, or its container runtime is unreachable"
+            .to_owned(),
     };
     SessionEnd {
         exit: exit.map(write_exit),
@@ -379,7 +380,7 @@ async fn up<W: AsyncWrite>(
         match requests.next().await {
             Some(Ok(bytes)) => {
                 let written = to.write_all(&bytes).await;
-                written.map_err(|error| format!("the task reads no more: {error}"))?;
+                written.map_err(|error| format!("cannot write to the task: {error}"))?;
             }
             None | Some(Err(_)) => {
                 // Also what is closed already is closed.
@@ -400,7 +401,7 @@ async fn down<R: AsyncRead>(mut from: ReadHalf<R>, sender: &Outputs) -> Result<(
                 let read = bytes.get(..read).unwrap_or_default();
                 forward_output::What::Data(Bytes::copy_from_slice(read))
             }
-            Err(error) => return Err(format!("the connection broke: {error}")),
+            Err(error) => return Err(format!("the connection failed: {error}")),
         };
         let is_over = matches!(what, forward_output::What::EndOfData(_));
         if sender.send(forwarded(what)).await.is_err() || is_over {

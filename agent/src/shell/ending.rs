@@ -74,10 +74,10 @@ fn note(ended: &Ended) -> String {
         ));
     }
     if facts.pids_limit_hits > 0 {
-        notes.push("its limit of processes refused it a new one".to_owned());
+        notes.push("a fork failed because the task reached its process limit".to_owned());
     }
     if facts.pages_limit_hits > 0 && !is_out_of_pages(ended) {
-        notes.push("it asked for more huge pages than it was granted".to_owned());
+        notes.push("the task requested more huge pages than it was granted".to_owned());
     }
     if ended.log_bytes_dropped > 0 {
         notes.push(format!(
@@ -86,14 +86,15 @@ fn note(ended: &Ended) -> String {
         ));
     }
     if let Some(left) = &ended.cgroup_left {
-        notes.push(format!("its cgroup would not go: {left}"));
+        notes.push(format!("its cgroup could not be removed: {left}"));
     }
     notes.join("; ")
 }
 
 pub(super) fn stuck(processes: &[StuckProcess], total: u32) -> String {
     if total == 0 {
-        return "what was made for it on this node cannot be removed; look at its disk".to_owned();
+        return "the agent cannot remove the task's files or cgroup; check the node's disk"
+            .to_owned();
     }
     let named: Vec<String> = processes
         .iter()
@@ -105,8 +106,8 @@ pub(super) fn stuck(processes: &[StuckProcess], total: u32) -> String {
                 wait_channel,
                 command,
             } = process;
-            format!("{command} (pid {pid}, state {state}, waits in {wait_channel})")
+            format!("{command} (pid {pid}, state {state}, waiting in {wait_channel})")
         })
         .collect();
-    format!("{total} processes do not end: {}", named.join(", "))
+    format!("{total} processes survived SIGKILL: {}", named.join(", "))
 }

@@ -224,7 +224,7 @@ impl Equipment {
                 .filter(ends)
                 .find(|it| failed.contains(&it.id))
             {
-                tracing::warn!(run = %key, device = %share.id, "ending a run with its device");
+                tracing::warn!(run = %key, device = %share.id, "stopping a run because its device failed");
                 events.push(Event::Kill(KillTask {
                     key,
                     grace: None,
@@ -256,7 +256,7 @@ async fn ask(
     let are_clean =
         cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
     if timeout_at(until, are_clean).await.is_err() {
-        let stage = "wait until its devices are cleaned up";
+        let stage = "waiting for its devices to be cleaned up";
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
     let Some(group) = &start.spec.containers else {
@@ -277,7 +277,9 @@ async fn edits_of(
     (run, shares): (&RunKey, &[DeviceShare]),
     until: Instant,
 ) -> Result<Edits, Ending> {
-    let lost = |error: std::io::Error| Ending::PrepareFailed(format!("keep its devices: {error}"));
+    let lost = |error: std::io::Error| {
+        Ending::PrepareFailed(format!("cannot checkpoint the device allocation: {error}"))
+    };
     let not_ready = |why| match why {
         NotReady::Late(stage) => Ending::LaunchTimeout(stage),
         NotReady::Refused(text) => Ending::PrepareFailed(text),
@@ -341,7 +343,7 @@ async fn tell(devices: Devices, memory: SharedMemory, to_loop: mpsc::Sender<Word
             let record = record.to_record();
             let written = memory.with(move |memory| memory.keep(&[record])).await;
             if let Err(error) = written.and_then(|written| written) {
-                tracing::warn!(%error, "a later agent will not know the present devices");
+                tracing::warn!(%error, "cannot checkpoint the device list");
             }
             kept = known;
         }

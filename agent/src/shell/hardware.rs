@@ -153,7 +153,7 @@ impl Hardware {
             epoch = next.topology_epoch,
             cpus = %next.total.cores,
             memory = %next.total.memory,
-            "the machine has changed"
+            "the node's inventory changed"
         );
         self.told = next.clone();
         Some(next)
@@ -167,8 +167,8 @@ fn tell_of_kubelet(machine: &discover::Inventory, before: &BTreeSet<u32>) {
         let cpus = discover::cpu::format_list(now);
         tracing::warn!(
             cpus,
-            "a kubelet of this machine has given these CPUs to containers of its own; they are \
-             not offered"
+            "a kubelet on this machine has assigned these CPUs to its containers; they are not \
+             offered"
         );
     }
 }
@@ -202,7 +202,7 @@ async fn watch(
             }
             Ok(Some(Err(error))) if !is_unreadable => {
                 is_unreadable = true;
-                tracing::warn!(%error, "the machine has changed and cannot be described yet");
+                tracing::warn!(%error, "the hardware changed, but discovery failed; retrying");
             }
             Ok(Some(Err(_)) | None) | Err(_) => {}
         }

@@ -54,7 +54,7 @@ pub(crate) fn check(directory: &Path) -> io::Result<()> {
     match strange {
         None => Ok(()),
         Some(name) => Err(io::Error::other(format!(
-            "it holds '{name}' and no checkpoint, so it is not an agent's"
+            "it contains '{name}' and no checkpoint, so it is not an agent's state directory"
         ))),
     }
 }
@@ -106,7 +106,7 @@ pub(super) async fn note_registered(directory: PathBuf, mut state: watch::Receiv
         let id = state.agent.map(|id| id.to_string()).unwrap_or_default();
         // Without the file, a restarted agent only exits on rejections that it could have retried.
         if let Err(error) = tokio::fs::write(directory.join(REGISTERED), id + "\n").await {
-            tracing::warn!(%error, "that this agent is registered could not be noted");
+            tracing::warn!(%error, "cannot record the registration in the state directory");
         }
     }
     std::future::pending().await

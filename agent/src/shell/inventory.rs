@@ -24,8 +24,8 @@ const RESERVED_MEMORY: u64 = 1 << 30;
 pub enum ReserveError {
     /// CPUs that this machine does not have.
     #[error(
-        "reserved_cpus names the CPUs {strange}, and this machine has {present}; name those that \
-         it has"
+        "reserved_cpus names the CPUs {strange}, but this machine has {present}; reserve only \
+         CPUs that exist"
     )]
     NoSuchCpu {
         /// The reserved CPUs that do not exist.
@@ -35,8 +35,8 @@ pub enum ReserveError {
     },
     /// No CPU would be offered.
     #[error(
-        "reserved_cpus keeps back {reserved}, and this agent may use {usable}: no CPU is left to \
-         offer; leave one at least"
+        "reserved_cpus reserves {reserved}, and this agent may use {usable}: no CPU is left to \
+         offer; leave at least one unreserved"
     )]
     NoCpu {
         /// The reserved CPUs.
@@ -46,8 +46,8 @@ pub enum ReserveError {
     },
     /// Too little memory would be offered.
     #[error(
-        "reserved_memory keeps back {reserved} of {usable}: {left} would be left to offer, and \
-         {least} is the least; reserve {most} at most"
+        "reserved_memory reserves {reserved} of {usable}: {left} would be left to offer, but the \
+         minimum is {least}; reserve at most {most}"
     )]
     NoMemory {
         /// The reserved memory.
@@ -308,20 +308,20 @@ mod tests {
             (
                 Some(6..10),
                 None,
-                "names the CPUs 8-9, and this machine has 0-7;",
+                "names the CPUs 8-9, but this machine has 0-7;",
             ),
             (
                 Some(0..8),
                 None,
-                "keeps back 0-7, and this agent may use 4-7: no CPU is left",
+                "reserves 0-7, and this agent may use 4-7: no CPU is left",
             ),
             (None, Some(8 << 40), "8 TiB of 1 GiB: 0 would be left"),
             (
                 None,
                 Some((1 << 30) - (63 << 20)),
-                "63 MiB would be left to offer, and 64 MiB is",
+                "63 MiB would be left to offer, but the minimum is 64 MiB",
             ),
-            (None, Some(1 << 30), "; reserve 960 MiB at most"),
+            (None, Some(1 << 30), "; reserve at most 960 MiB"),
         ] {
             let text = refused(cpus, memory).expect(said);
             assert!(text.contains(said), "{text}");

@@ -93,7 +93,7 @@ pub(super) fn launch(
         None
     } else {
         user::lookup(Path::new("/etc"), &spec.user)
-            .map_err(|error| format!("find the user: {error}"))?
+            .map_err(|error| format!("cannot use the task's user: {error}"))?
     };
     let own = task_directory(state_directory, &run);
     let working_directory = if spec.working_directory.is_empty() {

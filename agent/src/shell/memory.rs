@@ -30,7 +30,9 @@ impl SharedMemory {
     ) -> io::Result<T> {
         let memory = Arc::clone(&self.0);
         let working = tokio::task::spawn_blocking(move || {
-            let lost = |_| io::Error::other("the checkpoint is lost with an earlier write");
+            let lost = |_| {
+                io::Error::other("the checkpoint is unusable because an earlier write panicked")
+            };
             let mut memory = memory.lock().map_err(lost)?;
             Ok(work(&mut memory))
         });
@@ -77,7 +79,7 @@ impl Memory {
                     && let Err(error) = self.keep_again()
                 {
                     // Nothing is lost by it: the old file is whole, and goes on.
-                    tracing::warn!(%error, "the checkpoint is not compacted");
+                    tracing::warn!(%error, "cannot compact the checkpoint");
                 }
                 Ok(())
             }

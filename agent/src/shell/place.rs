@@ -45,7 +45,7 @@ impl Place {
         if let Some(name) = &config.node_name {
             check_node_name(name)?;
         }
-        std::fs::create_dir_all(&home).map_err(state("make the state directory", &home))?;
+        std::fs::create_dir_all(&home).map_err(state("create the state directory", &home))?;
         home::check(&home).map_err(state("use the state directory", &home))?;
         let lock = lock(&home)?;
         let host = Host::read(&config.roots);
@@ -58,7 +58,7 @@ impl Place {
         match inventory::check_reserved(config, &machine) {
             // The machine may have shrunk under its tasks, which need their agent.
             Err(error) if home::was_registered(&home) => {
-                tracing::warn!(%error, "what is left is offered")
+                tracing::warn!(%error, "the reserved resources no longer fit this machine; what is left is offered")
             }
             checked => checked?,
         }
@@ -95,7 +95,7 @@ impl Place {
         for damage in recovered.damage.iter().chain(&folded.damage) {
             tracing::warn!(
                 %damage,
-                "the checkpoint is not whole; what it lacks is found by adoption"
+                "the checkpoint is damaged; missing runs are recovered from the run directory"
             );
         }
         Ok((checkpoint, recovered, folded))

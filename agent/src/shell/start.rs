@@ -80,7 +80,7 @@ pub enum StartError {
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     /// A file or directory of the agent's own state.
-    #[error("{what} {path}: {source}; check that the directory exists and may be written")]
+    #[error("cannot {what} {path}: {source}; check that the directory exists and is writable")]
     State {
         /// The operation that failed.
         what: &'static str,
@@ -94,7 +94,7 @@ pub enum StartError {
     #[error(transparent)]
     TurnedAway(#[from] TurnedAway),
     /// The node API.
-    #[error("serve the node API: {0}")]
+    #[error("cannot serve the node API: {0}")]
     Serve(#[from] tonic::transport::Error),
 }
 
@@ -177,7 +177,7 @@ fn allow_descriptors() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "the number of open files stays limited as it is");
+        tracing::warn!(%error, "cannot raise the limit on open files");
     }
 }
 
@@ -367,7 +367,7 @@ fn keep_caches(config: &Config) {
         return;
     }
     if let Err(error) = resctrl::keep_back(&root, &slices) {
-        tracing::warn!(%error, "everybody goes on using the parts of caches that tasks may have");
+        tracing::warn!(%error, "cannot reserve the configured cache slices; all processes can still use them");
     }
 }
 
@@ -425,7 +425,7 @@ fn runtimes(
     if let (Some(socket), Err(why)) = (&socket, isolation.has_nests())
         && !config.containers.is_unused()
     {
-        tracing::warn!(socket = %socket.display(), %why, "no containers can run here");
+        tracing::warn!(socket = %socket.display(), %why, "this node cannot run containers");
     }
     let boot_id = place.machine.boot_id.clone();
     drivers.remember(&place.home);
@@ -457,7 +457,7 @@ fn read_found(found: runtime::FoundRun) -> Option<Found> {
             tracing::warn!(
                 run = found.run.as_str(),
                 why,
-                "a run here does not say whose it is"
+                "ignoring a run whose description is unreadable"
             );
             return None;
         }

@@ -39,7 +39,9 @@ pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>
         }
         match removal::remove_all(path) {
             Ok(()) => removed += 1,
-            Err(error) => tracing::debug!(path = %path.display(), %error, "removing a task"),
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "cannot remove a task directory")
+            }
         }
     }
     removed

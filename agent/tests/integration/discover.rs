@@ -251,7 +251,7 @@ fn agents_of_one_machine_get_parts_that_never_meet_and_hear_why_not() {
     assert!(text(&at, "b", &Part::Whole, &machine).contains("--share"));
     let above = text(&at, "b", &share(2001, 1 << 30), &machine);
     assert!(
-        above.contains("4001 of 4000 milli-CPUs") && above.contains("at most 2000"),
+        above.contains("4001 milli-CPUs, but it has only 4000") && above.contains("at most 2000"),
         "{above}"
     );
     let above = text(&at, "b", &share(10, 4 << 30), &machine);
@@ -294,7 +294,7 @@ fn the_part_of_an_agent_is_free_when_neither_it_nor_its_tasks_run() {
     drop(first);
     let refused = part::claim(&at, "b", &Part::Whole, &machine, &|agent| agent == "a");
     let refused = refused.expect_err("a task of it runs").to_string();
-    assert!(refused.contains("agent a, or tasks of it"), "{refused}");
+    assert!(refused.contains("agent a or its tasks"), "{refused}");
     claim(&at, "b", &Part::Whole, &machine).expect("nobody holds it");
 }
 

@@ -58,7 +58,7 @@ impl Driver {
         let speaks = |service: &&str| spoken.iter().any(|it| it == service);
         let service = CLAIMS.into_iter().find(speaks).ok_or_else(|| {
             let (theirs, ours) = (spoken.join(", "), CLAIMS.join(" and "));
-            format!("none of its versions is spoken here: {theirs}; only {ours} are")
+            format!("the driver supports only {theirs}, but the agent needs one of {ours}")
         })?;
         let endpoint = match info.endpoint.as_str() {
             "" => socket.to_owned(),
@@ -107,7 +107,7 @@ pub(super) struct Line {
     service: &'static str,
 }
 
-const SILENT: &str = "its answer says nothing of this claim";
+const SILENT: &str = "the driver's reply omits this claim";
 
 impl Line {
     pub(super) async fn prepare(self, key: &Key) -> Result<Prepared, String> {
@@ -142,8 +142,11 @@ impl Line {
         };
         match timeout(ANSWER, asked).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(format!("it says: {}", short(status.message()))),
-            Err(_) => Err(format!("it has not answered within {ANSWER:?}")),
+            Ok(Err(status)) => Err(format!(
+                "the driver returned an error: {}",
+                short(status.message())
+            )),
+            Err(_) => Err(format!("the driver did not answer within {ANSWER:?}")),
         }
     }
 }
@@ -151,7 +154,7 @@ impl Line {
 fn without(error: &str) -> Result<(), String> {
     match error {
         "" => Ok(()),
-        error => Err(format!("it says: {}", short(error))),
+        error => Err(format!("the driver returned an error: {}", short(error))),
     }
 }
 
@@ -166,7 +169,12 @@ fn path(service: &str, method: &str) -> Result<PathAndQuery, Status> {
 }
 
 async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
-    let away = |_| Status::unavailable(format!("it does not listen at {}", endpoint.display()));
+    let away = |_| {
+        Status::unavailable(format!(
+            "the driver does not listen at {}",
+            endpoint.display()
+        ))
+    };
     let mut client = Grpc::new(plugin::dial(endpoint).await.map_err(away)?);
     client.ready().await.map_err(away)?;
     Ok(client)
@@ -177,7 +185,7 @@ async fn watch(endpoint: PathBuf, service: &str, reports: Arc<Mutex<Reports>>) {
     loop {
         let end = listen(&endpoint, service, &reports).await;
         locked(&reports).clear();
-        tracing::debug!(endpoint = %endpoint.display(), ?end, "no word of the health of devices");
+        tracing::debug!(endpoint = %endpoint.display(), ?end, "the device health stream ended");
         if end.is_err_and(|status| status.code() == Code::Unimplemented) {
             return;
         }
@@ -237,7 +245,8 @@ mod tests {
     #[test]
     fn a_driver_of_another_version_is_told_which_are_spoken() {
         let why = driver("v9.DRAPlugin").expect_err("it is refused");
-        assert!(why.contains("v9.DRAPlugin; only v1.DRAPlugin"), "{why}");
+        let expected = "v9.DRAPlugin, but the agent needs one of v1.DRAPlugin";
+        assert!(why.contains(expected), "{why}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -101,7 +101,7 @@ impl Ledger {
             .take()
             .is_some_and(|sum| sum != crc32c::crc32c(&kept.encode_to_vec()))
         {
-            return Err(io::Error::other("its checksum is wrong"));
+            return Err(io::Error::other("checksum mismatch"));
         }
         Ok(Self::of(kept))
     }
@@ -240,11 +240,13 @@ impl Ledger {
             if let Some(device) = entry.devices.iter().find(|it| devices.contains(it)) {
                 let uid = &other.uid;
                 return Err(format!(
-                    "it has not unprepared {device} of the claim {uid} yet"
+                    "the driver has not unprepared {device} of the claim {uid} yet"
                 ));
             }
             if count >= MOST_LEFT {
-                return Err(format!("it has not unprepared {count} earlier claims yet"));
+                return Err(format!(
+                    "the driver has not unprepared {count} earlier claims yet"
+                ));
             }
         }
         if let Some(entry) = self.0.get_mut(key) {
@@ -303,7 +305,7 @@ impl Ledger {
             match (&entry.stage, &entry.failed) {
                 (Stage::Prepared(_), _) if entry.runs.get(run) != Some(&entry.devices) => {
                     return Some(Err(format!(
-                        "{key}: an earlier pod has it with other devices"
+                        "{key}: an earlier pod holds the claim with different devices"
                     )));
                 }
                 (Stage::Prepared(_), _) if !entry.is_busy => {}
@@ -332,7 +334,7 @@ impl Ledger {
         let mut names = BTreeSet::new();
         for used in claim.uses.iter().filter(|it| it.container == container) {
             let Some(Stage::Prepared(prepared)) = self.0.get(&key).map(|it| &it.stage) else {
-                return Err(format!("{key}: it is not prepared"));
+                return Err(format!("{key}: the claim is not prepared"));
             };
             let devices = prepared.devices.iter();
             let devices = devices.filter(|device| is_for(device, &used.request));

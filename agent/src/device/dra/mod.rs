@@ -70,7 +70,8 @@ impl Drivers {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 path = %path.display(), %error,
-                "ResourceClaims in use are prepared again; others may stay prepared"
+                "cannot read the ResourceClaim ledger: claims in use are prepared again, and \
+                 others may stay prepared"
             ),
         }
         *locked(&self.0.file) = Some(path);
@@ -147,7 +148,7 @@ impl Drivers {
     /// Registers the driver found at `socket`. The error is sent back to the driver.
     pub(super) fn take_in(&self, socket: &Path, info: &PluginInfo) -> Result<(), String> {
         let driver = Driver::follow(socket, info)?;
-        tracing::info!(driver = info.name, "a DRA driver came");
+        tracing::info!(driver = info.name, "DRA driver registered");
         self.keep_only(|other| other != socket);
         locked(&self.0.registered).push(Arc::new(driver));
         self.0.ledger.send_modify(|all| all.hurry(&info.name));
@@ -193,7 +194,7 @@ impl Drivers {
         if let Some(why) = &fault
             && self.0.ledger.borrow().fault(&key) != Some(why)
         {
-            tracing::warn!(claim = %key, ?call, why, "a DRA driver is asked again later");
+            tracing::warn!(claim = %key, ?call, why, "DRA driver call failed; retrying later");
         }
         let ledger = &self.0.ledger;
         ledger.send_modify(|ledger| ledger.tried(&key, fault, Instant::now()));
@@ -222,15 +223,17 @@ impl Drivers {
             }
         }
         if let Err(why) = self.save().await {
-            tracing::warn!(claim = %key, why, "a later agent will repeat a call");
+            tracing::warn!(claim = %key, why, "cannot save the ResourceClaim ledger; a restarted agent will repeat the driver \
+                 call");
         }
         Ok(())
     }
 
     async fn reach(&self, name: &str) -> Result<Line, String> {
-        let mut why = "it is not registered on this node; see that it runs, and that the agent \
-                       serves plugins (devices.plugins)"
-            .to_owned();
+        let mut why =
+            "the driver is not registered on this node; check that it is running and that the \
+             agent serves plugins (devices.plugins)"
+                .to_owned();
         for driver in self.named(name) {
             match driver.dial().await {
                 Ok(line) => return Ok(line),
@@ -249,7 +252,8 @@ impl Drivers {
             path.as_deref().map_or(Ok(()), |path| replace(path, &bytes))
         });
         let written = written.await.unwrap_or_else(|gone| Err(gone.into()));
-        written.map_err(|error| format!("write {FILE} in the agent's state directory: {error}"))
+        written
+            .map_err(|error| format!("cannot write {FILE} in the agent's state directory: {error}"))
     }
 }
 

@@ -118,7 +118,7 @@ fn no_containers(container: &str) -> Result<(), NoSession> {
     if container.is_empty() {
         return Ok(());
     }
-    let text = format!("the task has no container '{container}': it is a command of its node");
+    let text = format!("the task has no container '{container}': it runs as a plain process");
     Err(NoSession::new(Code::NotFound, text))
 }
 
@@ -136,7 +136,7 @@ fn late() -> NoSession {
 }
 
 fn broken(error: io::Error) -> NoSession {
-    let text = format!("this agent could not open the session: {error}");
+    let text = format!("the agent cannot open the session: {error}");
     NoSession::new(Code::Busy, text)
 }
 
@@ -162,12 +162,12 @@ async fn connect(
                 refused.get_or_insert(error.to_string());
             }
             Err(_late) => {
-                refused.get_or_insert("no answer".to_owned());
+                refused.get_or_insert("the connection timed out".to_owned());
             }
         }
     }
-    let why = refused.unwrap_or_else(|| "none of its processes listens there".to_owned());
-    let text = format!("nothing answers at port {port} of the task: {why}");
+    let why = refused.unwrap_or_else(|| "none of its processes listens on that port".to_owned());
+    let text = format!("cannot connect to port {port} of the task: {why}");
     Err(NoSession::new(Code::Unreachable, text))
 }
 
@@ -283,7 +283,8 @@ async fn ask(
         })),
     };
     let frame = frame::encode(&request).map_err(|error| {
-        let text = format!("check the command: with its environment it is too long: {error}");
+        let text =
+            format!("check the command: the command and its environment are too long: {error}");
         NoSession::new(Code::ExecFailed, text)
     })?;
     let (sent, was_sent) = oneshot::channel();
@@ -293,7 +294,7 @@ async fn ask(
         sent,
     };
     let busy = || {
-        let text = "the task's shim is not reached now; ask again in a moment";
+        let text = "the task's shim is temporarily unreachable; try again in a moment";
         NoSession::new(Code::Busy, text)
     };
     desk.ask(request).map_err(|_full| busy())?;
@@ -325,12 +326,12 @@ async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession
             },
             Ok(None) if heard => return Err(over()),
             Ok(None) => {
-                let text = "the task was started by an agent of a release that had no sessions, \
-                            or is just ending; a task that is started anew has them";
+                let text = "the task is ending, or was started by a release without sessions; restart \
+                     the task to use sessions";
                 return Err(NoSession::new(Code::Unsupported, text));
             }
             Err(error) => {
-                let text = format!("the task's shim is not understood: {error}");
+                let text = format!("cannot decode the reply of the task's shim: {error}");
                 return Err(NoSession::new(Code::Unreachable, text));
             }
         }
@@ -338,7 +339,7 @@ async fn answer(stream: UnixStream) -> Result<(Line, Option<OwnedFd>), NoSession
 }
 
 fn over() -> NoSession {
-    NoSession::new(Code::AlreadyTerminal, "the task ended in this moment")
+    NoSession::new(Code::AlreadyTerminal, "the task has just ended")
 }
 
 /// The control socket of one session.

@@ -103,7 +103,7 @@ fn prepare(
 ) -> Result<(), Failed> {
     rustix::process::setsid()
         .map_err(io::Error::from)
-        .map_err(at("begin a session"))?;
+        .map_err(at("call setsid"))?;
     system::reset_signals().map_err(at("reset signals"))?;
     if let Streams::Pipes {
         stdin,
@@ -116,7 +116,7 @@ fn prepare(
     system::normal_scheduling().map_err(at("set the scheduling policy"))?;
     enter(leaf, born_inside)?;
     if !spec.cache_group.is_empty() {
-        resctrl::enter(spec.cache_group.as_ref()).map_err(at("enter its part of a cache"))?;
+        resctrl::enter(spec.cache_group.as_ref()).map_err(at("join the resctrl group"))?;
     }
     limits(spec)?;
     // Only root may lower it; what could not be lowered is not worth a failed launch.
@@ -133,18 +133,18 @@ fn prepare(
     let _refused = rustix::process::setpriority_process(None, 0);
     identity(spec)?;
     if let Streams::Terminal { size, to } = streams {
-        terminal(*size, to).map_err(at("make a terminal"))?;
+        terminal(*size, to).map_err(at("create a terminal"))?;
     }
     rustix::thread::set_no_new_privs(true)
         .map_err(io::Error::from)
-        .map_err(at("give up new privileges"))?;
+        .map_err(at("set no_new_privs"))?;
     std::env::set_current_dir(&spec.working_directory).map_err(at("change directory"))?;
     // As the task's user, and before the gate: no member of a gang truncates what another wrote.
     redirect(spec).map_err(at("open the output file"))?;
     // After the change of user, which would clear it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(io::Error::from)
-        .map_err(at("bind to the shim"))?;
+        .map_err(at("set the parent-death signal"))?;
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     let parent = parent.and_then(|pid| u32::try_from(pid).ok());
     if parent != Some(shim_pid) && !has_view {
@@ -240,12 +240,12 @@ fn enter(leaf: &Leaf, born_inside: bool) -> Result<(), Failed> {
 fn limits(spec: &ShimSpec) -> Result<(), Failed> {
     for limit in &spec.limits {
         if limit.name == DISK {
-            heed_disk_limit().map_err(at("hold its disk limit"))?;
+            heed_disk_limit().map_err(at("drop CAP_SYS_RESOURCE"))?;
             continue;
         }
         let stage = format!("set limit {}", limit.name);
         let Some(resource) = resource(&limit.name) else {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, "no such limit");
+            let error = io::Error::new(io::ErrorKind::InvalidInput, "unknown resource limit");
             return Err((stage, error));
         };
         let unlimited = |value: u64| (value != u64::MAX).then_some(value);
@@ -310,13 +310,13 @@ fn affinity(cores: &[u32]) -> Result<(), Failed> {
         let core = usize::try_from(*core).unwrap_or(usize::MAX);
         if core >= rustix::thread::CpuSet::MAX_CPU {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "no such CPU");
-            return Err(("bind to cores".to_owned(), error));
+            return Err(("set the CPU affinity".to_owned(), error));
         }
         set.set(core);
     }
     rustix::thread::sched_setaffinity(None, &set)
         .map_err(io::Error::from)
-        .map_err(at("bind to cores"))
+        .map_err(at("set the CPU affinity"))
 }
 
 fn identity(spec: &ShimSpec) -> Result<(), Failed> {
@@ -335,7 +335,7 @@ fn identity(spec: &ShimSpec) -> Result<(), Failed> {
         .and_then(|()| rustix::thread::set_thread_res_gid(gid, gid, gid))
         .and_then(|()| rustix::thread::set_thread_res_uid(uid, uid, uid))
         .map_err(io::Error::from)
-        .map_err(at("become the task's user"))
+        .map_err(at("switch to the task's user"))
 }
 
 /// Blocks until the gate opens. `None`: it was closed instead.
@@ -363,7 +363,7 @@ fn execute<'a>(spec: &'a ShimSpec, added: &'a BTreeMap<String, String>) -> Resul
     let invalid = |_: NulError| {
         let error = io::Error::new(
             io::ErrorKind::InvalidInput,
-            "a NUL byte in an argument or name",
+            "an argument or variable contains a NUL byte",
         );
         ("execve".to_owned(), error)
     };

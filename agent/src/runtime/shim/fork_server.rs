@@ -38,7 +38,7 @@ struct Order {
 /// A request is unreadable, or the agent has given up on this child.
 pub(super) fn serve() -> io::Result<Option<PathBuf>> {
     let Some(agent) = system::inherited_connection() else {
-        return Err(io::Error::other("only an agent starts this"));
+        return Err(io::Error::other("this command is internal to the agent"));
     };
     let shown = Shown::find();
     while let Some(order) = receive(&agent)? {

@@ -102,7 +102,8 @@ impl Door {
             hear_of_view(report)?;
         }
         let parts = ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-        move_into_thread_name_spaces(self.handle.as_fd(), parts).map_err(at("enter the view"))
+        move_into_thread_name_spaces(self.handle.as_fd(), parts)
+            .map_err(at("enter the task's namespaces"))
     }
 }
 
@@ -110,17 +111,20 @@ fn hear_of_view(mut report: File) -> Result<(), Failed> {
     let mut said = Vec::new();
     report
         .read_to_end(&mut said)
-        .map_err(at("hear of the view"))?;
+        .map_err(at("wait for the task's namespaces"))?;
     if said == [MADE] {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&said).into_owned();
     let text = if text.is_empty() {
-        "its keeper ended without a word".to_owned()
+        "the init process exited without reporting an error".to_owned()
     } else {
         text
     };
-    Err(("make the task's view".to_owned(), io::Error::other(text)))
+    Err((
+        "set up the task's namespaces".to_owned(),
+        io::Error::other(text),
+    ))
 }
 
 /// The init process's main function. Never returns.
@@ -152,7 +156,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
     rustix::process::umask(Mode::empty());
     // What the host mounts later is seen; what is mounted here stays here.
     let quiet = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    mount_change("/", quiet).map_err(at("keep mounts apart"))?;
+    mount_change("/", quiet).map_err(at("set the mount propagation"))?;
     let mounts: Vec<(&ShimMount, OwnedFd)> = view
         .mounts
         .iter()
@@ -278,7 +282,7 @@ fn make_node(
 ) -> Result<(), Failed> {
     let path = Path::new(&wanted.task);
     if !path.starts_with("/dev") {
-        let text = "a task's device nodes are below /dev";
+        let text = "a task's device nodes must be below /dev";
         return Err((wanted.task.clone(), io::Error::other(text)));
     }
     if let Some(parent) = path.parent() {

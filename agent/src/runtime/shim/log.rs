@@ -117,7 +117,7 @@ impl LogWriter {
         }
         if self.dropped > 0 && self.lines.is_empty() {
             let text = format!(
-                "[mete: {} bytes of output dropped: no room on the disk]",
+                "[mete: {} bytes of output dropped: the disk is full]",
                 self.dropped
             );
             self.lines.extend(crate::runtime::logs::line::head(

@@ -189,10 +189,7 @@ impl Onlooker {
             Stream::Stderr => &self.stderr,
         };
         if self.missed > 0 {
-            let text = format!(
-                "\r\n[mete: {} bytes left out; see the log]\r\n",
-                self.missed
-            );
+            let text = format!("\r\n[mete: {} bytes skipped; see the log]\r\n", self.missed);
             // Short enough for a pipe to take it whole or not at all.
             if file.write(text.as_bytes()).is_err() {
                 self.missed += size(bytes);
@@ -227,7 +224,7 @@ impl Sessions {
     pub(super) fn full(&self) -> Option<ShimRefusal> {
         let now = self.commands.len() + self.onlookers.len();
         (now >= MOST).then(|| {
-            let text = format!("the task has {now} sessions, and may not have more; end one");
+            let text = format!("the task has reached its limit of {now} sessions; close one");
             refusal(Code::Busy, text)
         })
     }
@@ -304,7 +301,7 @@ impl Sessions {
         command.read_report();
         if command.reported.first() != Some(&child::READY) {
             let how = how.map_or_else(String::new, |end| format!(": {end}"));
-            let text = format!("it ended before it could become the command{how}");
+            let text = format!("the process exited before it could execute the command{how}");
             command.refuse(refusal(Code::PrepareFailed, text));
         }
         let how = how.filter(|_| !command.with_run);

@@ -119,7 +119,7 @@ impl Supervisor {
         });
         if let Err(error) = Isolation::detached().enter_v1(&place) {
             // It then runs where the agent does, maybe on a task's own core.
-            super::complain(&format!("enter the shims' CPUs: {error}"));
+            super::complain(&format!("cannot enter the shims' cpuset: {error}"));
         }
         let leaf = spec
             .cgroups
@@ -434,7 +434,7 @@ impl Supervisor {
                     .ending
                     .main
                     .map_or_else(String::new, |end| format!(": {end}"));
-                let text = format!("it ended before it could become the command{how}");
+                let text = format!("the process exited before it could execute the command{how}");
                 self.fail("set up the process", &io::Error::other(text));
             }
             self.begin_clearing();
@@ -614,7 +614,7 @@ impl Supervisor {
                 return Err(error);
             }
             // Leaving now would lose the end of the run; an agent that comes can still be told.
-            super::complain(&format!("write the exit record: {error}"));
+            super::complain(&format!("cannot write the exit record: {error}"));
             written = self.try_again(&record)?;
         }
         Ok(())

@@ -29,6 +29,6 @@ fn a_full_disk_drops_output_counts_it_and_says_so_when_there_is_room_again() {
     let text = String::from_utf8(lines.iter().flat_map(LogLine::bytes).collect()).expect("text");
     assert_eq!(
         text,
-        "before\n[mete: 10000 bytes of output dropped: no room on the disk]\nafter\n"
+        "before\n[mete: 10000 bytes of output dropped: the disk is full]\nafter\n"
     );
 }

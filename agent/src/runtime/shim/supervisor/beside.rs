@@ -47,7 +47,10 @@ impl Supervisor {
                 if let [Some(stdout), Some(stderr), None] = streams {
                     return self.attach(line, stdout, stderr);
                 }
-                Err(refusal(Code::Busy, "its descriptors were lost; ask again"))
+                Err(refusal(
+                    Code::Busy,
+                    "the session's file descriptors were lost; try again",
+                ))
             }
             (None, Some(shim_session::What::TimeLimitMs(limit_ms))) => {
                 self.set_time_limit(limit_ms);
@@ -57,7 +60,8 @@ impl Supervisor {
                 })));
             }
             (None, None) => {
-                let text = "the task was started by an older release, which has no such session";
+                let text = "the task was started by an older release, which does not support this kind \
+                     of session";
                 Err(refusal(Code::Unsupported, text))
             }
         };
@@ -74,12 +78,12 @@ impl Supervisor {
         match self.stage {
             Stage::Setup | Stage::Gated | Stage::Opening => Some(refusal(
                 Code::Busy,
-                "the task does not run yet; ask again later",
+                "the task is not running yet; try again later",
             )),
             Stage::Running => None,
             Stage::Clearing => Some(refusal(
                 Code::AlreadyTerminal,
-                "the task's own command has ended",
+                "the task's main command has exited",
             )),
         }
     }
@@ -105,13 +109,16 @@ impl Supervisor {
             (Some(size), _) => {
                 let term = spec.environment.entry("TERM".to_owned());
                 term.or_insert_with(|| "xterm".to_owned());
-                let to = line.stream.try_clone().map_err(failed("make a terminal"))?;
+                let to = line
+                    .stream
+                    .try_clone()
+                    .map_err(failed("create a terminal"))?;
                 let to = OwnedFd::from(to);
                 Streams::Terminal { size, to }
             }
             (None, [Some(stdin), Some(stdout), Some(stderr)]) => {
                 let ends = [&stdin, &stdout, &stderr];
-                self.give_to_user(ends).map_err(failed("make a pipe"))?;
+                self.give_to_user(ends).map_err(failed("create a pipe"))?;
                 let stdin = Some(stdin);
                 Streams::Pipes {
                     stdin,
@@ -119,18 +126,25 @@ impl Supervisor {
                     stderr,
                 }
             }
-            (None, _) => return Err(refusal(Code::Busy, "its descriptors were lost; ask again")),
+            (None, _) => {
+                return Err(refusal(
+                    Code::Busy,
+                    "the session's file descriptors were lost; try again",
+                ));
+            }
         };
-        let (report, theirs) = pipe().map_err(failed("make a pipe"))?;
+        let (report, theirs) = pipe().map_err(failed("create a pipe"))?;
         rustix::io::ioctl_fionbio(&report, true)
             .map_err(io::Error::from)
-            .map_err(failed("make a pipe"))?;
+            .map_err(failed("create a pipe"))?;
         let door = self.keeper.as_ref().map(|keeper| keeper.door());
         let ends = Ends {
             streams,
             gate: None,
             report: theirs,
-            door: door.transpose().map_err(failed("enter the task's view"))?,
+            door: door
+                .transpose()
+                .map_err(failed("enter the task's namespaces"))?,
         };
         let pid = birth(&spec, ends, &mut None::<()>)
             .map_err(|(stage, error)| refusal(Code::PrepareFailed, format!("{stage}: {error}")))?;

@@ -50,7 +50,7 @@ impl Supervisor {
             self.spec.log_files,
         );
         self.log = Some(log.map_err(at("open the log"))?);
-        let (own, ends) = self.ends(door).map_err(at("make a pipe"))?;
+        let (own, ends) = self.ends(door).map_err(at("create a pipe"))?;
         let mut own = Some(own);
         self.main = Some(birth(&self.spec, ends, &mut own)?);
         if let Some(own) = own {
@@ -69,7 +69,7 @@ impl Supervisor {
         let Some(view) = &self.spec.view else {
             return Ok(None);
         };
-        let (keeper, door) = Keeper::start(view).map_err(at("make the task's view"))?;
+        let (keeper, door) = Keeper::start(view).map_err(at("set up the task's namespaces"))?;
         self.processes.leave_out(keeper.pid);
         self.keeper = Some(keeper);
         Ok(Some(door))
@@ -150,7 +150,7 @@ impl Supervisor {
         let received = frame::receive(&hand, &mut bytes, &mut came);
         let terminal = came.pop_front().map(File::from);
         let own = terminal.ok_or_else(|| {
-            let nothing = || io::Error::other("it did not come");
+            let nothing = || io::Error::other("the child did not send its terminal");
             received.err().unwrap_or_else(nothing)
         });
         let own = own.and_then(|terminal| {
@@ -163,7 +163,7 @@ impl Supervisor {
                 self.stdout = Some(output);
             }
             Err(error) => {
-                self.fail("make a terminal", &error);
+                self.fail("create a terminal", &error);
                 self.gate = None;
                 self.go = None;
             }
@@ -181,7 +181,7 @@ pub(super) fn birth<T>(spec: &ShimSpec, ends: Ends, own: &mut Option<T>) -> Resu
         None => None,
     };
     let shim_pid = std::process::id();
-    match fork(birthplace.as_ref()).map_err(at("make a process"))? {
+    match fork(birthplace.as_ref()).map_err(at("create a process"))? {
         Forked::Child { born_inside } => {
             drop(own.take());
             let inside = born_inside || leaf.v2.is_none();
@@ -189,8 +189,8 @@ pub(super) fn birth<T>(spec: &ShimSpec, ends: Ends, own: &mut Option<T>) -> Resu
         }
         Forked::Parent { pid, .. } => {
             let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-            let nobody = || io::Error::other("the kernel gave it no number");
-            pid.ok_or_else(nobody).map_err(at("make a process"))
+            let nobody = || io::Error::other("the kernel returned an invalid pid");
+            pid.ok_or_else(nobody).map_err(at("create a process"))
         }
     }
 }
